@@ -129,6 +129,7 @@ def test_an_execution_keeps_its_key_while_it_waits_and_its_child_runs_under_it(t
     cancelled, last = (Run(node, [{"id": "s", "wait": {"for_ms": 1}}], concurrency_key=key) for _ in range(2))
     assert Run(node, [{"id": "s", "wait": {"for_ms": 200}}], concurrency_key=key + "2").ended()["status"] == "completed"
     poll(lambda: first.id in last.read()["waiting"][0]["why"], 10, "the reason names the holder")
+    assert last.read()["key_holder_id"] == first.id
     assert [run["id"] for run in call(node, "GET", f"/api/executions?concurrency_key={key}")] == [last.id, cancelled.id, first.id]
     cancelled.post("cancel")
     assert cancelled.ended()["status"] == "cancelled" and last.read()["status"] == "running"

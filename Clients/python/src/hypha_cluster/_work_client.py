@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeVar, overload
@@ -41,14 +40,14 @@ def _message(data: Any, topic: str | None, id: str | None) -> dict[str, Any]:
 class WorkClient(BaseClient):
     # Tasks
 
-    def _check_deadlock(self, id: str, key: str | None, reason: str | None) -> None:
+    def _check_deadlock(self, work: TaskInfo | Execution) -> None:
         """Refuses to wait for work that queues behind this client's task. Another owner's key may have the same name."""
+        key = work.concurrency_key
         if key is None or self._attempt is None or key != self._attempt.assignment.get("concurrency_key"):
             return
-        holder = self._attempt.assignment.get("execution_id") or self._attempt.id
-        if re.search(rf"(task|execution) {re.escape(holder)}(?![\w-])", reason or ""):
+        if work.key_holder_id == (self._attempt.assignment.get("execution_id") or self._attempt.id):
             raise NonRetryableError(
-                f"{id} cannot start before this task ends, because both have the concurrency key {key}; "
+                f"{work.id} cannot start before this task ends, because both have the concurrency key {key}; "
                 "give it another key, or do not wait for it"
             )
 
@@ -122,7 +121,7 @@ class WorkClient(BaseClient):
             task = TaskInfo.model_validate(found)
             if task.has_ended or task.question is not None:
                 return TaskInfo.model_validate(await Loader(self._transport).resource(found))
-            self._check_deadlock(id, task.concurrency_key, task.waiting_for)
+            self._check_deadlock(task)
         raise TimeoutError(f"task {id} is still {task.status}")
 
     async def task_output(self, id: str) -> AsyncIterator[Any]:
@@ -249,10 +248,10 @@ class WorkClient(BaseClient):
             if execution.has_ended:
                 raise ExecutionFailed(Execution.model_validate(await Loader(self._transport).resource(found)))
             previous, reasons = reasons, "; ".join(wait.why for wait in execution.waiting)
-            self._check_deadlock(id, execution.concurrency_key, reasons)
+            self._check_deadlock(execution)
             if bug := execution.failure if execution.status == "paused" else None:
                 reasons = f"{bug.message}; deploy other code, or resume it"
-            if reasons != previous and (bug or "no agent" in reasons):
+            if reasons != previous and (bug or any(wait.needs_agent for wait in execution.waiting)):
                 logger.warning("execution %s waits: %s", id, reasons)
         raise TimeoutError(f"execution {id} is still {execution.status}: {reasons}")
 

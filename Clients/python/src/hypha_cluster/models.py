@@ -227,6 +227,8 @@ class TaskInfo(_Model):
     question: Any
     attempts: list[Attempt]
     concurrency_key: str | None = None
+    #: The task or execution that holds the key for which it waits.
+    key_holder_id: str | None = None
     #: Its place in the queue of its key.
     waiting_for: str | None = None
 
@@ -238,6 +240,7 @@ class TaskInfo(_Model):
 class Wait(_Model):
     step: str
     why: str
+    needs_agent: bool = False
 
 
 class Execution(_Model):
@@ -253,6 +256,8 @@ class Execution(_Model):
     cleanup: Cleanup | None = None
     parent_id: str | None = None
     concurrency_key: str | None = None
+    #: The task or execution that holds the key for which it waits.
+    key_holder_id: str | None = None
     labels: dict[str, str] = Field(default_factory=dict)
     started_at: datetime
     completed_at: datetime | None

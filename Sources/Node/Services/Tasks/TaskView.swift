@@ -13,7 +13,7 @@ package struct TaskView: JSONView {
     private let ending: TaskClaim?
     private let decidedBy: String
     private let question: JournalEntry?
-    private var waitingFor: String?
+    private var waitingFor: String?, keyHolder: Name?
     private let attempts: [Attempt]
     private var status: TaskState.Status
     private var detailsError: String?
@@ -70,6 +70,8 @@ package struct TaskView: JSONView {
             "waiting_for", \.waitingFor, .optional(.text),
             "Set if it is suspended, or a concurrency key or a limit delays it."
         ).omittingNull,
+        .computed("key_holder_id", \.keyHolder, .optional(.anyName), "The work that holds the key for which it waits.")
+            .omittingNull,
         .computed("cleanup", \.state.cleanup, .optional(.record), "The cleanup after a cancellation or the deadline.")
             .omittingNull,
         .computed("result", { $0.result?.output.value ?? .null }, .json),
@@ -116,6 +118,7 @@ package struct TaskView: JSONView {
         waitingFor =
             status == .open && state.isSuspended
             ? state.record.waitsDescription : Tasks.reason(toWaitForPermit: state, tx)
+        keyHolder = status == .open ? Permits.holder(ofKeyAwaitedBy: state.keyedWork, tx) : nil
         if let agent = state.agent { terms.reservedFor = [agent] }
         if let input { terms.input = input }
 

@@ -21,7 +21,7 @@ package struct ExecutionView: JSONView {
     private var detailsError: String?
     /// Lists leave out the input, the steps and the usage.
     fileprivate var isFull = false
-    fileprivate var waiting: [Waiting]?
+    fileprivate var waiting: [Waiting]?, keyHolder: Name?
     /// The model calls of the children that its agents have started.
     fileprivate var usageOfCalls: [Usage] = []
 
@@ -64,6 +64,8 @@ package struct ExecutionView: JSONView {
             .optional(.time)
         ).omittingNull,
         .computed("concurrency_key", \.execution?.terms.concurrencyKey, .optional(.anyName)).omittingNull,
+        .computed("key_holder_id", \.keyHolder, .optional(.anyName), "The work that holds the key for which it waits.")
+            .omittingNull,
         .computed(
             "cleanup", { $0.isFull ? $0.execution?.cleanup : nil }, .optional(.record),
             "The cleanup of its cancelled steps."
@@ -181,10 +183,24 @@ package struct ExecutionView: JSONView {
     }
 
     fileprivate struct Waiting: JSONView {
-        let step: String, why: String
+        let step: String, why: WaitReason
 
-        static let fields: [JSONField<Self>] = [.computed("step", \.step, .text), .computed("why", \.why, .text)]
+        static let fields: [JSONField<Self>] = [
+            .computed("step", \.step, .text), .computed("why", \.why.text, .text),
+            .computed("needs_agent", \.why.needsAgent, .bool, "No agent is free for the step, or for a call in `why`.")
+                .omitting(json: "false"),
+        ]
     }
+}
+
+/// Why a step waits: a sentence for people, and the part of it on which clients act.
+private struct WaitReason: ExpressibleByStringInterpolation {
+    let text: String, needsAgent: Bool
+
+    init(text: String, needsAgent: Bool = false) { (self.text, self.needsAgent) = (text, needsAgent) }
+    init(stringLiteral text: String) { self.init(text: text) }
+
+    func labelled(_ label: String) -> Self { Self(text: "\(label): \(text.prefix(500))", needsAgent: needsAgent) }
 }
 
 extension Workflows {
@@ -200,6 +216,7 @@ extension Workflows {
         var view = ExecutionView(execution: execution)
         guard !isShort else { return view }
         (view.isFull, view.waiting) = (true, waiting(execution, tx))
+        view.keyHolder = Permits.holder(ofKeyAwaitedBy: .execution(execution.id), tx)
         view.usageOfCalls = index.calls[execution.id]?.keys.compactMap { index.all[$0]?.usage } ?? []
         return view
     }
@@ -214,15 +231,15 @@ extension Workflows {
 
     private func reason(
         toWaitFor part: Execution.Part, _ execution: Execution, _ slice: Meter.Slice, _ tx: borrowing Transaction
-    ) -> String {
-        if let reason = Permits.reason(toWaitForKey: .execution(execution.id), tx) { return reason }
+    ) -> WaitReason {
+        if let text = Permits.reason(toWaitForKey: .execution(execution.id), tx) { return WaitReason(text: text) }
         let decision = execution.decision(part.name)
         if part.isDraining, execution.work(part).isChild {
             return "the end of its child, which may have to undo its steps"
         }
         if execution.cancellation(of: part) != nil {
             let advice = execution.bugPause(of: part.name) == nil ? "" : ", which a forced cancellation skips"
-            return "its cleanup\(advice): " + reason(toWaitForTask: part, execution, tx)
+            return reason(toWaitForTask: part, execution, tx).labelled("its cleanup\(advice)")
         }
         if part.isDraining { return "its running attempt, whose result would have to be undone" }
         if execution.work(part).isTask { return reason(toWaitForTask: part, execution, tx) }
@@ -242,27 +259,27 @@ extension Workflows {
                 "workflow \(name), which starts when there is room under the limits on running executions and finished ones"
         case (.workflow(let name), _):
             let child = Self.child(for: part, execution)
-            return "workflow \(name)"
-                + (index.all[child]?.status == .paused ? ", whose execution \(child) is paused" : "")
+            let isPaused = index.all[child]?.status == .paused
+            return isPaused ? "workflow \(name), whose execution \(child) is paused" : "workflow \(name)"
         default: return "the coordinating node is about to start it"
         }
     }
 
-    private func reason(toWaitFor operation: JournalLine.Operation, _ tx: borrowing Transaction) -> String {
+    private func reason(toWaitFor operation: JournalLine.Operation, _ tx: borrowing Transaction) -> WaitReason {
         let entry = operation.entry
         switch entry.kind {
         case .sleep: return "\(entry.name): resumes at \(ISOTime.text(milliseconds: operation.dueMs ?? 0))"
-        case .receive: return "\(entry.name): a message" + (entry.topic.map { " on \($0)" } ?? "")
+        case .receive: return WaitReason(text: "\(entry.name): a message" + (entry.topic.map { " on \($0)" } ?? ""))
         case .question: return "\(entry.name): the answer to a question"
         case .call, .step, .marker, .attempt, .restart, .accept:
             let call = "\(entry.name) (\(entry.child ?? ""))"
-            guard let child = entry.child.flatMap({ cache[$0] }), let part = child.open.first else { return call }
-            return "\(call): \(reason(toWaitFor: part, child, tx.meter.slice(), tx).prefix(500))"
+            guard let child = entry.child.flatMap({ cache[$0] }), let part = child.open.first else { return WaitReason(text: call) }
+            return reason(toWaitFor: part, child, tx.meter.slice(), tx).labelled(call)
         }
     }
 
     private func reason(toWaitForTask part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction)
-        -> String
+        -> WaitReason
     {
         let (record, work) = (execution.task(part.name), execution.work(part))
         if let claim = record?.claimed {
@@ -283,13 +300,15 @@ extension Workflows {
             })
         {
             let reasons = waits.prefix(3).map { reason(toWaitFor: $0, tx) }
-            return reasons.joined(separator: "; ") + (waits.count > 3 ? "; and other operations" : "")
+            let text = reasons.map(\.text).joined(separator: "; ") + (waits.count > 3 ? "; and other operations" : "")
+            return WaitReason(text: text, needsAgent: reasons.contains(where: \.needsAgent))
         }
         if case .request = work { return "the coordinating node is about to start it" }
         let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }
-        return tx.reading(Tasks.self) {
+        let shortage = tx.reading(Tasks.self) {
             $0.workers.shortage(
                 of: Workers.Need(step: part.target, skills: skills, tx), in: execution.terms.workflow, tx)
         }
+        return WaitReason(text: shortage, needsAgent: true)
     }
 }

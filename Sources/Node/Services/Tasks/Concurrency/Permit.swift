@@ -26,6 +26,12 @@ package struct Permit: Equatable, JSONRecord {
             self = words[1].elementsEqual("task".utf8) ? .task(name) : .execution(name)
         }
 
+        var id: Name {
+            switch self {
+            case .task(let id), .execution(let id): id
+            }
+        }
+
         var text: String {
             switch self {
             case .task(let id): "task \(id)"

@@ -85,12 +85,23 @@ package struct Permits: Service {
                 return nil
             }
             let place = "number \(queue.count(before: permit) + 1) in the queue for the concurrency key \(permit.name)"
-            guard let holder = queue.granted.min().flatMap(Permit.Work.init(permit:)) else {
-                return queue.needsMajority ? "\(place), which needs a majority of the nodes" : place
-            }
-            return reader.isOperator || reader.owner.key == permit.owner
-                ? "\(place), which \(holder.text) holds" : place
+            if let holder = permits.holder(before: permit, for: reader) { return "\(place), which \(holder.text) holds" }
+            return queue.granted.isEmpty && queue.needsMajority ? "\(place), which needs a majority of the nodes" : place
         }
+    }
+
+    /// The id of the task or execution that holds the key for which work waits.
+    package static func holder(ofKeyAwaitedBy work: Permit.Work, _ tx: borrowing Transaction) -> Name? {
+        let reader = tx.caller
+        return tx.reading(Self.self) { permits in
+            permits.awaitedKey(of: work).flatMap { permits.holder(before: $0, for: reader) }?.id
+        }
+    }
+
+    /// Only operators and the owner of a key may see who holds it.
+    private func holder(before permit: Permit, for reader: Caller) -> Permit.Work? {
+        guard reader.isOperator || reader.owner.key == permit.owner else { return nil }
+        return queues[permit.queue]?.granted.min().flatMap(Permit.Work.init(permit:))
     }
 
     /// A human-readable reason; nil unless all slots of the agent are taken.
