@@ -8,7 +8,7 @@ import pytest
 
 from support.cluster import poll
 from support.journal import Holder, attempt, begin, step
-from support.world import settle
+from support.world import call, settle
 
 
 def insist(holder: Holder, *entries: dict):
@@ -110,7 +110,7 @@ def test_a_forwarded_call_has_the_rights_of_its_agent(three, start):
 
 def test_the_steps_of_a_result_outrank_a_restart_on_another_side(world):
     ada, bob, cyd = nodes = world.launch("ada bob cyd")
-    holder = Holder.of_task(ada)
+    holder = Holder.of_step(ada)
     holder.append(step("load"))
     settle(nodes)
     world.cut([ada, bob], [cyd])
@@ -119,8 +119,14 @@ def test_the_steps_of_a_result_outrank_a_restart_on_another_side(world):
     insist(rival, {"name": "restart", "kind": "restart", "status": "completed"})
     insist(rival, step("again"))
     insist(holder, step("pay"))
-    insist(holder, step("ship"))
+    insist(holder, begin("call", "ship", steps=[{"id": "call", "wait": {"topic": "never"}}], detached=True))
     holder.complete()
     world.heal()
     settle(nodes)
     assert [(found["name"], "superseded" in found) for found in rival.steps()] == [("pay", False), ("ship", False), ("again", True)]
+    page = call(cyd, "GET", f"/api/tasks/{holder.id}/journal")
+    assert [entry["name"] for entry in page["entries"]] == ["pay", "ship"] and page["partial"]
+    child = f"/api/executions/{page['entries'][1]['execution_id']}"
+    poll(lambda: call(cyd, "GET", child)["status"] == "running", 10, "the detached child continues")
+    forks = [cyd.post(f"/api/executions/{holder.execution}/fork", {"from": name}) for name in ("again", "ship", "run")]
+    assert [fork.status_code for fork in forks] == [400, 409, 201]

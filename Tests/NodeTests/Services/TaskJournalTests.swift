@@ -132,6 +132,22 @@ struct TaskJournalTests {
         #expect(line.waitsToCheck(endedChildren: ["child"], atMs: 1_005).map(\.entry.name) == ["z", "c", "a"])
     }
 
+    @Test("Beside another side's restart, a result keeps the rest of its line, and a retry repeats no operation")
+    func endingBesideRestart() throws {
+        let ended = root.adding([step("pay", "ended")])
+        let restarted = root.adding([try entry(#""kind":"restart","value":1"#)]).adding([step("pay", "restarted")])
+        var (record, claim, result) = (TaskRecord(), TaskClaim(), TaskResult())
+        record.journal = journal(of: restarted.commits + ended.commits.suffix(1))
+        (claim.state, claim.journal, result.journal) = (.failed, ended.head, ended.head)
+        claim.report = .init()
+        claim.report?.operations = ["pay"]
+        record.set(claim)
+        #expect(record.line == restarted && record.operationsToRetry.isEmpty)
+        record.set(result)
+        #expect(record.line == ended && record.line.isPartial)
+        #expect(record.abandonedLines(except: []).map(\.key) == ["line.\(restarted.commits[1].id.text)"])
+    }
+
     @Test("A restated wait keeps its place and its time, and an abandoned outcome releases its message")
     func waits() throws {
         var line = JournalLine().adding([

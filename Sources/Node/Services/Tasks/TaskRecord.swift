@@ -109,9 +109,11 @@ package struct TaskRecord: Equatable, Sendable {
     package var result: TaskResult? { first { !$0.isLate } }
     package var lateResult: TaskResult? { first { $0.isLate } }
 
-    /// The line of the journal that counts. A task that has ended keeps the line that has led to its end.
+    /// The line of the journal that counts. A task that has ended keeps the line that has led to its end. Only a
+    /// result keeps a partial one, because the retry of a failure needs a line that it can replay.
     package var line: JournalLine {
-        (result?.journal ?? failure?.journal).flatMap(journal.line(endingAt:)) ?? journal.leadingLine
+        let whole = (result?.journal ?? failure?.journal).flatMap(journal.line(endingAt:))
+        return whole ?? result?.journal.flatMap(journal.partialLine(endingAt:)) ?? journal.leadingLine
     }
 
     /// The results that do not count. Two nodes may also have accepted the same report, which is no conflict.

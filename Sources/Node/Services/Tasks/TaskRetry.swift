@@ -56,7 +56,9 @@ extension TaskRecord {
 
     /// The operations that run again after a retry, in the order in which they began.
     package var operationsToRetry: [JournalLine.Operation] {
-        let (reported, sinceMs) = (Set(failure?.report?.operations ?? []), cancellation?.atMs ?? .max)
+        // On another line, the names in the report stand for other operations.
+        let report = failure?.journal ?? line.head == line.head ? failure?.report : nil
+        let (reported, sinceMs) = (Set(report?.operations ?? []), cancellation?.atMs ?? .max)
         func runsAgain(_ operation: JournalLine.Operation) -> Bool {
             let entry = operation.entry
             guard !reported.contains(entry.name) else { return true }

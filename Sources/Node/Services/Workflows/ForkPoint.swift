@@ -51,6 +51,11 @@ struct ForkPoint {
         guard found.count == 1 else {
             throw .invalid(field: "from", "several steps have this operation; name one, as in \(first.0.name):\(from)")
         }
+        guard !first.1.isPartial else {
+            throw .conflict(
+                "a restart on another side of a partition has deleted the outcomes before \(from.shown); fork from the "
+                    + "step \(old.workflow.steps[first.0.step].id) to run all of it again")
+        }
         return first
     }
 }

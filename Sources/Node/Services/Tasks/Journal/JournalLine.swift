@@ -38,10 +38,17 @@ package struct JournalLine: Equatable, Sendable {
     package private(set) var entryCount = 0, byteCount = 0, weight = 0
     /// The token of the latest commit that has ended an operation or restarted the function.
     private(set) var progressToken: FencingToken?
+    /// The restart on another side of a partition that has deleted this line's beginning. It stands for the messages and
+    /// the detached children of that part.
+    private(set) var deletingRestart: JournalEntry?
 
     package init() {}
 
-    init(_ commits: some Sequence<JournalCommit>) { for commit in commits { append(commit) } }
+    init(_ commits: some Sequence<JournalCommit>, deletingRestart: JournalEntry? = nil) {
+        self.deletingRestart = deletingRestart
+        consumed = Set(retainedMessages.map(\.key))
+        for commit in commits { append(commit) }
+    }
 
     /// The id of a commit covers all commits before it.
     package static func == (a: Self, b: Self) -> Bool { a.head == b.head }
@@ -49,7 +56,9 @@ package struct JournalLine: Equatable, Sendable {
     /// The last commit; nil for an empty line.
     package var head: JournalCommit.ID? { commits.last?.id }
     package var restarts: Int { commits.first?.restarts ?? 0 }
-    var retainedMessages: [RetainedMessage] { commits.first?.entries.first?.messages ?? [] }
+    var retainedMessages: [RetainedMessage] { restartEntry?.messages ?? [] }
+    /// Whether its beginning is missing, so that it cannot be replayed.
+    package var isPartial: Bool { deletingRestart != nil }
 
     /// In the order in which they began.
     package var openWaits: [Operation] { waits.compactMap { operations[$0.name] } }

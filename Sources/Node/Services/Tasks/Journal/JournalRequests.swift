@@ -69,7 +69,7 @@ struct RecordedEntry: JSONRecord {
 struct JournalPage: JSONRecord {
     var head: JournalCommit.ID?
     var entries: [RecordedEntry] = []
-    var hasMore = false
+    var hasMore = false, isPartial = false
     var cancellation: Cancellation?
 
     static let schemaName: String? = "JournalPage"
@@ -77,6 +77,8 @@ struct JournalPage: JSONRecord {
         .field("head", \.head, .nullable(.record), "Send it as `after` with the next request."),
         .field("entries", \.entries, .list(of: .record)),
         .field("has_more", \.hasMore, .bool, "Whether the next request would return further entries."),
+        .field("partial", \.isPartial, .bool, "A partition has cost a completed task the beginning of its journal.")
+            .omitting(json: "false"),
         .ifSet("cancellation", \.cancellation, .record, "After an append: the task has to clean up and end."),
     ]
 }

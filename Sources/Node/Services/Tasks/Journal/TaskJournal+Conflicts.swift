@@ -8,7 +8,7 @@ extension TaskJournal {
     /// A strict task has none: no worker has received an acknowledgement for a commit outside its line.
     package func operations(supersededBy line: JournalLine) -> [JournalLine.Operation] {
         var (found, seen) = ([JournalLine.Operation](), Set<JournalCommit.ID>())
-        for other in lines where other.restarts == line.restarts {
+        for other in lines where other.restarts == line.restarts || line.isPartial {
             var names: Set<Name> = []
             for commit in other.commits.reversed() {
                 guard !commit.isStrict, line.index(of: commit.id) == nil, seen.insert(commit.id).inserted else { break }
@@ -19,30 +19,9 @@ extension TaskJournal {
         }
         return found
     }
-
-    /// The commits up to `head` of a line whose beginning was deleted.
-    fileprivate func remainder(endingAt head: JournalCommit.ID) -> JournalLine {
-        var commits = Dictionary(orphans.values.joined().map { ($0.id, $0) }) { first, _ in first }
-        var (found, next) = ([JournalCommit](), Optional(head))
-        while let id = next, let commit = commits.removeValue(forKey: id) {
-            found.append(commit)
-            next = commit.parent
-        }
-        return JournalLine(found.reversed())
-    }
 }
 
 extension TaskRecord {
-    /// The operations that people see. A restart on another side of a partition may have deleted the beginning of the
-    /// line that has led to the task's end. The rest of that line is shown then, although it cannot be replayed.
-    var shownOperations: (line: JournalLine, superseded: [JournalLine.Operation]) {
-        let line = line
-        guard let end = result?.journal ?? failure?.journal, end != line.head, line.restarts > 0 else {
-            return (line, journal.operations(supersededBy: line))
-        }
-        return (journal.remainder(endingAt: end), line.operations.values.sorted { $0.position < $1.position })
-    }
-
     /// A conflict for each outcome since a time that does not count, for the report after a partition.
     ///
     /// A partition begins before it is detected, so the earlier outcomes of a line that is not `reported` are included.

@@ -30,6 +30,18 @@ package struct TaskJournal: Equatable, Sendable {
         return nil
     }
 
+    /// The remaining commits up to `head` of a line whose beginning a restart has deleted; nil without a restart.
+    func partialLine(endingAt head: JournalCommit.ID) -> JournalLine? {
+        guard let restart = leadingLine.restartEntry else { return nil }
+        var commits = Dictionary(orphans.values.joined().map { ($0.id, $0) }) { first, _ in first }
+        var (found, next) = ([JournalCommit](), Optional(head))
+        while let id = next, let commit = commits.removeValue(forKey: id) {
+            found.append(commit)
+            next = commit.parent
+        }
+        return JournalLine(found.reversed(), deletingRestart: restart)
+    }
+
     /// Takes constant time for a commit that extends a line. Adding a commit again changes nothing.
     package mutating func add(_ commit: JournalCommit) {
         var pending = [commit]

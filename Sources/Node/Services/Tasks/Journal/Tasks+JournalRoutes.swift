@@ -152,7 +152,7 @@ extension Tasks {
         let state = try readable(query.target.task, tx)
         let (line, slice) = (state.record.line, tx.meter.slice())
         guard let last = query.after.map(line.index(of:)) ?? -1 else { throw NodeError.journalChanged(state) }
-        var page = JournalPage(head: query.after)
+        var page = JournalPage(head: query.after, isPartial: line.isPartial)
         for commit in line.commits[(last + 1)...] {
             guard page.entries.count < Self.entriesPerPage, !tx.meter.isOver(slice) else { break }
             tx.meter.charge(steps: commit.weight)
@@ -164,7 +164,8 @@ extension Tasks {
     }
 
     private mutating func steps(_ query: StepQuery, _ tx: borrowing Transaction) throws -> Response<[StepView]> {
-        let (line, superseded) = try readable(query.target.task, tx).record.shownOperations
+        let record = try readable(query.target.task, tx).record
+        let line = record.line, superseded = record.journal.operations(supersededBy: line)
         let names = line.operations.map { ($0.value.position, $0.key) }.sorted { $0.0 < $1.0 }
         let meter = tx.meter
         meter.charge(steps: 4 * names.count)
