@@ -225,6 +225,38 @@ def test_a_restart_keeps_the_usage_of_the_children_that_it_deletes(three, callee
     eventually(lambda: call(node, "GET", path).get("token_usage"), before, "the usage")
 
 
+def test_a_child_that_both_sides_of_a_partition_delete_counts_once(world):
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    caller, callee = Holder.of_step(ada), Holder(ada, unique())
+
+    def spend() -> str:
+        child = start(caller, "c", {"agent_id": callee.agent})
+        callee.take().report("complete", usage=[{"model": "m", "prompt_tokens": 5, "completion_tokens": 2}])
+        caller.collect()
+        settle(nodes)
+        return child
+
+    def restart(node, child: str):
+        caller.node = node
+        eventually(lambda: caller.try_append(RESTART).ok, True, "the restart is acknowledged")
+        eventually(lambda: exists(node, child), False, "the child exists")
+
+    def total() -> int:
+        settle(nodes)
+        return call(bob, "GET", f"/api/executions/{caller.execution}")["token_usage"]["total_tokens"]
+
+    shared = spend()
+    world.cut([ada, bob], [cyd])
+    restart(cyd, shared)
+    restart(ada, shared)
+    world.heal()
+    assert total() == 7
+    for expected in 14, 21:
+        caller.read()
+        restart(ada, spend())
+        assert total() == expected
+
+
 def test_a_restart_keeps_the_costs_of_a_called_workflow(three, callee):
     caller, name = Holder.of_step(node := three[0]), unique()
     call(node, "PUT", f"/api/workflows/{name}", {"steps": [{"id": "a", "agent_id": callee.agent}]})

@@ -23,6 +23,7 @@ enum TaskField {
     /// The attempts that have ended without a result, by `<first token>/<granting node>`.
     static let attempts = Table(.task, "attempt", TaskAttempt.jsonType)
     /// The model calls that gateways or agents have reported, by `<first token of the attempt>/<log>[/<move>]`.
+    /// See also `InheritedUsage`.
     static let usage = Table(.task, "usage", [Usage].jsonType)
     /// The result that each node has accepted, by `<node>[/<log>]`.
     static let results = Table(.task, "done", TaskResult.jsonType)

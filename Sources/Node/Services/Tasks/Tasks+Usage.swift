@@ -91,8 +91,9 @@ extension Tasks {
 
     /// Adds a call to this node's list for an attempt. After a move it begins a new list, which would otherwise replace
     /// the one on the disk.
-    package static func record(
-        _ usage: Usage, at address: TaskAddress, _ token: FencingToken, _ tx: inout Transaction
+    static func record(
+        _ usage: Usage, at address: TaskAddress, _ token: FencingToken, replacing source: String? = nil,
+        _ tx: inout Transaction
     ) throws(NodeError) {
         let suffix = try MovedDetails(of: address.document, tx).map { "/\($0.lastWrite)" } ?? ""
         let field = Stored(address.kind, address.prefix + usageField(token, tx).name + suffix, [Usage].jsonType)
@@ -104,7 +105,9 @@ extension Tasks {
             let at = calls.lastIndex { $0.model == usage.model } ?? calls.count - 1
             calls[at] = calls[at] + usage
         }
-        try tx.put(address.document, [field.set(calls)], for: Owner(tx.documents.owner(of: address.document)))
+        var changes = [field.set(calls)]
+        if let source { changes.append(.unset(field: source)) }
+        try tx.put(address.document, changes, for: Owner(tx.documents.owner(of: address.document)))
     }
 
     /// This node's field for the model calls of the attempt with a first token.

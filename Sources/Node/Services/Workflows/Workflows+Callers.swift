@@ -134,9 +134,7 @@ extension Workflows {
             index.all[$0.id]?.usage != nil && tx.documents.exists(DocumentKind.execution.name($0.id))
         }
         _ = try delete(trees: obsolete.children, &tx)
-        for (id, call) in spenders where !tx.documents.exists(DocumentKind.execution.name(id)) {
-            try passOnUsage(ofDeleted: id, in: call, &tx)
-        }
+        try passOnUsage(ofDeleted: spenders.filter { !tx.documents.exists(DocumentKind.execution.name($0.id)) }, &tx)
         guard let last = obsolete.children.last, tx.documents.exists(DocumentKind.execution.name(last)) else {
             return .onChange
         }
@@ -144,12 +142,18 @@ extension Workflows {
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: false)
     }
 
-    /// Adds the model calls of a member of a call's tree to the calling step, so that a restart keeps the total.
-    private func passOnUsage(ofDeleted member: Name, in call: Name, _ tx: inout Transaction) throws(NodeError) {
-        guard let usage = index.all[member]?.usage, let link = index.all[call]?.parent, let id = link.execution
-        else { return }
-        let address = TaskAddress(.execution, id, prefix: ExecutionField.taskPrefix(link.part, link.basis))
-        try Tasks.record(usage, at: address, .lowest, &tx)
+    /// Adds the model calls of members of calls' trees to the calling step, so that a restart keeps the total.
+    private func passOnUsage(ofDeleted members: [(id: Name, call: Name)], _ tx: inout Transaction) throws(NodeError) {
+        var inherited: InheritedUsage?
+        for (member, call) in members {
+            guard let entry = index.all[member], let usage = entry.usage, let link = index.all[call]?.parent,
+                let id = link.execution
+            else { continue }
+            let prefix = ExecutionField.taskPrefix(link.part, link.basis)
+            inherited = InheritedUsage(at: TaskAddress(.execution, id, prefix: prefix))
+            try inherited?.add(usage, of: member, created: entry.created, &tx)
+        }
+        try inherited?.compact(&tx)
     }
 
     @discardableResult
