@@ -139,8 +139,7 @@ struct TaskJournalTests {
         var (record, claim, result) = (TaskRecord(), TaskClaim(), TaskResult())
         record.journal = journal(of: restarted.commits + ended.commits.suffix(1))
         (claim.state, claim.journal, result.journal) = (.failed, ended.head, ended.head)
-        claim.report = .init()
-        claim.report?.operations = ["pay"]
+        claim.report = try ReportedFailure(json: JSONValue(Array(#"{"operations":["pay"]}"#.utf8)))
         record.set(claim)
         #expect(record.line == restarted && record.operationsToRetry.isEmpty)
         record.set(result)

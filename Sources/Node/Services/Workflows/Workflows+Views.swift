@@ -273,7 +273,9 @@ extension Workflows {
         case .question: return "\(entry.name): the answer to a question"
         case .call, .step, .marker, .attempt, .restart, .accept:
             let call = "\(entry.name) (\(entry.child ?? ""))"
-            guard let child = entry.child.flatMap({ cache[$0] }), let part = child.open.first else { return WaitReason(text: call) }
+            guard let child = entry.child.flatMap({ cache[$0] }), let part = child.open.first else {
+                return WaitReason(text: call)
+            }
             return reason(toWaitFor: part, child, tx.meter.slice(), tx).labelled(call)
         }
     }

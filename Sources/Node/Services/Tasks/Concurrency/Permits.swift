@@ -85,8 +85,11 @@ package struct Permits: Service {
                 return nil
             }
             let place = "number \(queue.count(before: permit) + 1) in the queue for the concurrency key \(permit.name)"
-            if let holder = permits.holder(before: permit, for: reader) { return "\(place), which \(holder.text) holds" }
-            return queue.granted.isEmpty && queue.needsMajority ? "\(place), which needs a majority of the nodes" : place
+            if let holder = permits.holder(before: permit, for: reader) {
+                return "\(place), which \(holder.text) holds"
+            }
+            return queue.granted.isEmpty && queue.needsMajority
+                ? "\(place), which needs a majority of the nodes" : place
         }
     }
 

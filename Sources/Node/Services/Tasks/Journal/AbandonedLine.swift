@@ -50,7 +50,9 @@ extension TaskRecord {
             note(other.head, other.commits.reversed().prefix { winner.index(of: $0.id) == nil }.reversed())
         }
         // A restart on another line has deleted the beginning of these.
-        note(journal.orphans.keys.max(), journal.orphans.values.joined().filter { winner.index(of: $0.id) == nil }.sorted { $0.id < $1.id })
+        note(
+            journal.orphans.keys.max(),
+            journal.orphans.values.joined().filter { winner.index(of: $0.id) == nil }.sorted { $0.id < $1.id })
         return found
     }
 }

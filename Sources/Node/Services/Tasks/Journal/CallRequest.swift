@@ -24,7 +24,9 @@ extension JournalLine {
         operations[name].flatMap { $0.entry.child == child ? $0.entry : nil }
     }
 
-    package var restartEntry: JournalEntry? { deletingRestart ?? commits.first?.entries.first.flatMap { $0.kind == .restart ? $0 : nil } }
+    package var restartEntry: JournalEntry? {
+        deletingRestart ?? commits.first?.entries.first.flatMap { $0.kind == .restart ? $0 : nil }
+    }
 }
 
 extension JournalEntry {

@@ -19,7 +19,9 @@ package struct InheritedUsage {
     private var prefix: String { address.prefix + TaskField.usage.prefix + "\(FencingToken.lowest.rawValue)/child." }
 
     /// - Parameter created: Tells apart the children that both sides have started, and paid for, under one id.
-    package func add(_ usage: Usage, of child: Name, created: HybridTimestamp, _ tx: inout Transaction) throws(NodeError) {
+    package func add(_ usage: Usage, of child: Name, created: HybridTimestamp, _ tx: inout Transaction)
+        throws(NodeError)
+    {
         guard !tx.cluster.isOnlyMember else { return try Tasks.record(usage, at: address, .lowest, &tx) }
         let field = Stored(address.kind, prefix + "\(child).\(created.time)", [Usage].jsonType)
         try tx.put(address.document, [field.set([usage])], for: Owner(tx.documents.owner(of: address.document)))
