@@ -74,6 +74,18 @@ def test_a_commit_whose_reply_is_lost_is_written_once(hypha_node, monkeypatch):
     assert [found.value for found in client.steps("e")] == [*values, "go"]
 
 
+def test_every_unanswered_command_times_out_and_is_repeated_over_http(hypha_node, monkeypatch):
+    @workflow
+    async def count(start: int) -> list[int]:
+        return [await step(abs, start + offset) for offset in range(2)]
+
+    hypha_node.serve(count)
+    monkeypatch.setattr("hypha_cluster._transport._COMMAND_TIMEOUT", 0.2)
+    monkeypatch.setattr(Session, "_send", lambda session, frame: None)
+    executions = [hypha_node.client.start(count, start) for start in (0, 10)]
+    assert [hypha_node.client.result(it.id, timeout=30) for it in executions] == [[0, 1], [10, 11]]
+
+
 def test_a_stopping_worker_records_its_running_step_and_hands_over_without_cleanup(hypha_node):
     ledger, release = [], threading.Event()
 

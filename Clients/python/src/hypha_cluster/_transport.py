@@ -21,7 +21,9 @@ from urllib.parse import quote, urlencode
 
 import httpx
 from websockets.asyncio.client import ClientConnection, connect
+from websockets.asyncio.server import broadcast
 from websockets.exceptions import InvalidStatus, WebSocketException
+from websockets.frames import Frame, Opcode
 
 from ._file import File
 from ._loading import Loader
@@ -55,6 +57,8 @@ _REMEMBERED_BLOBS = 4096
 _COPY_RATE, _MAX_COPY_TIME = 5e6, 600.0
 #: After this time, a command is repeated over HTTP.
 _COMMAND_TIMEOUT = 3.0
+#: The beginning of a node's reply to a numbered command.
+_REPLY = re.compile(rb'{"type":"\w+","ref":\d')
 #: Half of a node's limit for the Hypha-Clock header.
 _MAX_CLOCK_BYTES = 4096
 #: With these codes, a node has not executed the request.
@@ -438,6 +442,19 @@ class _Connect(connect):
         return exc
 
 
+class _Connection(ClientConnection):
+    """Offers replies to `take_reply` as they arrive. The way through `recv` costs another iteration of the event loop."""
+
+    def __init__(self, take_reply: Callable[[dict[str, Any]], bool], *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._take_reply = take_reply
+
+    def process_event(self, event: Any) -> None:
+        is_reply = isinstance(event, Frame) and event.opcode is Opcode.TEXT and event.fin and _REPLY.match(event.data)
+        if not (is_reply and self._take_reply(json.loads(str(event.data, "utf-8")))):
+            super().process_event(event)
+
+
 class Session:
     """A WebSocket that reconnects to another node, and repeats its subscription there.
 
@@ -452,8 +469,9 @@ class Session:
         #: The node of the connection, once that is ready.
         self.node: str | None = None
         self._refs = itertools.count()
-        self._replies: dict[int, asyncio.Future[dict[str, Any] | None]] = {}
-        self._posts: set[asyncio.Future[None]] = set()
+        #: By their refs, the deadlines and the futures of the unanswered commands, oldest first.
+        self._replies: dict[int, tuple[float, asyncio.Future[dict[str, Any] | None]]] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     async def open(self, retry_timeout: float | None = None) -> dict[str, Any]:
         """Connects, and returns the confirmation. `receive` returns that too."""
@@ -469,6 +487,7 @@ class Session:
                 f"ws{node.removeprefix('http')}/ws" + (f"?{urlencode({'agent': agent})}" if agent else ""),
                 additional_headers=self._transport.headers(),
                 ssl=_tls() if node.startswith("https") else None,
+                create_connection=functools.partial(_Connection, self._take_reply),  # type: ignore[arg-type]
                 proxy=None,
                 compression=None,
                 max_size=16 << 20,
@@ -515,9 +534,7 @@ class Session:
                 continue
             try:
                 message = json.loads(await self._socket.recv())
-                if message.get("ref") in self._replies:
-                    self._resolve(message["ref"], None if message["type"] == "error" else message)
-                else:
+                if not self._take_reply(message):
                     self._received.append(message)
             except WebSocketException as error:
                 logger.info("the connection to the cluster was lost (%s); reconnecting", error)
@@ -527,8 +544,7 @@ class Session:
 
     def post(self, message: dict[str, Any]) -> None:
         """Sends a message if there is a connection. Anything that must survive one belongs in the handshake."""
-        self._posts.add(sending := asyncio.ensure_future(self._send(dump(message))))
-        sending.add_done_callback(self._posts.discard)
+        self._send(dump(message))
 
     async def request(self, command: dict[str, Any]) -> dict[str, Any] | None:
         """Sends an idempotent command, and returns its reply. Another task must be calling `receive`.
@@ -542,27 +558,43 @@ class Session:
             return None
         if self.node is None or len(frame) > LARGE_BYTES:
             return None
-        reply = self._replies[ref] = asyncio.Future[dict[str, Any] | None]()
-        timer = loop.call_later(_COMMAND_TIMEOUT, self._resolve, ref, None)
+        reply: asyncio.Future[dict[str, Any] | None] = loop.create_future()
+        self._replies[ref] = loop.time() + _COMMAND_TIMEOUT, reply
+        if self._timer is None:
+            self._expire_commands()
         try:
-            await self._send(frame)
+            self._send(frame)
             return await reply
         finally:
-            timer.cancel()
             del self._replies[ref]
 
     def may_lack_writes(self) -> bool:
         """Whether the caller has used other nodes, whose writes the node of this connection may not have yet."""
         return self._transport.nodes.has_clocks_of_others(self.node)
 
-    def _resolve(self, ref: int, reply: dict[str, Any] | None) -> None:
-        if not self._replies[ref].done():
-            self._replies[ref].set_result(reply)
+    def _expire_commands(self) -> None:
+        """One timer serves all commands, because nearly all are answered long before their deadlines."""
+        loop, self._timer = asyncio.get_running_loop(), None
+        for ref, (deadline, _) in self._replies.items():
+            if deadline > loop.time():
+                self._timer = loop.call_at(deadline, self._expire_commands)
+                return
+            self._resolve(ref, None)
 
-    async def _send(self, frame: bytes) -> None:
+    def _take_reply(self, message: dict[str, Any]) -> bool:
+        if is_awaited := message.get("ref") in self._replies:
+            self._resolve(message["ref"], None if message["type"] == "error" else message)
+        return is_awaited
+
+    def _resolve(self, ref: int, reply: dict[str, Any] | None) -> None:
+        _, future = self._replies[ref]
+        if not future.done():
+            future.set_result(reply)
+
+    def _send(self, frame: bytes) -> None:
+        """Unlike `send`, `broadcast` never waits. The buffer stays small, because each command waits for its reply."""
         if self._socket is not None and self.node is not None:
-            with contextlib.suppress(WebSocketException):
-                await self._socket.send(frame, text=True)
+            broadcast([self._socket], frame.decode())
 
     async def aclose(self) -> None:
         self._is_closed = True

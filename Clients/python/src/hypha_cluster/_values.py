@@ -25,9 +25,11 @@ Duration = float | timedelta
 
 # By default, Pydantic would turn NaN into null.
 _ANY = pydantic.TypeAdapter[Any](Any, config=pydantic.ConfigDict(ser_json_inf_nan="constants"))
+_ENCODER = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"))
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _SEQUENCES = (list, tuple, set, frozenset, deque)
 _BINARY = (bytes, bytearray, memoryview, File)
+_SIZED = (str, bytes, bytearray, memoryview)
 #: A value of a higher `weight` is converted in a thread.
 _HEAVY_BYTES = 64 << 10
 
@@ -114,12 +116,12 @@ def substitute(value: Any, replace: Callable[[Any], Any]) -> Any:
 def _own_weight(part: Any) -> int:
     if isinstance(part, File):
         part = part._source
-    return len(part) if isinstance(part, str | bytes | bytearray | memoryview) else 16
+    return len(part) if isinstance(part, _SIZED) else 16
 
 
 def weight(value: Any) -> int:
     """Roughly the bytes that a value holds in memory."""
-    return sum(map(_own_weight, _walk(value)))
+    return _own_weight(value) if type(value) in _SCALARS else sum(map(_own_weight, _walk(value)))
 
 
 async def convert(function: Callable[[Any], T], value: Any) -> T:
@@ -137,7 +139,7 @@ async def convert(function: Callable[[Any], T], value: Any) -> T:
 
 def dump(value: Any) -> bytes:
     """Serializes a value that consists of JSON's types."""
-    return json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
+    return _ENCODER.encode(value).encode()
 
 
 def encode(value: Any) -> bytes:
@@ -157,12 +159,20 @@ def refuse_iterator(value: Any) -> None:
         )
 
 
+def is_simple(value: Any) -> bool:
+    """Whether it is a scalar that certainly passes through JSON unchanged."""
+    kind = type(value)
+    return value is None or (kind in (int, bool) and value.bit_length() < 64) or (kind is str and value.isascii())
+
+
 def to_plain(value: Any) -> Any:
     """Returns a plain copy by Pydantic's rules, or raises TypeError.
 
     Pydantic has no hook for all bytes, so it serializes a copy that has unique markers in their place. A marker that does
     not come out unchanged belongs to a field with a serializer of its own, such as `Base64Bytes`, which gets its real value.
     """
+    if is_simple(value):
+        return value
     has_binary = False
     for part in _walk(value):
         refuse_iterator(part)
@@ -248,7 +258,7 @@ def from_plain(value: Any, annotation: Any, *, extra: Literal["forbid", "ignore"
     A Pydantic model follows its own configuration. Other types are strict, so that "5" is not a number, and by default a
     misspelt field is an error.
     """
-    if annotation is Any:
+    if annotation is Any or (type(value) is annotation and is_simple(value)):
         return value
     is_model = isinstance(annotation, type) and pydantic.BaseModel in annotation.__mro__
     options: dict[str, Any] = {"by_name": True} if is_model else {"by_name": True, "strict": True, "extra": extra}

@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
-from .._values import _fields, adapter, dump, from_plain, to_plain, to_stable_plain
+from .._values import _fields, adapter, dump, from_plain, is_simple, to_plain, to_stable_plain
 from ..errors import NonRetryableError
 
 T = TypeVar("T")
@@ -99,7 +99,7 @@ def _resolve(annotation: Any, module: str, local: tuple[type, ...]) -> Any:
 
 def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
     """Returns a plain value, and the metadata that `decode` needs. Raises TypeError."""
-    if value is None or type(value) in (int, bool) or (type(value) is str and value.isascii()):
+    if is_simple(value):
         return value, {}
     plain, metadata = to_plain(value), dict[str, Any]()
     try:

@@ -138,16 +138,28 @@ class Writer:
         self._sender = self.loop.create_task(self._send_all())
 
     async def _send_all(self) -> None:
-        while True:
-            with self._lock:
-                if self._is_closed or not (self._queue or self._should_collect):
-                    self.is_busy, self._sender = False, None
-                    return self._listener.review()
-                batch, collect, self._should_collect = self._next_batch(), self._should_collect, False
+        request = self._next_request()
+        while request is not None:
+            batch, collect = request
             try:
                 await self._send(batch, collect)
             except Exception as error:
                 self._listener.broken(error)
+            request = self._next_request()
+            # Last and without the lock, so that a woken thread need not wait for this one.
+            for write in batch:
+                if write.is_done and write.signal is not None:
+                    write.signal.set()
+
+    def _next_request(self) -> tuple[list[Write], bool] | None:
+        """A batch, and whether to collect outcomes. After None, the writer is idle."""
+        with self._lock:
+            if self._is_closed or not (self._queue or self._should_collect):
+                self.is_busy, self._sender = False, None
+                self._listener.review()
+                return None
+            collect, self._should_collect = self._should_collect, False
+            return self._next_batch(), collect
 
     def _next_batch(self) -> list[Write]:
         batch: list[Write] = []
@@ -200,8 +212,4 @@ class Writer:
 
     def _finish(self, write: Write) -> None:
         write.is_done = True
-        if write.signal is None:
-            self._decisions -= 1
-        else:
-            # Without the lock, and when this thread has nothing else to do.
-            self.loop.call_soon(write.signal.set)
+        self._decisions -= write.signal is None
