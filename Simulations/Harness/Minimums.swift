@@ -5,7 +5,7 @@ enum Minimums {
 
     /// The minimum counts per 1,000 random runs. They are well below the usual counts, so that only a bug in the
     /// simulator or in the node falls short of them.
-    static let per1000Seeds = general + blobs
+    static let per1000Seeds = general + blobs + journals
 
     private static let general: [Row] = [
         (.partitions, 800), (.oneWayCuts, 300), (.bridges, 300), (.crashes, 800),
@@ -27,7 +27,7 @@ enum Minimums {
         (.replicatedAcks, 40_000), (.tooFew, 25_000),
         (.tooLate, 12_000),
         (.resumes, 8_000), (.aheadResumes, 200), (.gapsReported, 50), (.overruns, 200),
-        (.drains, 50), (.journalCommits, 2_000), (.singleLineCommits, 100),
+        (.drains, 50),
         // There is no minimum for forked logs. Nearly all cloned nodes are detected before their logs diverge, so forks
         // are left to scenarios and unit tests.
         (.clones, 5),
@@ -37,6 +37,8 @@ enum Minimums {
         (.blobUploads, 500), (.detailBlobs, 100), (.blobTransfers, 1_000), (.blobRepairs, 3), (.blobRemovals, 1_000),
         (.replicatedReferences, 50), (.referencesAcrossCuts, 10), (.checkedBlobs, 200),
     ]
+    /// These also apply to a sweep of `random-journal`, where no scripted scenario contributes to them.
+    static let journals: [Row] = [(.journalCommits, 5_000), (.singleLineCommits, 100)]
     /// Sweeps with fewer seeds have no coverage requirements.
     static let fewestSeeds: UInt64 = 1_000
 

@@ -88,7 +88,8 @@ struct Sweep: Sendable {
 
     func missingCoverage(_ statistics: Statistics) -> [String] {
         guard let scenario else { return Minimums.lacking(statistics, seeds: count) }
-        return scenario.name == RandomBlobs.name ? Minimums.lacking(statistics, seeds: count, rows: Minimums.blobs) : []
+        let rows = [RandomBlobs.name: Minimums.blobs, RandomJournal.name: Minimums.journals]
+        return Minimums.lacking(statistics, seeds: count, rows: rows[scenario.name] ?? [])
     }
 
     func plan() throws(UsageError) -> [Run] {

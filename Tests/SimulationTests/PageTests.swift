@@ -88,6 +88,16 @@ struct MinimumsTests {
                 == ["insufficient coverage: 0 \(demanded[0].statistic.rawValue), at least \(least) are needed"])
     }
 
+    @Test("A sweep of random-journal reports that all commits were exempt from having a single line")
+    func journals() {
+        var statistics = Statistics()
+        statistics.add(.journalCommits, 90_000)
+        let sweep = Sweep(scenario: RandomJournal.self, count: 1_000, from: 1, jobs: 1)
+        #expect(sweep.missingCoverage(statistics).count == 1)
+        statistics.add(.singleLineCommits, 5_000)
+        #expect(sweep.missingCoverage(statistics).isEmpty)
+    }
+
     @Test("Each statistic has at most one minimum and one metric, and the main kinds of fault have a minimum")
     func table() {
         let rows = Minimums.per1000Seeds.map(\.statistic)
