@@ -10,6 +10,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
+from ._durable.pools import watch_future
 from ._durable.scope import current_scope, watch_thread
 from ._task import BaseTask, current, current_task, models_only
 from ._transport import Nodes, Transport
@@ -102,7 +103,10 @@ def _with_current_task(submit: Any) -> Any:
         if (task := current_task()) is None or (scope := current_scope.get(None)) is None:
             return submit(executor, function, *args, **kwargs)
 
+        trail = scope.inheritance()
+
         def bound() -> Any:
+            scope.engine.owners.inherit(trail)
             task_token, scope_token = current.set(task), current_scope.set(scope)
             try:
                 return function(*args, **kwargs)
@@ -111,7 +115,7 @@ def _with_current_task(submit: Any) -> Any:
                 current.reset(task_token)
 
         future = submit(executor, bound)
-        scope.engine.owners.add(future, scope.frame)
+        watch_future(future, scope)
         return future
 
     return wrapper

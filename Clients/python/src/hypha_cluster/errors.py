@@ -55,7 +55,8 @@ class ExecutionFailed(HyphaError):
 class Cancelled(BaseException):
     """The task was cancelled or has passed its deadline. Every operation without an outcome raises this, except in cleanup.
 
-    It passes through `except Exception`. `code` is `cancelled` or `deadline`.
+    It passes through `except Exception`. In async code it is also an `asyncio.CancelledError`.
+    `code` is `cancelled` or `deadline`.
     """
 
     def __init__(self, message: str = "the task was cancelled", code: str = "cancelled") -> None:

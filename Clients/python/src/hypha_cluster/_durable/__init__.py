@@ -6,6 +6,8 @@
 - `engine` holds the state of a run: its `history`, the `writer` that appends to it, the `sequencer` that delivers outcomes
   in their recorded order, and the `activity` that tells whether the function is waiting.
 - `owners` finds code that runs outside operations, and `checkpoints` deals with code that skips some.
+- `loops` watches the function's use of asyncio, whose `timers` are replayed, and whose tasks pass on a `cancellation`.
+  `pools` watches its thread pools.
 - `arguments`, `results` and `failures` convert between the application's objects and entries.
 
 A function may use any number of threads and event loops. One lock for each run guards all shared state. Operations are

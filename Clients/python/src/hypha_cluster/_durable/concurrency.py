@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal, TypeVar, overload
 
-from ..errors import Cancelled, OperationFailed
+from ..errors import Cancelled
 from .activity import State
 from .arguments import digest, shorten
 from .engine import Region
@@ -108,7 +108,7 @@ def gather(
         _retry_together(pending, errors)
         if errors and not return_exceptions:
             raise errors[0]
-        pending.scope.names.failures += [it for it in errors if isinstance(it, OperationFailed) and not pending.is_foreign]
+        pending.engine.owners.trail().failures += errors
         return tuple(job.value if job.error is None else job.error for job in jobs)
 
     return Operation(Request("marker", "gather()"), "gather", key, perform)

@@ -21,6 +21,7 @@ from .interface import Bug, Cancellation, Ending, Entry, Evicted, Failed, Hooks,
 from .owners import Owners, Place
 from .sequencer import Sequencer
 from .signals import Signal, schedule
+from .timers import Timers
 from .writer import Writer
 
 #: After a bug, a task is cancelled again if it has not unwound in this many seconds.
@@ -65,6 +66,8 @@ class Region:
     def __init__(self, is_racing: bool = False) -> None:
         self.is_racing = is_racing
         self.operations: dict[Started, None] = {}
+        #: Has an item for each of its async generators that is being closed.
+        self.closing: set[object] = set()
 
     def lose(self) -> None:
         self.is_lost = True
@@ -87,7 +90,10 @@ class Engine:
         self.owners = Owners(self.lock)
         #: The abandoned operations that wait for a timer of the function to cancel them again.
         self.expiring: dict[str, Place] = {}
-        self.sequencer = Sequencer(self.lock, self.history.outcome_positions(), self.running_code, self._overdue)
+        self.timers = Timers(self)
+        self.sequencer = Sequencer(
+            self.lock, self.history.outcome_positions(), self.running_code, self._overdue, self.timers
+        )
         #: Returns the digest of the latest checkpoint.
         self.checkpoint: Callable[[], str | None] = lambda: None
         #: By a name without its keys, a new operation that has begun while records with other keys were unreached.

@@ -7,7 +7,9 @@ was rebuilt from the record.
 from __future__ import annotations
 
 import contextlib
+import gc
 import inspect
+import sys
 import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -24,6 +26,7 @@ _PACKAGE = str(Path(__file__).parent.parent)
 #: The node's limits are twice as high. The shapes and the arguments are a part of an entry's 4 KiB of metadata.
 _MAX_MESSAGE_BYTES, _MAX_TRACEBACK_BYTES, _MAX_FIELD_BYTES, _MAX_SHAPE_BYTES = 4000, 8000, 8000, 500
 _MAX_CLASSES = 5
+_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 #: The attributes that built-in exceptions keep outside of their dictionary.
 _BUILT_IN_FIELDS = ("errno", "strerror", "filename")
 
@@ -63,6 +66,18 @@ def causes(error: BaseException, outside: BaseException | None) -> Iterator[Base
             seen.add(id(it))
             yield it
             stack += [it.__context__, it.__cause__, *members(it)]
+
+
+def release_variables(error: BaseException, outside: BaseException | None) -> None:
+    """Drops the variables of the calls that an exception has ended, so that their generators clean up now."""
+    for cause in causes(error, outside):
+        for frame, _ in traceback.walk_tb(cause.__traceback__):
+            # Clearing a suspended frame would close it. Since Python 3.11, only a frame that has ended is tracked.
+            if gc.is_tracked(frame) if sys.version_info >= (3, 11) else not frame.f_code.co_flags & _SUSPENDABLE:
+                with contextlib.suppress(RuntimeError):
+                    frame.clear()
+                    # Reading them refreshes the copy that an earlier reader has left.
+                    _ = frame.f_locals
 
 
 def format_error(error: BaseException) -> str:
@@ -114,7 +129,8 @@ def describe(error: BaseException, code: str) -> dict[str, Any]:
         text = f"{origin.operations[0]}: {origin.error['message']}" if isinstance(error, StepFailed) else text
     else:
         details = present(type=truncate(name, 100), fields=_attributes(error)[0] or None)
-    message = text if type(error) in (NonRetryableError, Cancelled) else f"{name}: {text}".removesuffix(": " * (not text))
+    is_plain = type(error) is NonRetryableError or isinstance(error, Cancelled)
+    message = text if is_plain else f"{name}: {text}".removesuffix(": " * (not text))
     ending = format_error(error).encode(errors="replace")[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
     return {"code": code, "message": truncate(message or name, _MAX_MESSAGE_BYTES), "traceback": ending} | details
 

@@ -9,13 +9,29 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from .interface import Entry
 
 WAITS = ("call", "sleep", "receive", "question")
 #: The beginning of the names of the markers that make an operator's `accept` permanent.
 ACCEPTED = "accepted@"
+#: The same for the markers that list `Firings`.
+TIMERS = "timers@"
+
+
+class Firings(NamedTuple):
+    """Timers with one label and consecutive numbers that have fired in a row."""
+
+    #: The last outcome that the function had received, and the number of operations that it had started.
+    after: str
+    operations: int
+    label: str
+    first: int
+    last: int
+
+    def is_continued_by(self, other: Firings) -> bool:
+        return other == self._replace(first=self.last + 1, last=other.last)
 
 
 @dataclass
@@ -87,6 +103,8 @@ class History:
         self.parents: set[str] = set()
         #: By name, the arguments that an operator has accepted instead of the recorded ones.
         self.accepted_arguments: dict[str, str] = {}
+        #: By the outcome that they have followed.
+        self.firings: dict[str, list[Firings]] = {}
         self._excused: set[str] = set()
         #: By name, the approvals that a fork requests again, each with its outcome in the original.
         self._originals: dict[str, Record] = {}
@@ -128,7 +146,11 @@ class History:
         elif name.startswith(ACCEPTED) and "#" not in name:
             self._excused.update(entry["value"].get("unreached", ()))
             self.accepted_arguments |= entry["value"].get("arguments", {})
+        elif name.startswith(TIMERS) and "#" not in name:
+            for firings in map(Firings._make, entry["value"]):
+                self.firings.setdefault(firings.after, []).append(firings)
         elif entry["status"] == "reset":
+            self.firings.pop(name, None)
             self.records.pop(name, None)
             self.reset.add(name)
             if status := entry.get("metadata", {}).get("original_status"):

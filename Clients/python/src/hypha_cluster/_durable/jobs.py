@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from .activity import Activity, State
+from .loops import watch_loop
 from .pending import Pending
-from .scope import Scope, current_scope, watch_tasks
+from .scope import Scope, current_scope, entering
 from .signals import Signal, current_owner
 from .threads import PooledThread
 
@@ -38,7 +39,7 @@ class Job:
         self._is_step = self.region is scope.frame.region
 
     def start(self, on_end: Callable[[Job], None]) -> None:
-        watch_tasks()
+        watch_loop()
         self._task = asyncio.ensure_future(self._run())
         self._task.add_done_callback(lambda _: self._end(on_end))
         with self.scope.engine.lock:
@@ -61,19 +62,17 @@ class Job:
             thread.release(keeps_outcome=self.region.is_detached)
 
     async def _run(self) -> None:
-        scope, value = self.scope, self._work
+        scope = self.scope
         current_scope.set(scope)
         scope.names.owner = current_owner()
         try:
             if scope.engine.is_evicted:
                 return self.discard()
-            if callable(value):
-                value = value() if self._is_async else await self._run_in_thread(value)
-            # A lambda or a decorator can hide that a function is async.
-            while inspect.isawaitable(value):
-                scope.engine.sequencer.release(scope.names.owner)
-                scope.names.owner = current_owner()
-                value = await value
+            try:
+                with entering(scope):
+                    value = await self._evaluate(self._work)
+            finally:
+                await scope.await_generators()
             if not self._is_step:
                 await scope.require_awaited()
                 scope.engine.require_reached(scope.names.path, f"has ended {scope.names.path[:-1]}")
@@ -81,12 +80,26 @@ class Job:
         except BaseException as error:
             self.error = error
 
+    async def _evaluate(self, value: Any) -> Any:
+        if callable(value):
+            value = value() if self._is_async else await self._run_in_thread(value)
+        # A lambda or a decorator can hide that a function is async.
+        while inspect.isawaitable(value):
+            self.scope.engine.sequencer.release(self.scope.names.owner)
+            self.scope.names.owner = current_owner()
+            value = await value
+        return value
+
     async def _run_in_thread(self, function: Callable[[], Any]) -> Any:
+        def call() -> Any:
+            with entering(current_scope.get()):
+                return function()
+
         signal, context = Signal(), contextvars.copy_context()
         thread = self._thread = self.scope.names.owner = PooledThread.acquire()
         with contextlib.nullcontext() if self._is_step else self._as_branch(thread, context):
-            thread.submit(lambda: context.run(function), signal.set)
             self.scope.engine.owners.add(thread, self.scope.frame)
+            thread.submit(lambda: context.run(call), signal.set)
             try:
                 while thread.outcome is None:
                     await self._wait_for_thread(signal)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ..errors import Cancelled, OperationFailed
+from .cancellation import enter_task, is_interruption
 from .failures import causes
 from .pending import Pending, Request
 from .scope import Key, Scope, current_scope, require_scope
@@ -18,24 +18,31 @@ T_co = TypeVar("T_co", covariant=True)
 
 def noting_cleanup(scope: Scope) -> Scope:
     """The scope for an operation that is created now. If an exception is propagating, the operation is cleanup."""
-    frame, error = scope.frame, sys.exc_info()[1]
-    if scope.names.failures and current_owner() is scope.names.owner:
-        # The function may have kept a failure, to raise it after its cleanup.
-        while scope.names.failures:
-            frame.note_cleanup(scope.names.failures.pop())
-    if error is None or error is frame.outer_exception:
+    frame, trail = scope.frame, scope.engine.owners.trail()
+    # The function may have kept a failure, to raise it after its cleanup.
+    failures = trail.known_failures()
+    while failures:
+        frame.note_cleanup(failures.pop())
+    if (error := scope.handled_exception(trail)) is None:
         if not scope.is_cleanup:
+            frame.progress += 1
             frame.interrupted.clear()
             frame.cancelled_steps.clear()
             frame.has_cleaned_up_interruption = False
         return scope
     frame.note_cleanup(error)
     chain = list(causes(error, frame.outer_exception))
-    is_interrupted = any(isinstance(it, asyncio.CancelledError) for it in chain)
-    if is_interrupted and not any(region.is_lost and region.is_racing for region in scope.regions):
+    if trail.handled is not None and trail.place is frame:
+        frame.note_cleanup(trail.handled)
+        chain += causes(trail.handled, frame.outer_exception)
+    is_interrupted = any(map(is_interruption, chain))
+    has_gone_on = trail.dropped_at not in (None, frame.progress)
+    if is_interrupted and not has_gone_on and not any(region.is_lost and region.is_racing for region in scope.regions):
         for outer in frame.outwards():
             outer.has_cleaned_up_interruption = True
-    if (is_interrupted and scope.is_lost) or any(isinstance(it, Cancelled) for it in chain):
+    # A cancellation reaches a generator, or the other tasks of a group, as an interruption.
+    is_cancelled = is_interruption(error) and scope.engine.cancellation is not None
+    if is_cancelled or (is_interrupted and scope.is_lost) or any(isinstance(it, Cancelled) for it in chain):
         scope = scope.shielded()
     return scope._replace(is_cleanup=True)
 
@@ -86,12 +93,15 @@ class Operation(Coroutine[Any, Any, T_co]):
         try:
             await pending.require_running()
             return await self._perform(pending)
+        except Cancelled as error:
+            if running_loop() is not None and current_owner() in pending.engine.owners:
+                enter_task(error)
+            raise
         except asyncio.CancelledError:
             pending.abandon()
             raise
         except OperationFailed as error:
-            if not pending.is_foreign:
-                pending.scope.names.failures.append(error)
+            pending.engine.owners.trail().failures.append(error)
             raise
         finally:
             pending.close()

@@ -12,6 +12,7 @@ import gc
 import threading
 import weakref
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Protocol
 
@@ -25,16 +26,51 @@ class Place(Protocol):
     is_over: bool
 
 
+@dataclass
+class Trail:
+    """The exceptions that a task or thread knows of. Its next operation may be cleanup because of them."""
+
+    #: The exception that its creator was handling, and where.
+    handled: BaseException | None = None
+    place: Place | None = None
+    #: Those since its last operation.
+    failures: list[BaseException] = field(default_factory=list)
+    failed_tasks: list[Any] = field(default_factory=list)
+    #: If it closes a generator, the progress of the frame when that was dropped.
+    dropped_at: int | None = None
+
+    def known_failures(self) -> list[BaseException]:
+        """The failure of a task that it has created counts once that is retrieved."""
+        if self.failed_tasks:
+            self.failures += [it._exception for it in self.failed_tasks if not it._log_traceback]
+            self.failed_tasks = [it for it in self.failed_tasks if it._log_traceback]
+        return self.failures
+
+
 class Owners:
     """The tasks and threads of one run, and the futures of its work in thread pools."""
 
     def __init__(self, lock: threading.RLock) -> None:
         self._lock = lock
         self._places: weakref.WeakKeyDictionary[Any, Place] = weakref.WeakKeyDictionary()
+        self._trails: weakref.WeakKeyDictionary[Any, Trail] = weakref.WeakKeyDictionary()
 
-    def add(self, owner: object, place: Place) -> None:
+    def __contains__(self, owner: object) -> bool:
+        return owner in self._places
+
+    def add(self, owner: object, place: Place, trail: Trail | None = None) -> None:
         with self._lock:
-            self._places[owner] = place
+            self._places[owner], self._trails[owner] = place, trail or Trail()
+
+    def trail(self) -> Trail:
+        """That of the caller."""
+        with self._lock:
+            return self._trails.get(owner := current_owner()) or self._trails.setdefault(owner, Trail())
+
+    def inherit(self, trail: Trail) -> None:
+        """The calling thread of a pool begins other work."""
+        with self._lock:
+            self._trails[current_owner()] = trail
 
     def remove(self, owner: object) -> None:
         with self._lock:

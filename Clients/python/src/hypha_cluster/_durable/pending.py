@@ -84,6 +84,8 @@ class Pending:
             for region in scope.regions:
                 region.operations[self] = None
                 region.starts += 1
+            if self._is_always_replayed:
+                self.engine.timers.note_operation()
 
     def close(self) -> None:
         engine = self.engine
@@ -105,6 +107,11 @@ class Pending:
     @property
     def record(self) -> Record | None:
         return self.engine.history.records.get(self.name)
+
+    @property
+    def _is_always_replayed(self) -> bool:
+        """A replay skips the operations inside a step that has ended, and the pauses between its tries."""
+        return self.scope.frame.step is None and self.name.rpartition("#")[2].isdecimal()
 
     # Waiting
 
@@ -379,6 +386,8 @@ class Pending:
             if self._is_abandoned:
                 self.interrupt()
             self.is_wait = False
+            if self._is_always_replayed:
+                self.engine.timers.note_outcome(self.name)
             if is_new:
                 self.engine.history.unreplayed.clear()
         if record.metadata.get("refused"):

@@ -10,11 +10,13 @@ from typing import Any
 
 from .._values import present
 from ..errors import BlobError, Cancelled, NonRetryableError, OperationFailed, ReplayDiverged, TaskCancelled
+from .cancellation import TaskBody
 from .control import Restart
 from .engine import Engine
 from .failures import describe, members
 from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
-from .scope import Frame, Names, Scope, current_scope, entering, watch_tasks
+from .loops import watch_loop
+from .scope import Frame, Names, Scope, current_scope, entering
 from .signals import current_owner, drive
 
 #: The most operations that a `fail` request may name.
@@ -30,6 +32,8 @@ class Run:
     It writes nothing until the function uses an operation.
     """
 
+    _is_concluding = False
+
     def __init__(
         self,
         journal: Journal,
@@ -43,6 +47,13 @@ class Run:
         engine.cancellation = cancellation
         frame = Frame(None, None, engine.region, engine.signal)
         self._scope = Scope(engine, Names("", None, False), frame, engine.activity, {}, (engine.region,))
+        engine.writer.take_marker = self._fired_timers
+
+    def _fired_timers(self) -> Entry | None:
+        """A timeout that has interrupted operations may yet fail the function, and must not fire again in a retry."""
+        frame = self._scope.frame
+        may_be_retried = frame.interrupted and not frame.has_cleaned_up_interruption
+        return None if may_be_retried or self._is_concluding else self._engine.timers.take_marker()
 
     def input(self, task_input: Any) -> Any:
         """The input of the latest restart, or else that of the task."""
@@ -121,7 +132,7 @@ class Run:
         value, error = None, None
         try:
             with entering(self._scope):
-                value = await self._in_task(function)
+                value = await TaskBody(self._in_task(function))
         except GeneratorExit:
             raise
         except BaseException as raised:
@@ -136,7 +147,7 @@ class Run:
                 self._begin()
                 returned = function()
                 # A plain decorator can hide that a function is async.
-                value = asyncio.run(self._in_task(lambda: returned)) if inspect.isawaitable(returned) else returned
+                value = asyncio.run(TaskBody(self._in_task(lambda: returned))) if inspect.isawaitable(returned) else returned
         except BaseException as raised:
             error = raised
         return drive(self._finish(value, error))
@@ -151,15 +162,17 @@ class Run:
     async def _in_task(self, function: Callable[[], Awaitable[Any]]) -> Any:
         task = asyncio.current_task()
         assert task is not None
-        watch_tasks()
+        watch_loop()
         with self._engine.lock:
             self._engine.tasks.add(task)
         try:
             self._begin()
-            return await function()
+            with entering(self._scope):
+                return await function()
         finally:
             with self._engine.lock:
                 self._engine.tasks.discard(task)
+            await self._scope.await_generators()
 
     async def _finish(self, value: Any, error: BaseException | None) -> Ending:
         engine = self._engine
@@ -186,7 +199,7 @@ class Run:
             return engine.is_evicted and not engine.region.operations and not has_tasks
 
     async def _conclude(self, value: Any, error: BaseException | None) -> Ending:
-        engine, scope = self._engine, self._scope
+        engine, scope, self._is_concluding = self._engine, self._scope, True
         # These exceptions may come from using an operation as its value.
         if error is None or type(error) in (Restart, TypeError, AttributeError, NonRetryableError):
             await scope.require_awaited()

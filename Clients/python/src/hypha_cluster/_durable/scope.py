@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextvars
 import functools
 import hashlib
@@ -10,16 +9,17 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 from uuid import UUID
 
 from .._values import truncate
-from ..errors import Cancelled, OperationFailed
+from ..errors import Cancelled
 from .activity import Activity, State
 from .engine import Engine, Region
-from .failures import causes, origin_of
+from .failures import causes, origin_of, release_variables
 from .history import has_key
 from .interface import Entry
+from .owners import Trail
 from .sequencer import SLICE
 from .signals import Signal, current_owner, settle
 
@@ -35,7 +35,7 @@ _HANDLED_IN = "_hypha_handled_in"
 
 
 @functools.lru_cache(maxsize=1024)
-def _escape(text: str) -> str:
+def escape(text: str) -> str:
     escaped = text.translate(_ESCAPES)
     if truncate(escaped, _MAX_LABEL_BYTES) == escaped:
         return escaped
@@ -55,10 +55,13 @@ class Names:
         self.owner = current_owner()
         self.counts: dict[str, int] = {}
         self.key_owners: dict[str, object] = {}
-        #: The failures that this code has received since it last created an operation.
-        self.failures: list[OperationFailed] = []
         #: The number of operations that it has tried after its eviction.
         self.refusals = 0
+
+    def count(self, label: str) -> str:
+        """Returns the next full name with this label."""
+        self.counts[label] = self.counts.get(label, 0) + 1
+        return f"{self.path}{label}#{self.counts[label]}"
 
 
 class CancelledStep(Protocol):
@@ -74,6 +77,8 @@ class Frame:
     has_operations = is_over = False
     #: It has read the checkpoint of an earlier attempt.
     may_skip = False
+    #: The number of its operations that were not cleanup.
+    progress = 0
 
     def __init__(self, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal) -> None:
         #: The step's name and the number of the try.
@@ -87,6 +92,8 @@ class Frame:
         #: The steps among those for which the cancellation may have come too late.
         self.cancelled_steps: dict[str, CancelledStep] = {}
         self.has_cleaned_up_interruption = False
+        #: Keeps the closers of its async generators alive.
+        self.closers: dict[int, object] = {}
         self._identity = object()
 
     def outwards(self) -> Iterator[Frame]:
@@ -143,17 +150,27 @@ class Scope(NamedTuple):
     def shielded(self) -> Scope:
         return self._replace(shielded_regions=len(self.regions))
 
+    def handled_exception(self, trail: Trail) -> BaseException | None:
+        """The exception that the calling code is handling in this frame, or for which its task or thread was started."""
+        if (error := sys.exc_info()[1]) is not None and error is not self.frame.outer_exception:
+            return error
+        return trail.handled if trail.place is self.frame else None
+
+    def inheritance(self) -> Trail:
+        """The trail for a task or thread that the calling code starts."""
+        trail = self.engine.owners.trail()
+        return Trail(self.handled_exception(trail), self.frame, list(trail.known_failures()), dropped_at=trail.dropped_at)
+
     def next_name(self, name: str, key: Key | None) -> str:
         if not isinstance(name, str) or not name:
             raise TypeError(f"name: expected a text, found {name!r}")
         if key is not None and not isinstance(key, Key):
             raise TypeError(f"key: expected a text, a whole number or a UUID, found {type(key).__name__}")
-        label = _escape(name) if key is None else f"{_escape(name)}:{_escape(str(key))}"
+        label = escape(name) if key is None else f"{escape(name)}:{escape(str(key))}"
         with self.engine.lock:
             if self.engine.ending is None and not self.is_detached:
                 self._check_owner(label)
-            count = self.names.counts[label] = self.names.counts.get(label, 0) + 1
-            full = f"{self.names.path}{label}#{count}"
+            full = self.names.count(label)
             self.engine.history.reach(self.names.path, full)
             self.frame.has_operations = True
         return full
@@ -196,11 +213,18 @@ class Scope(NamedTuple):
                 name,
             )
 
+    async def await_generators(self) -> None:
+        """Waits for the cleanup of the async generators that were dropped in the innermost region."""
+        if closing := self.regions[-1].closing:
+            await settle()
+            await self.outlast(lambda: bool(closing))
+
     async def wind_down(self, error: BaseException | None) -> None:
         """Ends a frame whose own tasks still have operations. Steps and calls finish, and waits are abandoned."""
         engine, frame = self.engine, self.frame
         if frame.has_operations and engine.is_concurrent:
             await settle()
+        await self.await_generators()
         while frame.region.operations and engine.ending is None and not self.is_detached:
             with engine.lock:
                 is_idle = self.activity.state is State.WAITING or not self.activity.has_busy_children
@@ -209,9 +233,10 @@ class Scope(NamedTuple):
                     frame.region.lose()
             await frame.signal.wait()
             await settle()
+            await self.await_generators()
 
     async def outlast(self, is_running: Callable[[], bool]) -> bool:
-        """Waits for threads that could not be cancelled, and returns whether they have ended."""
+        """Waits for code that cannot be cancelled, and returns whether it has ended."""
         for _ in range(int(THREAD_GRACE / SLICE)):
             if not is_running() or self.engine.is_evicted:
                 break
@@ -251,29 +276,10 @@ class entering:
     def __enter__(self) -> None:
         self._token = current_scope.set(self._scope)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if error is not None and self._scope.frame.has_operations:
+            release_variables(error, self._scope.frame.outer_exception)
         current_scope.reset(self._token)
-
-
-class _TaskFactory:
-    """Tells a run about the tasks that its function creates."""
-
-    def __init__(self, previous: Any) -> None:
-        self._previous = previous
-
-    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        task = (
-            self._previous(loop, coroutine, **options) if self._previous else asyncio.Task(coroutine, loop=loop, **options)
-        )
-        if (scope := current_scope.get(None)) is not None:
-            scope.engine.owners.add(task, scope.frame)
-        return task
-
-
-def watch_tasks() -> None:
-    loop = asyncio.get_running_loop()
-    if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
-        loop.set_task_factory(_TaskFactory(factory))
 
 
 _starters: weakref.WeakKeyDictionary[threading.Thread, weakref.ref[Engine]] = weakref.WeakKeyDictionary()
@@ -286,7 +292,7 @@ def watch_thread(thread: threading.Thread) -> None:
         return
     _starters[thread] = weakref.ref(scope.engine)
     if not thread.daemon or isinstance(getattr(target, "__self__", None), contextvars.Context):
-        scope.engine.owners.add(thread, scope.frame)
+        scope.engine.owners.add(thread, scope.frame, scope.inheritance())
 
 
 def require_scope(description: str) -> Scope:

@@ -12,6 +12,7 @@ import itertools
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from typing import Protocol
 
 from .owners import Place
 from .signals import SETTLING_ITERATIONS, Signal, settle
@@ -22,6 +23,12 @@ SLICE = 0.05
 QUIET_SLICES, MAX_SLICES = 20, 1200
 
 Wait = Callable[[float | None], Awaitable[None]]
+
+
+class RecordedTimers(Protocol):
+    @property
+    def are_due(self) -> bool: ...
+    def skip_missing(self) -> None: ...
 
 
 class Patience:
@@ -58,8 +65,9 @@ class Sequencer:
         positions: Iterable[int],
         running: Callable[[], list[Place]],
         on_overdue: Callable[[int], None],
+        timers: RecordedTimers,
     ) -> None:
-        self._lock, self._running, self._on_overdue = lock, running, on_overdue
+        self._lock, self._running, self._on_overdue, self._timers = lock, running, on_overdue, timers
         #: The positions of the outcomes that are still to be delivered. The deque may have delivered ones too.
         self._expected = set(positions)
         self._ascending = collections.deque(sorted(self._expected))
@@ -79,11 +87,17 @@ class Sequencer:
 
     def take_turn(self, position: int, owner: object) -> bool:
         """The shortcut for sequential code. If it returns false, use `turn`."""
-        if self._queue or owner is not self._last_owner or self.expects_before(position):
+        if self._queue or owner is not self._last_owner or self.expects_before(position) or self._timers.are_due:
             return False
         self._deliver(owner)
         self._expected.discard(position)
         return True
+
+    def note_timer(self, is_replayed: bool) -> None:
+        """Lets the code that a timer wakes act before the next outcome."""
+        self.deliveries += is_replayed
+        self._last_owner = None
+        self._wake_first()
 
     def _deliver(self, owner: object) -> None:
         self.deliveries += 1
@@ -119,11 +133,12 @@ class Sequencer:
                 if is_first and patience.slices >= QUIET_SLICES:
                     # It has its outcome, and may be waiting for a lock that the next receiver holds.
                     self._holder = None
+                    self._timers.skip_missing()
                 if is_first and patience.is_over and self.expects_before(place[0]):
                     if not patience.is_quiet:
                         self._on_overdue(self._ascending[0])
                     self._expected = {it for it in self._expected if it >= place[0]}
-                if is_first and self._holder is None and not self.expects_before(place[0]):
+                if is_first and self._holder is None and not self._timers.are_due and not self.expects_before(place[0]):
                     return
             await (patience.spend(wait) if is_first else wait(None))
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
 from .._loop import call_soon
+from .cancellation import TaskBody
 
 T = TypeVar("T")
 
@@ -119,6 +120,6 @@ async def on_loop(coroutine: Coroutine[Any, Any, T]) -> T:
         return await coroutine
     _parked[owner := id(current_owner())] = Signal()
     try:
-        return asyncio.run(coroutine)
+        return asyncio.run(TaskBody(coroutine))
     finally:
         _parked.pop(owner, None)

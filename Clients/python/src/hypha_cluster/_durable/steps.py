@@ -19,6 +19,7 @@ from ..errors import NonRetryableError, OperationFailed, RetryAfter
 from . import failures, results
 from .activity import State
 from .arguments import Invocation
+from .cancellation import is_interruption
 from .engine import Region
 from .history import Record
 from .interface import Bug, Entry, Failed
@@ -201,7 +202,7 @@ class _Step:
             return remaining
 
         await group.run(check=check_timeout)
-        if isinstance(job.error, asyncio.CancelledError):
+        if is_interruption(job.error):
             await self._pending.require_running()
             if self._pending.scope.is_lost:
                 self._pending.interrupt()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -47,6 +47,8 @@ class Writer:
         self._queue: collections.deque[Write] = collections.deque()
         self._held: list[Write] = []
         self._deferred: list[Entry] = []
+        #: Returns a decision that keeps growing, and is stored only when something could depend on it.
+        self.take_marker: Callable[[], Entry | None] = lambda: None
         self._decisions = 0
         #: After a refusal, this many entries are sent one by one.
         self._suspects = 0
@@ -67,12 +69,17 @@ class Writer:
 
     def prepare(self, entry: Entry | None, signal: Signal | None) -> Write:
         """Like `append`, for a caller that calls `start` without the lock. The woken thread then need not wait for it."""
+        self._defer_marker()
         self._enqueue_deferred()
         return self._enqueue(entry, signal)
 
     def defer(self, decision: Entry) -> None:
         """Adds a decision to the next request. It is dropped if the run ends without one."""
         self._deferred.append(decision)
+
+    def _defer_marker(self) -> None:
+        if (marker := self.take_marker()) is not None:
+            self.defer(marker)
 
     def drop_deferred(self) -> None:
         self._deferred.clear()
@@ -93,6 +100,7 @@ class Writer:
 
     def barrier(self, signal: Signal) -> Write | None:
         """The write after which a step may begin; None if it may begin now."""
+        self._defer_marker()
         if self._decisions or self._deferred or not self._has_begun:
             return self.append(None, signal)
         if self._is_confirmed and self._journal.is_claimed():
