@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import gc
 import threading
 import time
 from concurrent import futures
@@ -216,6 +217,19 @@ def test_the_generator_of_a_loser_cleans_up():
 
     (execution := Execution()).replayed(lambda: race(loser, winner).result())
     assert refunds(execution) == ["completed"]
+
+
+def test_a_forgotten_generator_does_not_run_in_another_execution(monkeypatch):
+    def collect():
+        cycles.clear()
+        gc.collect()
+
+    cycles, errors = [[plain_rentals()]], []
+    cycles[0].append(cycles[0])
+    monkeypatch.setattr("sys.unraisablehook", lambda it: errors.append(str(it.exc_value)))
+    Execution().value(lambda: next(cycles[0][0]))
+    (other := Execution()).value(collect)
+    assert not other.begun and "use contextlib.closing" in str(errors)
 
 
 # Timers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import gc
 import hashlib
 import sys
 import threading
@@ -295,7 +296,21 @@ def watch_thread(thread: threading.Thread) -> None:
         scope.engine.owners.add(thread, scope.frame, scope.inheritance())
 
 
+class _Collector:
+    """The garbage collector runs `finally` blocks in the context of whichever function it has interrupted."""
+
+    thread: int | None = None
+
+    def __call__(self, phase: str, _: object) -> None:
+        self.thread = threading.get_ident() if phase == "start" else None
+
+
+gc.callbacks.append(_collector := _Collector())
+
+
 def require_scope(description: str) -> Scope:
+    if _collector.thread == threading.get_ident():
+        raise RuntimeError(f"{description} cannot run in the garbage collector; use contextlib.closing for its generator")
     if (scope := current_scope.get(None)) is None:
         if (starter := _starters.get(threading.current_thread())) and (engine := starter()) and engine.ending is None:
             engine.stop(
