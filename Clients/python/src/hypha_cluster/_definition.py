@@ -18,7 +18,17 @@ from uuid import UUID
 
 import pydantic
 
-from ._values import Duration, adapter, check_round_trip, from_plain, present, time_limit_ms, to_plain, to_stable_plain
+from ._values import (
+    Duration,
+    adapter,
+    check_round_trip,
+    from_plain,
+    present,
+    time_limit_ms,
+    to_faithful_plain,
+    to_plain,
+    to_stable_plain,
+)
 from .errors import NonRetryableError
 
 In = TypeVar("In")
@@ -46,7 +56,7 @@ class Target(Generic[In, Out]):
         return {self._kind: self.name, "input": "{{input}}"}
 
     def _encode_input(self, value: Any) -> Any:
-        return to_stable_plain(value)
+        return to_faithful_plain(value)
 
     def _output_type(self) -> Any:
         return self._returns

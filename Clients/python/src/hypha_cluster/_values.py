@@ -9,7 +9,7 @@ import math
 import secrets
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Literal, TypeVar
 from urllib.parse import quote
 
@@ -32,6 +32,7 @@ _BINARY = (bytes, bytearray, memoryview, File)
 _SIZED = (str, bytes, bytearray, memoryview)
 #: A value of a higher `weight` is converted in a thread.
 _HEAVY_BYTES = 64 << 10
+_ALTERED = "would change on its way through JSON; pass it as a plain value"
 
 
 def seconds(duration: Duration) -> float:
@@ -333,8 +334,43 @@ def _contains(whole: Any, part: Any) -> bool:
     return bool(whole == part)
 
 
+def is_altered(value: Any, copy: Any) -> bool:
+    """Whether a copy through JSON differs by more than a conversion. This does not look at elements and fields."""
+    if value is None or copy is None:
+        return value is not copy
+    if isinstance(value, dict):
+        # A TypedDict may drop the keys that it does not know.
+        return isinstance(copy, dict) and (len(copy) > len(value) or bool(value) != bool(copy))
+    if isinstance(value, _SEQUENCES):
+        return type(value) is type(copy) and len(value) != len(copy)
+    if isinstance(value, datetime) and isinstance(copy, datetime):
+        return value.replace(tzinfo=None) != copy.replace(tzinfo=None) and value != copy
+    if isinstance(value, pydantic.BaseModel) and isinstance(copy, pydantic.BaseModel):
+        # Libraries attach diagnostics to private attributes that are otherwise None or empty.
+        own, others = value.__pydantic_private__ or {}, copy.__pydantic_private__ or {}
+        return any(isinstance(it, str | int | float) and own.get(name, it) != it for name, it in others.items())
+    kinds = {type(value), type(copy)}
+    return (kinds == {str} or kinds <= {int, float, bool}) and bool(value != copy)
+
+
+def to_faithful_plain(value: Any) -> Any:
+    """Like `to_stable_plain`, for a receiver whose type is unknown. It probably has the classes of the sender."""
+    plain, stack = to_stable_plain(value), [value]
+    while stack:
+        if type(part := stack.pop()) in _SCALARS or isinstance(part, _BINARY):
+            continue
+        if _fields(part):
+            with contextlib.suppress(ValueError, pydantic.PydanticUserError):
+                check_round_trip(part, from_plain(to_plain(part), type(part)))
+        else:
+            stack += _children(part)
+    return plain
+
+
 def check_round_trip(value: Any, copy: Any, path: str = "the value") -> None:
     """Raises TypeError if a value differs from its copy through JSON, as a secret or an ambiguous union would."""
+    if is_altered(value, copy):
+        raise TypeError(f"{path} {_ALTERED}")
     if isinstance(copy, pydantic.BaseModel) or dataclasses.is_dataclass(copy):
         if isinstance(value, dict):
             return
@@ -351,8 +387,8 @@ def check_round_trip(value: Any, copy: Any, path: str = "the value") -> None:
     elif isinstance(value, dict) and isinstance(copy, dict):
         for key in value.keys() & copy.keys():
             check_round_trip(value[key], copy[key], path)
-    elif (type(value) is type(copy) or value is None or copy is None) and value != copy:
-        raise TypeError(f"{path} would change on its way through JSON; pass it as a plain value")
+    elif type(value) is type(copy) and value != copy:
+        raise TypeError(f"{path} {_ALTERED}")
 
 
 @functools.lru_cache(maxsize=1024)

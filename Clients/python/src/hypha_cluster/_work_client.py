@@ -12,7 +12,7 @@ from ._definition import Definition, Target
 from ._loading import Loader
 from ._packing import LARGE_BYTES
 from ._transport import logger
-from ._values import Duration, convert, milliseconds, present, segment, to_stable_plain, truncate
+from ._values import Duration, convert, milliseconds, present, segment, to_faithful_plain, to_stable_plain, truncate
 from .errors import ExecutionFailed, NonRetryableError, NotFound
 from .models import (
     Approval,
@@ -34,7 +34,7 @@ def _instant(time: datetime | None) -> int | None:
 
 
 def _message(data: Any, topic: str | None, id: str | None) -> dict[str, Any]:
-    return {"data": data, "id": id or random_id()} | present(topic=topic)
+    return {"data": to_faithful_plain(data), "id": id or random_id()} | present(topic=topic)
 
 
 class WorkClient(BaseClient):

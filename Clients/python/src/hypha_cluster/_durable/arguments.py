@@ -1,7 +1,7 @@
 """Digests of arguments. They are the same in every process for equal values, and differ for Ann's row and Bob's.
 
-Data is compared in full. Any other object, such as a row of an ORM or an HTTP client, is compared by its class and the data
-in its public attributes, but not by the further objects that it refers to.
+Data is compared in full. Any other object, such as a row of an ORM or an HTTP client, is compared by its class, the data
+in its public attributes, and the values that it was created from.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import itertools
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence, Set
-from types import CellType, CodeType
+from types import CellType, CodeType, FrameType
 from typing import Any
 
 import pydantic
@@ -25,9 +25,9 @@ import pydantic
 from .._definition import Target
 from .._file import File
 from .._values import truncate
+from . import objects, usage
 from .results import SCALARS, STANDARD_VALUES, fields_of, return_type
 
-_PACKAGE = __name__.partition(".")[0] + "."
 _ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
 _MAX_PREVIEW_BYTES = 256
 #: The most captured variables whose digests are recorded.
@@ -98,9 +98,11 @@ def _canonical_object(value: Any, inner: Callable[..., Any]) -> Any:
         return str(value)
     if isinstance(value, functools.partial):
         return inner([value.func, value.args, value.keywords])
+    if inspect.ismethod(value):
+        return f"<{value.__name__} {_identity(value)}>"
     if inspect.isroutine(value) or inspect.isclass(value) or inspect.ismodule(value):
         return f"<{value.__name__}>"
-    if kind.__module__.startswith(_PACKAGE) or hasattr(kind, "get_secret_value"):
+    if kind.__module__.startswith(objects.PACKAGE) or hasattr(kind, "get_secret_value"):
         return f"<{kind.__name__}>"
     if hasattr(kind, "__array__"):
         return inner(value.__array__().tolist())
@@ -110,20 +112,21 @@ def _canonical_object(value: Any, inner: Callable[..., Any]) -> Any:
     return f"<{kind.__name__} {digest(inner(_state(value), opens_objects=False))[:12]}>"
 
 
+def _identity(value: Any) -> str:
+    return digest(objects.sketch(value, objects.identifying_parts))[:12]
+
+
 def _state(value: Any) -> Any:
-    kind = type(value)
-    slots = (name for base in kind.__mro__ for name, it in vars(base).items() if inspect.ismemberdescriptor(it))
-    attributes = {name: getattr(value, name, None) for name in slots} if hasattr(kind, "__slots__") else {}
-    attributes |= getattr(value, "__dict__", {})
+    kind, attributes = type(value), objects.attributes_of(value)
+    given = {name: _identity(it) for name, it in objects.identifying_parts(value).items() if name.startswith("_")}
     if public := {name: it for name, it in attributes.items() if not name.startswith("_")}:
-        if hasattr(kind, "__enter__") or hasattr(kind, "__aenter__"):
-            # A client, a session or a connection has counters, descriptors and pools.
-            return {name: it for name, it in public.items() if isinstance(it, str) or name.rpartition("_")[2] == "id"}
-        return public
+        return given | {
+            name: it for name, it in public.items() if not objects.is_client(value) or objects.is_label(name, it)
+        }
     # By convention, a repr in angle brackets does not describe a value.
     if not (text := repr(value)).startswith("<"):
         return _ADDRESS.sub("", text)
-    return {name: it for name, it in attributes.items() if isinstance(getattr(kind, name[1:], None), property)}
+    return given | {name: it for name, it in attributes.items() if isinstance(getattr(kind, name[1:], None), property)}
 
 
 _signatures: dict[tuple[CodeType, bool], inspect.Signature] = {}
@@ -160,8 +163,7 @@ def _is_private(name: str, code: CodeType, caller: CodeType) -> bool:
     uses = [(source, it) for source, it in pairs if it.opname.endswith("_DEREF") and it.argval == name]
     if name in caller.co_varnames or len(uses) != 1 or uses[0][1].opname != "STORE_DEREF" or uses[0][1].is_jump_target:
         return False
-    source = uses[0][0]
-    return source.opname in ("LOAD_CONST", "LOAD_SMALL_INT") or (source.opname.startswith("BUILD_") and not source.arg)
+    return usage.is_constant(uses[0][0])
 
 
 def _attribute_digests(value: Any) -> dict[str, str]:
@@ -181,13 +183,15 @@ class Changes:
         self.attributes: set[tuple[type, str]] = set()
         #: By id, the variables that only their step can see. No further step may use them.
         self.cells: dict[int, CellType] = {}
+        #: By id, the function's own objects, each with its changed attributes and the code that has changed them.
+        self.objects: dict[int, tuple[Any, dict[str, CodeType]]] = {}
 
 
 class Invocation:
     """A step's function with its arguments. Raises TypeError if they do not fit, before the step has a record."""
 
     def __init__(
-        self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any], caller: CodeType
+        self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any], caller: FrameType
     ) -> None:
         if not callable(function):
             raise TypeError(
@@ -208,13 +212,46 @@ class Invocation:
         is_exact = inspect.isfunction(function) and not kwargs and _takes_exactly(function.__code__, len(args))
         if not is_exact and (signature := _signature(function)) is not None:
             self._bind(signature)
-        self._caller = caller
+        self._caller = caller.f_code
+        self._code: CodeType | None = getattr(inspect.unwrap(code), "__code__", None)
         self._cells: dict[str, CellType] = {}
         if inspect.isfunction(function) and function.__closure__:
             self._cells = dict(zip(function.__code__.co_freevars, function.__closure__, strict=True))
         self._variables = self._captured() if self._is_compared else {}
         #: By id, the objects that are compared attribute by attribute, each with a label and the digests.
         self._objects: dict[int, tuple[Any, str, dict[str, str]]] = {}
+        #: By label, the values that a replay creates anew, without the changes of this step.
+        self._own: dict[str, Any] = {}
+        #: By label, the digests that tell this method's object, or this closure, from others.
+        self._identity: dict[str, str] = {}
+        self._callers: list[CodeType] = []
+        if self._is_compared:
+            self._find_owners(caller)
+
+    def _find_owners(self, caller: FrameType) -> None:
+        function = self._function
+        is_method = inspect.isroutine(function) and not inspect.isfunction(function)
+        receiver = getattr(function, "__self__", None) if is_method else function
+        if inspect.isfunction(receiver) and (not self._cells or receiver.__code__ in self._caller.co_consts):
+            receiver = None
+        values = {f"argument {number}": it for number, it in enumerate(self._args, 1)} | self._kwargs | self._variables
+        values = {"self": receiver} | values
+        if not (values := {label: it for label, it in values.items() if type(it) not in SCALARS}):
+            return
+        frames = list(objects.callers(caller))
+        is_own, self._callers = objects.ownership(frames), [it.f_code for it in frames]
+        self._own = {label: it for label, it in values.items() if is_own.get(id(it)) and not objects.is_opaque(it)}
+        if isinstance(receiver, (str, *STANDARD_VALUES)):
+            self._identity = {"self": _identity(receiver)}
+        elif receiver is not None:
+            prefix = "" if inspect.isfunction(receiver) else "self."
+            parts = sorted(objects.identifying_parts(receiver).items())[:_MAX_CAPTURED]
+            if not is_own.get(id(receiver), True):
+                # The configuration of a global service may change.
+                parts = [(name, it) for name, it in parts if name == "id" or (fields_of(receiver) and isinstance(it, str))]
+            self._identity = {
+                prefix + name: _identity(it) for name, it in parts if type(it) in SCALARS or is_own.get(id(it), True)
+            }
 
     def _bind(self, signature: inspect.Signature) -> None:
         for option in self._options.keys() & signature.parameters.keys():
@@ -231,14 +268,8 @@ class Invocation:
             self._args, self._kwargs = bound.args, bound.kwargs
 
     def _captured(self) -> dict[str, Any]:
-        """The arguments in disguise, as in `step(row.pay)` and `step(lambda: pay(row))`."""
+        """The arguments in disguise, as in `step(lambda: pay(row))`."""
         function, caller = self._function, self._caller
-        if inspect.ismethod(function):
-            # Most objects with methods are services whose state changes, so only an identity counts.
-            owner: Any = function.__self__
-            texts = {name: it for name, it in (fields_of(owner) or {}).items() if isinstance(it, str)}
-            identity = inspect.getattr_static(owner, "id", None) is not None and not inspect.isclass(owner)
-            return {"self": _sorted_json(canonical(owner.id if identity else texts, False))} if identity or texts else {}
         if not inspect.isfunction(function) or function.__code__ not in caller.co_consts:
             return {}
         code = function.__code__
@@ -266,7 +297,7 @@ class Invocation:
         self._find_objects()
         forms = list(map(self._form, self._args))
         forms += [{name: self._form(it) for name, it in self._kwargs.items()}] if self._kwargs else []
-        captured = {name: digest(self._form(it))[:12] for name, it in self._variables.items()}
+        captured = self._identity | {name: digest(self._form(it))[:12] for name, it in self._variables.items()}
         for _, label, digests in self._objects.values():
             captured |= {f"{label}.{attribute}": it for attribute, it in digests.items()}
         return digest(forms), preview(name, forms), captured
@@ -288,7 +319,33 @@ class Invocation:
             after = _attribute_digests(value)
             changes.attributes.update((type(value), name) for name in before if before[name] != after.get(name))
             labels += [f"{label}.{name}" for name in before if (type(value), name) in changes.attributes]
+        for label, value in self._own.items():
+            labels += [f"{label}.{name}" for name in changes.objects.get(id(value), (None, ()))[1]]
         return labels
+
+    def snapshots(self) -> dict[str, Any]:
+        return {label: objects.snapshot(it) for label, it in self._own.items()}
+
+    def changed_attributes(self, snapshots: dict[str, Any]) -> list[str]:
+        changed = ((label, objects.changed_attributes(self._own[label], it)) for label, it in snapshots.items())
+        return [f"{label}.{name}" for label, names in changed for name in names][:_MAX_ATTRIBUTES]
+
+    def note_attributes(self, labels: Sequence[str], changes: Changes) -> str | None:
+        """Notes the attributes that this step has changed, and describes one on which its callers depend."""
+        for label, _, name in (it.partition(".") for it in labels):
+            if (value := self._own.get(label)) is not None and self._code is not None:
+                changes.objects.setdefault(id(value), (value, {}))[1][name] = self._code
+                if any(usage.caller_depends(it, value.__class__, name, self._code) for it in self._callers):
+                    return f"`{type(value).__name__}.{name}`"
+        return None
+
+    def stale_attribute(self, changes: Changes) -> str | None:
+        """Describes an attribute on which this step depends, and which an earlier one has changed."""
+        for value, writers in filter(None, (changes.objects.get(id(it)) for it in self._own.values())):
+            for name, writer in list(writers.items()):
+                if self._code is not None and usage.step_depends(self._code, value.__class__, name, writer):
+                    return f"`{type(value).__name__}.{name}`, which {writer.co_name} has changed"
+        return None
 
     def stale_variable(self, changes: Changes) -> str | None:
         """Describes a captured variable that does not have the intended value when the step starts."""
@@ -301,7 +358,7 @@ class Invocation:
 
     def change_since(self, before: dict[str, str]) -> str | None:
         after = self.mutable_state()
-        return min((it for it in before if before[it] != after.get(it)), key=self._is_private, default=None)
+        return min((it for it in after if after[it] != before.get(it)), key=self._is_private, default=None)
 
     def _is_private(self, label: str) -> bool:
         name = label.strip("`")
@@ -327,4 +384,10 @@ class Invocation:
             # The caller may assign to its variables while the step runs.
             variables |= {name: it for name, it in self._variables.items() if name not in _assigned(self._function.__code__)}
         values |= {f"`{name}`": it for name, it in (self._kwargs | variables).items()}
-        return {label: digest(canonical(it, False)) for label, it in values.items()}
+        state = {label: digest(canonical(it, False)) for label, it in values.items()}
+        if isinstance(receiver := self._own.get("self"), list | dict | set):
+            state[f"its {type(receiver).__name__}"] = digest(objects.sketch(receiver, fields_of))
+        for label, value in self._own.items():
+            if writes := objects.unsaved_writes(value):
+                state[f"the unsaved content of a {type(value).__name__} ({label})"] = str(writes)
+        return state

@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
-from .._values import to_stable_plain
 from .operation import Operation
 from .pending import Pending, Request
 from .scope import Key, Names, entering, require_scope
@@ -79,7 +78,7 @@ class Restart(BaseException):
 
 def restart(input: Any = None) -> Operation[NoReturn]:
     """Runs the function again with this input and an empty journal, under the same id. Unread messages stay."""
-    plain = to_stable_plain(input)
+    plain = require_scope("restart()").engine.settings.encode_input(input)
 
     async def perform(pending: Pending) -> NoReturn:
         if pending.is_foreign or pending.scope.frame.step is not None:

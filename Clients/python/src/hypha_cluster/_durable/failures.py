@@ -7,6 +7,7 @@ was rebuilt from the record.
 from __future__ import annotations
 
 import contextlib
+import dis
 import gc
 import inspect
 import sys
@@ -14,7 +15,9 @@ import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
+
+import httpx
 
 from .._values import dump, present, truncate
 from ..errors import Cancelled, NonRetryableError, OperationFailed, StepFailed
@@ -29,6 +32,9 @@ _MAX_CLASSES = 5
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 #: The attributes that built-in exceptions keep outside of their dictionary.
 _BUILT_IN_FIELDS = ("errno", "strerror", "filename")
+#: The recorded headers of an exception's HTTP response. Others may be credentials.
+_HEADERS = ("content-type", "retry-after")
+_MAX_HIDDEN = 8
 
 
 @dataclass
@@ -68,6 +74,28 @@ def causes(error: BaseException, outside: BaseException | None) -> Iterator[Base
             stack += [it.__context__, it.__cause__, *members(it)]
 
 
+def failed_operation(error: BaseException) -> OperationFailed | None:
+    """The failure that an exception is, or that a handler has deliberately replaced by it."""
+    seen = set()
+    while not isinstance(error, OperationFailed):
+        seen.add(id(error))
+        if (cause := error.__cause__ or _replaced(error)) is None or id(cause) in seen:
+            return None
+        error = members(cause)[0]
+    return error
+
+
+def _replaced(error: BaseException) -> BaseException | None:
+    """The exception whose handler has raised this one with a `raise` statement, and not through a mistake."""
+    handled, last = error.__context__, error.__traceback__
+    if handled is None or handled.__traceback__ is None or last is None or isinstance(error, AssertionError):
+        return None
+    while last.tb_next is not None:
+        last = last.tb_next
+    is_deliberate = dis.opname[last.tb_frame.f_code.co_code[last.tb_lasti]] == "RAISE_VARARGS"
+    return handled if is_deliberate and last.tb_frame is handled.__traceback__.tb_frame else None
+
+
 def release_variables(error: BaseException, outside: BaseException | None) -> None:
     """Drops the variables of the calls that an exception has ended, so that their generators clean up now."""
     for cause in causes(error, outside):
@@ -105,6 +133,20 @@ def _text(error: BaseException) -> str:
         return "its message cannot be read"
 
 
+def _encode_attribute(value: Any) -> tuple[Any, dict[str, Any]]:
+    """Handlers commonly look at the response in an exception of httpx, requests or an SDK that uses them."""
+    if results.class_name(type(value)) not in ("httpx:Response", "requests.models:Response"):
+        return results.encode(value, Any)
+    plain = {"status_code": value.status_code, "headers": present(**{it: value.headers.get(it) for it in _HEADERS})}
+    with contextlib.suppress(httpx.ResponseNotRead):
+        plain["text"] = truncate(value.text, _MAX_MESSAGE_BYTES // 2)
+    return plain, {"response": True}
+
+
+def _decode_attribute(plain: Any, shape: dict[str, Any]) -> Any:
+    return httpx.Response(**plain) if shape.get("response") else results.decode(plain, shape, Any)
+
+
 def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     """The public attributes that have a small JSON form, and the metadata that restores their types."""
     given = present(**{name: getattr(error, name) for name in _BUILT_IN_FIELDS}) if isinstance(error, OSError) else {}
@@ -114,7 +156,7 @@ def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     fields, shapes = dict[str, Any](), dict[str, Any]()
     for name, value in given.items():
         with contextlib.suppress(Exception):
-            plain, shape = results.encode(value, Any)
+            plain, shape = _encode_attribute(value)
             if len(dump([fields, name, plain])) <= _MAX_FIELD_BYTES and len(dump([shapes, shape])) <= _MAX_SHAPE_BYTES:
                 fields[name] = plain
                 shapes |= {name: shape} if shape else {}
@@ -129,6 +171,8 @@ def describe(error: BaseException, code: str) -> dict[str, Any]:
         text = f"{origin.operations[0]}: {origin.error['message']}" if isinstance(error, StepFailed) else text
     else:
         details = present(type=truncate(name, 100), fields=_attributes(error)[0] or None)
+        if (failure := failed_operation(error)) is not None and (origin := origin_of(failure)) is not None:
+            details["step"] = origin.operations[0]
     is_plain = type(error) is NonRetryableError or isinstance(error, Cancelled)
     message = text if is_plain else f"{name}: {text}".removesuffix(": " * (not text))
     ending = format_error(error).encode(errors="replace")[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
@@ -139,7 +183,10 @@ def blueprint(error: Exception) -> dict[str, Any]:
     """The metadata from which `step_failure` rebuilds an exception."""
     bases = (it for it in type(error).__mro__ if issubclass(it, Exception) and not issubclass(it, StepFailed))
     classes = [results.class_name(it) for it in bases if it not in StepFailed.__mro__]
-    return present(classes=classes[:_MAX_CLASSES], shapes=_attributes(error)[1] or None)
+    fields, shapes = _attributes(error)
+    # A default of the class must not pass for a value that was not recorded.
+    hidden = [it for it in vars(error) if it not in fields and not it.startswith("_") and hasattr(type(error), it)]
+    return present(classes=classes[:_MAX_CLASSES], shapes=shapes or None, hidden=hidden[:_MAX_HIDDEN] or None)
 
 
 class _RecordedTraceback(Exception):
@@ -149,13 +196,15 @@ class _RecordedTraceback(Exception):
 def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> StepFailed:
     failure = _instantiate(metadata.get("classes", ()))
     vars(failure).update(vars(OperationFailed(step, error)))
+    for hidden in metadata.get("hidden", ()) - vars(failure).keys():
+        setattr(type(failure), hidden, property())
     name, message = error.get("type"), error["message"]
     text = vars(failure)["_text"] = "" if message == name else message.removeprefix(f"{name}: ")
     object.__setattr__(failure, "args", (text,) if text else ())
     for field, plain in error.get("fields", {}).items():
         with contextlib.suppress(AttributeError, TypeError, ValueError):
             if not field.startswith("_"):
-                object.__setattr__(failure, field, results.decode(plain, metadata.get("shapes", {}).get(field, {}), Any))
+                object.__setattr__(failure, field, _decode_attribute(plain, metadata.get("shapes", {}).get(field, {})))
     object.__setattr__(failure, "__cause__", _RecordedTraceback(f"in {step}\n{error.get('traceback', message)}"))
     return with_origin(failure, Origin(error, [step, *metadata.get("causes", ())], metadata.get("cleaned_up", False)))
 
@@ -186,5 +235,11 @@ def _failure_class(bases: tuple[type, ...]) -> type[StepFailed]:
     def text(self: StepFailed) -> str:
         return str(vars(self)["_text"])
 
+    def missing(self: StepFailed, name: str) -> NoReturn:
+        raise AttributeError(
+            f"the failure of {vars(self).get('step')} has no attribute `{name}`: it is rebuilt from its record, which has "
+            "only small public attributes with a JSON form. Catch the exception inside the step, and return what you need"
+        )
+
     methods = {"__str__": text, "__repr__": lambda self: f"StepFailed({text(self)!r})", "__setattr__": object.__setattr__}
-    return type("StepFailed", (*bases, StepFailed), methods | {"__module__": StepFailed.__module__})
+    return type("StepFailed", (*bases, StepFailed), methods | {"__getattr__": missing, "__module__": StepFailed.__module__})

@@ -89,6 +89,12 @@ def _decision(status: str, value: Any) -> tuple[str, Any]:
     return status, (value["approved"], value.get("data")) if is_approval else value
 
 
+def differs_by_random_key(name: str, other: str) -> bool:
+    """Whether `name` has a key that `other` lacks, and that looks like a UUID, a random number or a time."""
+    own, others = (set(re.findall(r":([^#~]*)", it)) for it in (name, other))
+    return any(re.search(r"[0-9a-f]{8}|\d\.\d{6}", key) for key in own - others)
+
+
 class History:
     """Its user holds the run's lock."""
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from .._values import to_faithful_plain
+
 #: An entry as docs/reference/journal.md describes it. Its `input` and `value` are plain values, with `bytes` and `File`.
 Entry = dict[str, Any]
 #: Has a `code`, which is `cancelled` or `deadline`, and a `message`.
@@ -75,6 +77,8 @@ class Settings:
     is_durable: bool = True
     #: Is called after each try with the step's name, the try's number, and whether an earlier run may have begun it.
     after_try: Callable[[str, int, bool], None] = lambda *_: None
+    #: Converts the input of `restart`. Raises TypeError if the function would receive another value.
+    encode_input: Callable[[Any], Any] = to_faithful_plain
 
 
 @dataclass(frozen=True)

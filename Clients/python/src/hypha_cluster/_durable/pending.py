@@ -19,7 +19,7 @@ from ..errors import Cancelled, OperationRefused, TaskCancelled
 from .activity import Activity, State
 from .arguments import digest
 from .failures import Origin, with_origin
-from .history import Record, without_keys
+from .history import Record, differs_by_random_key, without_keys
 from .interface import Entry
 from .results import deterministic
 from .scope import Scope
@@ -265,12 +265,14 @@ class Pending:
             self.engine.new_keys.setdefault(pattern, self.name)
 
     def _twin(self) -> Record | None:
-        """An unreached record that differs from this operation only in a key."""
+        """An unreached record that differs from this operation only in a key, or in one that looks random."""
         request = self.request
         with self.engine.lock:
             for record in self.engine.history.keyed.get(without_keys(self.name), {}).values():
                 has_same_variables = record.metadata.get("captured", {}).items() <= request.captured.items()
                 if record.entry.get("arguments") == request.arguments and has_same_variables:
+                    return record
+                if self.engine.settings.is_durable and differs_by_random_key(self.name, record.name):
                     return record
         return None
 

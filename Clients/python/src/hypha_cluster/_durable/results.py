@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
-from .._values import _fields, adapter, dump, from_plain, is_simple, to_plain, to_stable_plain
+from .._values import _fields, adapter, dump, from_plain, is_altered, is_simple, to_plain, to_stable_plain
 from ..errors import NonRetryableError
 
 T = TypeVar("T")
@@ -127,14 +127,19 @@ def _is_restorable(kind: type) -> bool:
     return _is_model(kind) or issubclass(kind, (enum.Enum, *STANDARD_VALUES, *_COLLECTIONS))
 
 
-def _shape(value: Any, copy: Any) -> Shape:
+def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
     """The corrections that turn `copy`, which has been through JSON, into `value`. Raises TypeError if there are none."""
     kind, shape = type(value), dict[str, Any]()
-    if kind in SCALARS:
+    if kind in SCALARS and value == copy:
         return shape
     if type(copy) in _JSON and kind not in _JSON and _is_restorable(kind):
         shape["class"] = class_name(kind)
         copy = copy if isinstance(value, _COLLECTIONS) else _instance(kind, copy)
+    if is_altered(value, copy):
+        raise TypeError(
+            f"{place} would change on its way through JSON, which runs validators and __post_init__ again, and drops "
+            "excluded and private fields; return plain data"
+        )
     if isinstance(value, datetime):
         return shape | ({"zone": value.tzinfo.key} if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key else {})
     if isinstance(value, dict) and isinstance(copy, dict):
@@ -146,11 +151,11 @@ def _shape(value: Any, copy: Any) -> Shape:
         pairs = list(zip(range(len(copy)), value, copy, strict=False))
     elif (fields := fields_of(value)) is not None and isinstance(copy, kind):
         pairs = [(name, it, getattr(copy, name, it)) for name, it in fields.items()]
-    elif isinstance(value, list | dict) or value == copy:
+    elif kind in SCALARS or isinstance(value, list | dict) or value == copy:
         return shape
     else:
         raise TypeError(f"a {kind.__name__} would change on its way through JSON; return plain data, a dataclass or a model")
-    parts = {str(key): part for key, it, other in pairs if (part := _shape(it, other))}
+    parts = {str(key): part for key, it, other in pairs if (part := _shape(it, other, f"`{key}` of a {kind.__name__}"))}
     return shape | ({"parts": parts} if parts else {})
 
 

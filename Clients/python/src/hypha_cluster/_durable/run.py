@@ -13,7 +13,7 @@ from ..errors import BlobError, Cancelled, NonRetryableError, OperationFailed, R
 from .cancellation import TaskBody
 from .control import Restart
 from .engine import Engine
-from .failures import describe, members
+from .failures import describe, failed_operation, members
 from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
 from .loops import watch_loop
 from .scope import Frame, Names, Scope, current_scope, entering
@@ -203,7 +203,9 @@ class Run:
         # These exceptions may come from using an operation as its value.
         if error is None or type(error) in (Restart, TypeError, AttributeError, NonRetryableError):
             await scope.require_awaited()
-        is_bug = error is not None and not all(isinstance(it, (*_FINAL, Restart)) for it in members(error))
+        is_bug = error is not None and not all(
+            isinstance(it, (*_FINAL, Restart)) or failed_operation(it) for it in members(error)
+        )
         if error is not None and is_bug and not scope.frame.has_cleaned_up(error):
             await self._keep_late_results(error)
             return Bug(error, describe(error, "bug"))

@@ -15,7 +15,7 @@ from typing_extensions import TypedDict, TypeVarTuple, Unpack
 
 from .._definition import Target
 from .._values import Duration, milliseconds, present, seconds
-from ..errors import NonRetryableError, OperationFailed, RetryAfter
+from ..errors import NonRetryableError, RetryAfter
 from . import failures, results
 from .activity import State
 from .arguments import Invocation
@@ -59,6 +59,12 @@ class _Step:
         pending = self._pending
         if problem := self._invocation.stale_variable(self._engine.changes):
             self._engine.stop(f"{pending.name} {problem}", pending.name)
+        if (stale := self._invocation.stale_attribute(self._engine.changes)) and not pending.is_accepted():
+            self._engine.stop(
+                f"{pending.name} uses {stale}, but a replay would not; return the new value from that step, and set it "
+                "outside. If this step does not depend on the change, pass compare=False",
+                pending.name,
+            )
         try:
             return await self._run_tries()
         except asyncio.CancelledError:
@@ -75,7 +81,7 @@ class _Step:
     def late_result(self) -> Entry | None:
         if self._entry is None and (job := self._job) is not None:
             value, error = (job.detached and job.detached.outcome) or (job.value, job.error)
-            return None if error is not None or _is_awaitable(value) else self._success(value, None)
+            return None if error is not None or _is_awaitable(value) else self._success(value)
         return self._entry if self._entry is not None and self._entry["status"] == "completed" else None
 
     async def _run_tries(self) -> Any:
@@ -136,6 +142,7 @@ class _Step:
         started_at = _now().isoformat(timespec="milliseconds")[:-6] + "Z"
         engine, history = self._engine, self._engine.history
         before, deliveries = self._invocation.mutable_state(), engine.sequencer.deliveries
+        snapshots = self._invocation.snapshots()
         is_known = pending.name in history.reset or pending.name in history.parents
         may_repeat = history.inherited > 0 and (is_known or not engine.has_tried_step)
         try:
@@ -148,8 +155,11 @@ class _Step:
             entry = await self._failure(error, scope, number)
         else:
             # Concurrent code that has run meanwhile may have made a change.
-            is_alone = before and deliveries == engine.sequencer.deliveries
-            entry = self._success(value, self._invocation.change_since(before) if is_alone else None)
+            if (before or snapshots) and deliveries == engine.sequencer.deliveries:
+                attributes = self._invocation.changed_attributes(snapshots)
+                entry = self._success(value, changed=self._invocation.change_since(before), attributes=attributes or None)
+            else:
+                entry = self._success(value)
         engine.has_tried_step = True
         engine.settings.after_try(pending.name, number, may_repeat)
         if frame.has_operations and isinstance(self._engine.ending, Bug):
@@ -214,13 +224,13 @@ class _Step:
             raise job.error
         return job.value
 
-    def _success(self, value: Any, changed: str | None) -> Entry:
+    def _success(self, value: Any, **changes: Any) -> Entry:
         try:
             plain, metadata = results.encode(value, self._invocation.returns)
         except Exception as error:
             problem = NonRetryableError(f"{self._pending.name} has run, but its result cannot be stored: {error}")
             return self._pending.entry("failed", error=failures.describe(problem, "bug"))
-        return self._pending.entry("completed", metadata | present(changed=changed), value=plain)
+        return self._pending.entry("completed", metadata | present(**changes), value=plain)
 
     async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:
         frame = scope.frame
@@ -231,9 +241,8 @@ class _Step:
         described = failures.describe(error, code)
         has_ended = cleaned_up or await scope.reset_interrupted()
         # Another try would replay a failed operation inside the step, or skip the operations that cleanup has undone.
-        has_tries = (
-            number < policy.attempts and not cleaned_up and not isinstance(error, NonRetryableError | OperationFailed)
-        )
+        is_final = isinstance(error, NonRetryableError) or failures.failed_operation(error) is not None
+        has_tries = number < policy.attempts and not cleaned_up and not is_final
         if has_tries and not (has_ended and await scope.outlast(self.is_running)):
             described["message"] += "; it is not tried again, because its thread is still blocked. Give that call a timeout"
         elif has_tries:
@@ -258,8 +267,9 @@ class _Step:
                 await pending.require_running()
             raise failures.step_failure(record.name, error, record.metadata)
         changed = record.metadata.get("changed")
-        is_visible = changed and not self._invocation.keep_private(changed, self._engine.changes)
-        if is_visible and pending.request.arguments and not pending.is_accepted():
+        if not changed or self._invocation.keep_private(changed, self._engine.changes):
+            changed = self._invocation.note_attributes(record.metadata.get("attributes", ()), self._engine.changes)
+        if changed and pending.request.arguments and not pending.is_accepted():
             self._engine.stop(
                 f"{record.name} has changed {changed}, which a replay would not do; return the new value instead, or pass "
                 "a copy. If the function does not depend on the change, pass compare=False",
@@ -307,7 +317,7 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
     if isinstance(function, Target):
         raise TypeError(f"{function.name} runs at a worker of its own; use call({function.name}, …)")
     options = {option: kwargs.pop(option) for option in _Options.__annotations__ if option in kwargs}
-    invocation = Invocation(function, args, kwargs, options, sys._getframe(1).f_code)
+    invocation = Invocation(function, args, kwargs, options, sys._getframe(1))
     name, retry = options.get("name") or invocation.name, options.get("retry")
     if name is None:
         require_scope("step()").engine.stop("a step needs name= if its function has no name, like a lambda")
