@@ -153,7 +153,10 @@ struct ExecutionCommand: AsyncCommand {
         let traceback = failure["traceback"]?.string?.split(separator: "\n").map { String($0) } ?? []
         // The last line of a failed execution already has the message.
         guard failure["type"] != nil || run["completed_at"]?.string == nil else { return traceback }
-        return [["step", "message"].compactMap { failure[$0]?.string }.joined(separator: ": ")] + traceback
+        // The Python SDK begins its messages with the type.
+        let message = failure["message"]?.string
+        let type = failure["type"]?.string.flatMap { message?.hasPrefix($0) == true ? nil : $0 }
+        return [[failure["step"]?.string, type, message].compactMap { $0 }.joined(separator: ": ")] + traceback
     }
 
     static func show(_ run: JSONValue, _ options: ClientOptions) async {
