@@ -158,9 +158,10 @@ class WorkClient(BaseClient):
         """Like `send_message`, for a posted task."""
         await self._transport.send("POST", f"/api/tasks/{segment(id)}/messages", _message(data, topic, message_id))
 
-    async def retry_task(self, id: str) -> TaskInfo:
-        """Continues a failed task at its failed operation."""
-        return TaskInfo.model_validate(await self.request("POST", f"/api/tasks/{segment(id)}/retry"))
+    async def retry_task(self, id: str, *, accept: bool = False) -> TaskInfo:
+        """Continues a failed task at its failed operation. After a mismatch, `accept` keeps the recorded outcomes."""
+        body = {"accept": True} if accept else None
+        return TaskInfo.model_validate(await self.request("POST", f"/api/tasks/{segment(id)}/retry", body))
 
     async def cancel_task(self, id: str, *, force: bool = False) -> TaskInfo:
         """Cancels a task. A function that uses operations cleans up first, unless `force` is set."""

@@ -7,9 +7,12 @@ extension Client {
         try await request(.post, "/api/executions/\(id)/retry")
     }
 
-    /// Continues a failed task with a new set of attempts. Returns the task.
+    /// Continues a failed task with a new set of attempts, and returns it. With `accept`, it keeps outcomes that no
+    /// longer match its code.
     @discardableResult
-    public func retry(task id: String) async throws -> JSONValue { try await request(.post, "/api/tasks/\(id)/retry") }
+    public func retry(task id: String, accept: Bool = false) async throws -> JSONValue {
+        try await request(.post, "/api/tasks/\(id)/retry", body: ["accept": .bool(accept)])
+    }
 
     /// Starts a new execution that reuses the outcomes before a step or an operation. Returns the new execution.
     public func fork(execution id: String, from step: String) async throws -> JSONValue {

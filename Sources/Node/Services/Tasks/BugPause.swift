@@ -95,8 +95,8 @@ extension TaskState {
     func pauses(on report: FailureReport) -> Bool {
         // Only an execution can be resumed, and it does not wait for a step that it no longer needs.
         guard offer != nil, !isDraining else { return false }
-        // A mismatch runs no handlers, and a failed cleanup gets no further attempt.
-        return report.pause || cancellation != nil && report.error?.code == .mismatch
+        // A mismatch runs no cleanup, so a caller must not be able to handle it as a failure.
+        return report.pause || report.error?.code == .mismatch
     }
 }
 
@@ -122,11 +122,16 @@ extension TaskDecider {
     }
 }
 
+extension JournalEntry {
+    /// Makes the next replay tolerate mismatches.
+    static var acceptance: Self { JournalEntry("accept", .accept, .completed) }
+}
+
 extension Tasks {
     /// Runs at the coordinator while no agent holds the task, so that the entry cannot branch the journal.
     func carryOut(_ resumption: BugPause.Resumption, of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
         try tx.atomically { tx in
-            if resumption.accepts { try Self.append([JournalEntry("accept", .accept, .completed)], to: state, &tx) }
+            if resumption.accepts { try Self.append([.acceptance], to: state, &tx) }
             try put(TaskField.pause.set(nil), in: state, isLimited: false, &tx)
         }
     }

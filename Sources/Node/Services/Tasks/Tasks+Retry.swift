@@ -7,6 +7,15 @@ import Kit
 
 /// Continues failed tasks (`TaskRetry`).
 extension Tasks {
+    private struct RetryRequest: JSONRecord {
+        var target = Target(), accepts = false
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.target),
+            .field("accept", \.accepts, .bool, "After a mismatch, keeps the recorded outcomes. Needs `manage task`."),
+        ]
+    }
+
     static let retryRoute = Route<Self>(
         .post, "/api/tasks/{id}/retry", "Retry a failed task",
         about:
@@ -17,18 +26,20 @@ extension Tasks {
             409: "The task has not failed, has run its cleanup, is past its deadline or is a step.",
         ],
         // As in `Coordination.once`, the request is sent again while the coordinator fetches credits for the reward.
-        coordinated: Coordination { (tasks: inout Self, target: Target, tx) in
-            var coordinator = try tasks.coordinator(of: target.task, needing: [.start, .read], tx)
+        coordinated: Coordination { (tasks: inout Self, request: RetryRequest, tx) in
+            var coordinator = try tasks.coordinator(of: request.target.task, needing: [.start, .read], tx)
             coordinator.attachment = .number(Int(tx.now.milliseconds(since: tx.call.startedAt)))
             return coordinator
         } confirm: { _, _, _, _ in
             .restart
         }
-    ) { (tasks: inout Self, target: Target, tx) -> Response<TaskView> in
-        try .spending(&tasks, &tx) { try $0.retry(target.task, &$1) }
+    ) { (tasks: inout Self, request: RetryRequest, tx) -> Response<TaskView> in
+        try .spending(&tasks, &tx) { try $0.retry(request.target.task, accepts: request.accepts, &$1) }
     }
 
-    private mutating func retry(_ task: Name, _ tx: inout Transaction) throws(NodeError) -> Spent<TaskView> {
+    private mutating func retry(_ task: Name, accepts: Bool, _ tx: inout Transaction) throws(NodeError) -> Spent<
+        TaskView
+    > {
         var decider = Self.decider(of: try state(of: task, tx), decides: true, &tx)
         let (state, terms) = (decider.state, decider.state.terms)
         if let offer = state.offer {
@@ -38,6 +49,7 @@ extension Tasks {
         // A repeated request.
         if state.record.round > 0, state.record.failure == nil { return .done(.ok(view(of: state, tx))) }
         try Self.checkIsRetryable(state, tx)
+        if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
         try decider.checkMajority()
         let (document, owner) = (state.address.document, Owner(tx.documents.owner(of: state.address.document)))
         try tx.checkCapacity(forDetailsOf: owner)
@@ -46,7 +58,8 @@ extension Tasks {
             return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
         }
         if !reward.isEmpty { try tx.put(document, reward, for: owner) }
-        let stamp = try beginRound(&decider, &tx)
+        let stamp = try beginRound(&decider, accepts: accepts, &tx)
+        if accepts { tx.audit("mismatch.accepted", ["task_id": .name(task)] as JSONValue) }
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(task), in: document, isStrict: terms.strict, &tx)
         }
@@ -73,6 +86,14 @@ extension Tasks {
         for agent in state.terms.reservedFor { try tx.checkIsNotDenied(.write, .agent, agent) }
     }
 
+    /// Being the poster is not enough, because accepting could apply a recorded approval to other arguments.
+    private static func checkMayAcceptMismatch(of state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        try tx.check(.manage, .task, state.id)
+        guard state.record.failure?.failure.code == .mismatch else {
+            throw .conflict("task \(state.id.shown) has not failed with a mismatch; retry it without accept")
+        }
+    }
+
     /// Begins the new round of a step whose execution was retried. A strict claim first keeps its lease, because its
     /// agent may be cut off and still work.
     mutating func followRetry(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError) {
@@ -92,15 +113,17 @@ extension Tasks {
 
     /// Reopens a task and resets its failed operations, at its coordinator.
     @discardableResult
-    private mutating func beginRound(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError)
+    private mutating func beginRound(_ decider: inout TaskDecider, accepts: Bool = false, _ tx: inout Transaction)
+        throws(NodeError)
         -> HybridTimestamp?
     {
         let failed = decider.state.record
         let resets = failed.operationsToRetry.map(\.entry.gap)
+        let entries = accepts ? resets + [JournalEntry.acceptance] : resets
         return try tx.atomically { tx in
             let stamp = try apply(.retry, to: &decider, &tx)
             let commits = failed.line.commits(
-                adding: resets, token: decider.state.highest?.token ?? .lowest, isStrict: decider.state.terms.strict,
+                adding: entries, token: decider.state.highest?.token ?? .lowest, isStrict: decider.state.terms.strict,
                 atMs: tx.nowMs)
             for (commit, value) in commits {
                 try Self.write([.set(field: commit.field, value: value)], in: decider.state, &tx)

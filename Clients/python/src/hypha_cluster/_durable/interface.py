@@ -98,7 +98,7 @@ class Failed:
 
 @dataclass(frozen=True)
 class Bug:
-    """An unexpected exception, or a mismatch with the journal. An agent is tried again, and a workflow pauses."""
+    """An unexpected exception or a mismatch. A workflow pauses on both, and a called agent on a mismatch."""
 
     exception: BaseException
     error: dict[str, Any]

@@ -13,7 +13,7 @@ from ..errors import BlobError, Cancelled, NonRetryableError, OperationFailed, R
 from .cancellation import TaskBody
 from .control import Restart
 from .engine import Engine
-from .failures import describe, failed_operation, members
+from .failures import describe, failed_operation, members, origin_of
 from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
 from .loops import watch_loop
 from .scope import Frame, Names, Scope, current_scope, entering
@@ -220,12 +220,19 @@ class Run:
         first = members(error)[0]
         if isinstance(first, Restart):
             return await self._restart(first.input)
-        code = first.code if isinstance(first, Cancelled) else "bug" if is_bug else "failed"
+        code = first.code if isinstance(first, Cancelled) else "bug" if is_bug else self._failure_code(first)
         await self._keep_late_results(error)
         operations = scope.frame.failed_operations(error)
         operations += [name for name in scope.frame.interrupted if name in engine.history.records]
         described = describe(error if is_bug else first, code)
         return Failed(error, described, operations[:_MAX_RETRIED], scope.frame.has_cleaned_up(error))
+
+    def _failure_code(self, error: BaseException) -> str:
+        """An uncaught operation passes on its code, unless the node would take that for a statement about this function."""
+        code = origin.error.get("code") if (origin := origin_of(error)) else None
+        # After a cancellation, `deadline` would confirm that the cleanup has succeeded.
+        is_passed_on = code in ("timeout", "limit", "deleted") or (code == "deadline" and self._engine.cancellation is None)
+        return str(code) if is_passed_on else "failed"
 
     async def _keep_late_results(self, error: BaseException) -> None:
         frame = self._scope.frame
