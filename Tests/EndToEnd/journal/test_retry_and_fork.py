@@ -1,5 +1,6 @@
 """A retry continues failed work under the same ids, and a fork copies its outcomes (docs/reference/journal.md)."""
 
+import copy
 import json
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.executions import ONCE, Run
 from support.journal import Holder, attempt, begin, step
-from support.world import call, respond
+from support.world import call, respond, settle
 
 ORDER = [{"id": "charge", "agent_id": "@bank"}, {"id": "ship", "agent_id": "@post", "depends_on": ["charge"], **ONCE}]
 DOWN = {"message": "the carrier is down", "type": "ConnectionError", "traceback": "File orders.py, line 7\n  ship()"}
@@ -193,6 +194,48 @@ def test_a_retry_is_refused_after_cleanup(one, hold):
 
 
 @KINDS
+def test_a_retry_is_refused_after_the_cleanup_of_a_child(one, hold):
+    holder, hotel = hold(one), Holder(one, uuid.uuid4().hex)
+    [booking] = holder.append(begin("call", "book#1", detached=True, steps=[{"id": "call", "agent_id": hotel.agent}]))["entries"]
+    hotel.take().append(attempt(timeout_ms=60_000), step("book#1"), begin("receive", "receive#1"))
+    hotel.suspend()
+    path = fail_shipping(holder)
+    hotel.take().append(step("unbook#1", cleanup=True, shielded=True))
+    hotel.fail(error={"code": "cancelled", "message": "stopped"})
+    await_status([one], f"/api/executions/{booking['execution_id']}", "cancelled")
+    refusal = respond(one, "POST", f"{path}/retry")
+    assert refusal.status_code == 409 and "has run cleanup" in refusal.text
+    assert (f"{path}/fork" if ":" in holder.id else "post another task") in refusal.text
+
+
+def test_nothing_continues_after_cleanup_on_the_losing_side_of_a_partition(world):
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    cases = [(case, hold(ada)) for case in ("failed", "unreported", "retried", "running") for hold in (Holder.of_task, Holder.of_step)]
+    settle(nodes)
+    world.cut([ada, bob], [cyd])
+    for case, holder in cases:
+        rival = copy.copy(holder)
+        rival.node = cyd
+        rival.append(step("refund#1", cleanup=True))
+        if case != "unreported":
+            rival.fail(cleaned_up=True)
+        # This side gets the highest token.
+        for _ in range(3):
+            holder.fail(lost=True)
+            holder.take()
+        if case != "running":
+            fail_shipping(holder)
+        if case == "retried":
+            call(ada, "POST", f"{path_of(holder)}/retry")
+    world.heal()
+    settle(nodes)
+    for case, holder in cases:
+        await_status(nodes, path_of(holder), "failed")
+        refusal = respond(ada, "POST", f"{path_of(holder)}/retry")
+        assert refusal.status_code == 409 and "cleanup" in refusal.text, case
+
+
+@KINDS
 def test_a_failed_call_continues_under_the_same_task_id(one, hold):
     holder, carrier = hold(one), Holder(one, uuid.uuid4().hex)
     ship = begin("call", "ship#1", steps=[{"id": "call", "agent_id": carrier.agent}])
@@ -236,9 +279,8 @@ def test_a_retry_does_not_repeat_a_child_whose_retention_has_ended(world):
     world.elapse(600, 600, 600)
     poll(lambda: respond(node, "GET", child).status_code == 404, 30, "the child is deleted")
     holder.take().fail(retry=False, operations=["ship#1"])
-    call(node, "POST", f"{path_of(holder)}/retry")
-    holder.take().append(ship)
-    assert [outcome["error"]["code"] for outcome in holder.collect(wait_ms=0)] == ["deleted"]
+    refusal = respond(node, "POST", f"{path_of(holder)}/retry")
+    assert refusal.status_code == 409 and "was deleted" in refusal.text
 
 
 def test_a_detached_child_is_retried_by_itself(one):

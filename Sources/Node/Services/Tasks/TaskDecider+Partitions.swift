@@ -7,6 +7,7 @@ import Kit
 extension TaskDecider {
     mutating func check(_ hasRetired: Bool, into effects: inout [Effect]) {
         revokeSuperseded(into: &effects)
+        restoreFailureWithCleanup(into: &effects)
         guard cluster.decides, let claimed = state.claimed else { return }
         if hasRetired {
             reopen("\(claimed.agent.shown) has retired", into: &effects)
@@ -15,6 +16,20 @@ extension TaskDecider {
         } else if state.isAmbiguous, !state.terms.strict {
             reopenAmbiguous(into: &effects)
         }
+    }
+
+    /// Repeats a failure that another side has overruled with an attempt or a retry, if its function has cleaned up. That
+    /// side would otherwise build on operations that were undone.
+    private mutating func restoreFailureWithCleanup(into effects: inout [Effect]) {
+        guard let lost = state.claims.first(where: { $0.report?.cleanedUp == true && $0.cleanup == nil }),
+            cluster.decides, !lacksMajority, !state.status.isFinal, state.record.failure == nil,
+            state.cancellation == nil
+        else { return }
+        endPause(into: &effects)
+        var claim = decision(.failed)
+        (claim.reason, claim.isReported, claim.report, claim.journal) = (lost.reason, true, lost.report, lost.journal)
+        write(claim, into: &effects)
+        publish(.failed, lost, reason: lost.reason, isFinal: true, into: &effects)
     }
 
     /// The attempt is recorded, but does not count. A strict one first keeps its lease, because its agent may still work.

@@ -45,14 +45,30 @@ extension TaskRecord {
     }
 
     /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier
-    /// operations, whose recorded outcomes would then be false.
+    /// operations, whose recorded outcomes would then be false. The losing side of a partition counts too.
     package var hasCleanedUp: Bool {
-        if decision?.report?.cleanedUp == true { return true }
+        if claims.contains(where: { $0.report?.cleanedUp == true }) || hasSupersededCleanup { return true }
         guard let interruptedMs = cancellation?.atMs else { return false }
         // A step of an interrupted cleanup may have run without being recorded.
         guard failure?.cleanup?.status == .completed else { return true }
         return line.operations.values.contains { $0.entry.isCleanup && $0.begunMs >= interruptedMs }
     }
+
+    /// Whether another line has cleanup that the line which counts lacks. Its worker may never have reported a failure.
+    private var hasSupersededCleanup: Bool {
+        guard journal.hasBranches else { return false }
+        let line = line
+        let commits =
+            journal.lines.filter { $0.restarts >= line.restarts }.flatMap(\.commits) + journal.orphans.values.joined()
+        return commits.lazy.filter { line.index(of: $0.id) == nil }.flatMap(\.entries).contains { entry in
+            guard entry.isCleanup else { return false }
+            guard let kept = line.operations[entry.name]?.entry, kept.isCleanup else { return true }
+            return entry.arguments != nil && entry.arguments != kept.arguments
+        }
+    }
+
+    /// The children of the calls that a retry would continue.
+    package var childrenToRetry: [Name] { operationsToRetry.compactMap(\.entry.child) }
 
     /// The operations that run again after a retry, in the order in which they began.
     package var operationsToRetry: [JournalLine.Operation] {

@@ -23,7 +23,7 @@ extension Tasks {
         tag: tag, needs: [.start(), .read(.task)],
         statuses: [
             200: "The task.", 404: "Unknown task.",
-            409: "The task has not failed, has run its cleanup, is past its deadline or is a step.",
+            409: "The task has not failed, is past its deadline or is a step, or it or a child has run cleanup.",
         ],
         // As in `Coordination.once`, the request is sent again while the coordinator fetches credits for the reward.
         coordinated: Coordination { (tasks: inout Self, request: RetryRequest, tx) in
@@ -50,6 +50,7 @@ extension Tasks {
         if state.record.round > 0, state.record.failure == nil { return .done(.ok(view(of: state, tx))) }
         try Self.checkIsRetryable(state, tx)
         if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
+        try source?.checkDescendants(toRetry: state, tx)
         try decider.checkMajority()
         let (document, owner) = (state.address.document, Owner(tx.documents.owner(of: state.address.document)))
         try tx.checkCapacity(forDetailsOf: owner)

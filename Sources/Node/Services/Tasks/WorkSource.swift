@@ -72,6 +72,9 @@ package protocol WorkSource: Sendable {
     func outcome(ofCall call: JournalEntry, of state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
         -> JournalEntry?
 
+    /// Refuses the retry of a posted task that one of its descendants could not follow.
+    func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
+
     /// Whether any child of a posted task is still kept.
     func hasChildren(_ task: Name) -> Bool
 

@@ -87,7 +87,7 @@ extension Execution {
     /// The children and calls that a retry would continue.
     var childrenToRetry: [Name] {
         partsToRetry.flatMap { part -> [Name] in
-            guard work(part).isChild else { return task(part.name)?.operationsToRetry.compactMap(\.entry.child) ?? [] }
+            guard work(part).isChild else { return task(part.name)?.childrenToRetry ?? [] }
             // Any other failure was a refusal to start the child.
             guard let decision = decision(part.name), decision.state != .failed || decision.childEnding != nil else {
                 return []

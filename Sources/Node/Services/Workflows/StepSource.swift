@@ -259,6 +259,10 @@ struct StepSource: WorkSource {
         try workflows.service.outcome(ofCall: call, of: state, tx)
     }
 
+    func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        try workflows.service.checkDescendants(toRetry: state, tx)
+    }
+
     func hasChildren(_ task: Name) -> Bool {
         workflows.service.index.calls[ExecutionIndex.parentKey(ofCaller: task)] != nil
     }

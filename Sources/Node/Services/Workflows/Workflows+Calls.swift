@@ -39,7 +39,16 @@ extension Workflows {
         } else {
             try checkMayStart(call: terms, after: earlier, tx)
         }
+        if entry.isDetached, state.record.line.resetChildren.contains(id) { try checkCanContinue(detached: id, tx) }
         return (id, terms, workflow)
+    }
+
+    /// The function may never read the outcome of a detached call, so a child that cannot follow a retry refuses the call.
+    private mutating func checkCanContinue(detached id: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        do throws(NodeError) { _ = try childToRetry(id, tx) } catch {
+            guard error.status == 404 || error.status == 409 else { throw error }
+            throw .invalid(field: "name", "its child cannot continue: \(error.message)")
+        }
     }
 
     private mutating func checkIsSame(child id: Name, _ terms: ExecutionTerms, _ tx: borrowing Transaction)

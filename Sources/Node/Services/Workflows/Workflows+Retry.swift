@@ -11,6 +11,22 @@ extension Workflows {
     private static let maximumCheckedDescendants = 256
     /// How long a request waits for the children that the failure has cancelled.
     private static let stoppingWaitMs = 15_000
+    private static let adviceForTask = "post another task, because only an execution can be forked"
+
+    /// The children that the retry of an execution or a posted task would continue.
+    private struct Family {
+        let children: [Name]
+        /// Whether the parent lets a child run although it has failed.
+        let needs: (Name, ExecutionIndex.ParentLink) -> Bool
+
+        init(_ parent: Execution) { (children, needs) = (parent.childrenToRetry, parent.needs) }
+
+        init(posted state: TaskState) {
+            let caller = CallingTask(posted: state)
+            children = state.record.childrenToRetry
+            needs = { child, link in link.call.map { caller.needs(child, $0) } ?? false }
+        }
+    }
 
     static let retryRoute = Route<Self>(
         .post, "/api/executions/{id}/retry", "Retry a failed execution",
@@ -38,8 +54,9 @@ extension Workflows {
                 "execution \(id.shown) is a part of \(whole); retry that, or fork this one"
             )
         }
-        try checkIsRetryable(known, tx)
-        if let child = try checkDescendants(of: known, tx) {
+        let advice = "choose the step to continue from with POST /api/executions/\(id)/fork"
+        try checkIsRetryable(known, advice: advice, tx)
+        if let child = try checkDescendants(from: Family(known), advice: advice, tx) {
             return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
         }
         try checkCapacity(toStart: known.terms, tx)
@@ -67,44 +84,65 @@ extension Workflows {
     ///
     /// - Throws: 409 if the child cannot continue, and 503 while it is still stopping.
     mutating func retry(child id: Name, _ tx: inout Transaction) throws(NodeError) {
+        if let child = try childToRetry(id, tx) { try beginRound(of: child, &tx) }
+    }
+
+    /// The checks of `retry(child:_:)`. Nil for a child that is running or has completed.
+    mutating func childToRetry(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Execution? {
         let child = try execution(id, for: .node, tx)
         if child.end == nil, child.isOrphan { throw Self.stopping(id) }
-        guard child.end != nil, child.status != .completed else { return }
-        try checkIsRetryable(child, tx)
-        try beginRound(of: child, &tx)
+        guard child.end != nil, child.status != .completed else { return nil }
+        let advice = child.terms.isForPostedTask ? Self.adviceForTask : "fork the execution that was retried"
+        try checkIsRetryable(child, advice: advice, tx)
+        try Self.checkExist(child.childrenToRetry, advice: advice, tx)
+        return child
+    }
+
+    /// A request at a task's coordinator cannot wait, so a child that is still stopping causes a 503 at once.
+    mutating func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        if let child = try checkDescendants(from: Family(posted: state), advice: Self.adviceForTask, tx) {
+            throw Self.stopping(child)
+        }
     }
 
     private static func stopping(_ child: Name) -> NodeError {
         .unavailable("the child execution \(child.shown) is still stopping; retry when it has ended")
     }
 
-    private mutating func checkIsRetryable(_ execution: Execution, _ tx: borrowing Transaction) throws(NodeError) {
+    private static func checkExist(_ children: [Name], advice: String, _ tx: borrowing Transaction) throws(NodeError) {
+        for child in children where !tx.documents.exists(DocumentKind.execution.name(child)) {
+            throw .conflict("the child execution \(child.shown) was deleted, so it cannot be retried; \(advice)")
+        }
+    }
+
+    private mutating func checkIsRetryable(_ execution: Execution, advice: String, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         func refusal(_ reason: String) -> NodeError {
-            .conflict(
-                "execution \(execution.id.shown) \(reason), so it cannot be retried; choose the step to continue from with "
-                    + "POST /api/executions/\(index.root(of: execution.id))/fork")
+            let kind = execution.parent == nil ? "execution" : "the child execution"
+            return .conflict("\(kind) \(execution.id.shown) \(reason), so it cannot be retried; \(advice)")
         }
         if let reason = execution.undoneWork { throw refusal(reason) }
         if execution.cancellation?.state == .cancelled { throw refusal("was cancelled") }
-        for child in execution.childrenToRetry where !tx.documents.exists(DocumentKind.execution.name(child)) {
-            throw refusal("needs its child \(child), which was deleted")
-        }
         try execution.checkCapacity(for: [])
         _ = try mandate(of: execution.terms, tx)
     }
 
     /// Refuses a retry that a descendant could not follow. Returns a descendant that has yet to stop, if there is one.
-    private mutating func checkDescendants(of root: Execution, _ tx: borrowing Transaction) throws(NodeError) -> Name? {
+    private mutating func checkDescendants(from root: Family, advice: String, _ tx: borrowing Transaction)
+        throws(NodeError) -> Name?
+    {
         var (parents, remaining) = ([root], Self.maximumCheckedDescendants)
         while let parent = parents.popLast(), remaining > 0 {
-            let ids = parent.childrenToRetry.filter { index.all[$0]?.status != .completed }.prefix(remaining)
+            try Self.checkExist(parent.children, advice: advice, tx)
+            let ids = parent.children.filter { index.all[$0]?.status != .completed }.prefix(remaining)
             remaining -= ids.count
             for id in ids.prefix(try tx.prefetchDetails(of: ids.map(DocumentKind.execution.name))) {
                 let child = try execution(id, for: .node, tx)
                 if child.end == nil, child.parent.map({ parent.needs(id, $0) }) == false { return id }
                 guard child.end != nil, child.status != .completed else { continue }
-                try checkIsRetryable(child, tx)
-                parents.append(child)
+                try checkIsRetryable(child, advice: advice, tx)
+                parents.append(Family(child))
             }
         }
         return nil
