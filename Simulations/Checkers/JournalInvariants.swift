@@ -54,6 +54,11 @@ final class FunctionRun {
         guard mayBranch || position.outcomes.starts(with: acknowledged) else {
             throw Violation(singleLine, "\(id) has ended with \(position.outcomes), after \(acknowledged)")
         }
+        // A restart on another side deletes the line of the cleanup.
+        let mayHaveLostLine = mayBranch && function.operations.contains(.restart)
+        if task["cleanup"]?["status"]?.text == "completed", position.next != .confirmCancellation, !mayHaveLostLine {
+            throw Violation("a completed cleanup is in the journal", "\(position.outcomes): \(task)")
+        }
         guard expectedEnding == "completed", position.next != .complete || task["result"]?.text != position.text
         else { return }
         throw Violation("a result follows from the outcomes in its journal", "\(position.outcomes): \(task)")

@@ -1,5 +1,6 @@
 """A task whose journal has asked for cleanup ends only after it, and waiting counts toward no timeout."""
 
+import copy
 import json
 import time
 import uuid
@@ -294,6 +295,51 @@ def test_work_that_was_cancelled_across_a_partition_cleans_up_even_without_its_c
     assert holder.take().task["cancellation"]["code"] == "cancelled"
     holder.fail(error=CANCELLED)
     assert ending(holder) == ("cancelled", "completed")
+
+
+def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(world):
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step)] for _ in range(3))
+
+    def refund(holder: Holder):
+        holder.append(step("refund#1", cleanup=True))
+        holder.fail(error=CANCELLED)
+
+    def outcome(holder: Holder) -> tuple:
+        return *ending(holder), [found["name"] for found in holder.steps() if found["status"] == "completed" and not found.get("superseded")]
+
+    settle(nodes)
+    world.cut([ada, bob], [cyd])
+    for holder in shipped + failed + missed:
+        twin = copy.copy(holder)
+        twin.node = cyd
+        cancel(twin)
+        if holder not in missed:
+            notice(twin)
+            refund(twin)
+            assert ending(twin) == ("cancelled", "completed")
+    for holder in shipped:
+        holder.append(step("ship#1"))
+        holder.complete()
+        assert ending(holder) == ("completed", None)
+    for holder in failed + missed:
+        # The failure gets the highest token.
+        for _ in range(3):
+            holder.fail(lost=True)
+            holder.take()
+        holder.append(step("ship#1", status="failed", error={"code": "failed", "message": "down"}))
+        holder.fail(retry=False, operations=["ship#1"])
+        assert ending(holder) == ("failed", None)
+    world.heal()
+    settle(nodes)
+
+    completed, cancelled = ("completed", None, ["rent#1", "ship#1"]), ("cancelled", "completed", ["rent#1", "refund#1"])
+    assert [outcome(holder) for holder in shipped + failed] == [completed, completed, cancelled, cancelled]
+    for holder in missed:
+        assert holder.take().task["cancellation"]["code"] == "cancelled"
+        assert holder.read()[-1]["status"] == "reset"
+        refund(holder)
+        assert outcome(holder) == cancelled
 
 
 def test_waiting_does_not_count_toward_the_timeout(node):

@@ -79,6 +79,14 @@ extension TaskRecord {
     /// Whether the task is unfinished, and has to clean up if it is cancelled.
     package var needsCleanup: Bool { (cancellation != nil || cleanupLimitMs != nil) && result == nil && failure == nil }
 
+    /// Whether a function that has asked for cleanup has failed by itself, and has undone nothing.
+    package var hasFailedWithoutCleanup: Bool {
+        guard cleanupLimitMs != nil, let ending = failure, ending.state == .failed, ending.isReported else {
+            return false
+        }
+        return ending.cleanup == nil && ending.report?.cleanedUp != true && ending.failure.code != .mismatch
+    }
+
     /// Set while the task is open for cleanup after its last attempt has timed out or reached the limit of losses. It is
     /// stored only once an agent has the task, because until then a merge may overrule that decision.
     var finalInterruption: StoredCancellation? {
@@ -125,8 +133,13 @@ extension TaskState {
         return cancellation.expiresMs.map { max($0, terms.strict ? claimed?.lease.untilMs ?? 0 : 0) }
     }
 
-    /// Set if a posted task was ended by a side of a partition that did not have its request for cleanup.
+    /// Set if the task was ended by a side of a partition that did not have its cancellation, or a posted task by one
+    /// that did not have its request for cleanup.
     var missedCancellation: Cancellation? {
+        if record.hasFailedWithoutCleanup {
+            if let offer { return offer.cancellation }
+            return record.cancellation.flatMap { $0.by == nil ? nil : $0.notice }
+        }
         guard offer == nil, record.cleanupLimitMs != nil, let ending = record.failure, ending.state != .failed,
             !claims.contains(where: { $0.round == ending.round && ($0.cleanup != nil || $0.forcedBy != nil) })
         else { return nil }

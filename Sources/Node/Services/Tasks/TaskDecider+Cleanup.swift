@@ -42,10 +42,11 @@ extension TaskDecider {
     mutating func reopenForCleanup(into effects: inout [Effect]) throws(NodeError) {
         guard let notice = state.missedCancellation else { return }
         try checkMajority()
+        let cancellation = StoredCancellation(notice, by: state.record.cancellation?.by)
         var retry = state.record.retry ?? TaskRetry()
         (retry.round, retry.yieldsToCancellation) = (retry.round + 1, false)
         reopen("it has to clean up", into: &effects) { $0.retry = retry }
-        write(StoredCancellation(notice), into: &effects)
+        write(cancellation, into: &effects)
     }
 
     /// The first cancellation counts, unless a merge may still overrule it.

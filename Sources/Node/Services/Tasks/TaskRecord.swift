@@ -102,8 +102,17 @@ package struct TaskRecord: Equatable, Sendable {
         }
     }
 
-    /// The decision that counts.
-    package var decision: TaskClaim? { claims.count == 1 ? claims[0] : claims.highest }
+    /// The decision that counts. The end of a cleanup outranks a failure on another side of a partition.
+    package var decision: TaskClaim? {
+        guard claims.count != 1 else { return claims[0] }
+        let highest = claims.highest
+        return highest?.state == .failed ? cleanupEnding ?? highest : highest
+    }
+
+    /// The decision that has ended the cleanup after a cancellation or the deadline, even if it does not count.
+    package var cleanupEnding: TaskClaim? {
+        claims.filter { $0.cleanup != nil && $0.state != .failed && !$0.isOutdated }.highest
+    }
 
     /// The result that counts: the first one. It completes the task, whatever else was decided.
     package var result: TaskResult? { first { !$0.isLate } }

@@ -103,10 +103,15 @@ extension Tasks {
         try beginRound(&decider, &tx)
     }
 
-    /// Reopens a posted task that has missed its cleanup. It waits for its concurrency key again.
+    /// Reopens a task that has missed its cleanup. A posted one waits for its concurrency key again.
     mutating func reopenForCleanup(_ decider: inout TaskDecider, _ tx: inout Transaction) throws(NodeError) {
         guard decider.state.missedCancellation != nil else { return }
-        try apply(.reopenForCleanup, to: &decider, &tx)
+        if decider.state.status == .failed {
+            // The function meets the cancellation in place of its failure.
+            try beginRound(with: .reopenForCleanup, &decider, &tx)
+        } else {
+            try apply(.reopenForCleanup, to: &decider, &tx)
+        }
         let (terms, document) = (decider.state.terms, decider.state.address.document)
         guard let key = terms.concurrencyKey else { return }
         try Permits.request(key: key, for: .task(terms.id), in: document, isStrict: terms.strict, &tx)
@@ -114,15 +119,15 @@ extension Tasks {
 
     /// Reopens a task and resets its failed operations, at its coordinator.
     @discardableResult
-    private mutating func beginRound(_ decider: inout TaskDecider, accepts: Bool = false, _ tx: inout Transaction)
-        throws(NodeError)
-        -> HybridTimestamp?
-    {
+    private mutating func beginRound(
+        with input: TaskDecider.Input = .retry, _ decider: inout TaskDecider, accepts: Bool = false,
+        _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp? {
         let failed = decider.state.record
         let resets = failed.operationsToRetry.map(\.entry.gap)
         let entries = accepts ? resets + [JournalEntry.acceptance] : resets
         return try tx.atomically { tx in
-            let stamp = try apply(.retry, to: &decider, &tx)
+            let stamp = try apply(input, to: &decider, &tx)
             let commits = failed.line.commits(
                 adding: entries, token: decider.state.highest?.token ?? .lowest, isStrict: decider.state.terms.strict,
                 atMs: tx.nowMs)

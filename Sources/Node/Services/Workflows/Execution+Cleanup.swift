@@ -9,7 +9,7 @@ import Tasks
 extension Execution {
     /// The cancellation for which an open part has to clean up: that of the execution, or of the part's own task.
     func cancellation(of part: Part) -> Cancellation? {
-        guard let record = task(part.name), record.needsCleanup else { return nil }
+        guard let record = task(part.name), needsCleanup(part.name) else { return nil }
         guard part.isDraining else { return record.cancellation?.notice }
         return skipsCleanup ? nil : record.cancellation?.notice ?? reversal?.notice
     }
@@ -17,7 +17,28 @@ extension Execution {
     /// The parts that have to clean up before the undos begin, in no fixed order.
     var partsToCleanUp: [Part] {
         guard !skipsCleanup else { return [] }
-        return tasks.keys.filter { task($0)?.needsCleanup == true }.compactMap { part($0) }.filter { !$0.isUndo }
+        return tasks.keys.filter { needsCleanup($0) }.compactMap { part($0) }.filter { !$0.isUndo }
+    }
+
+    private func needsCleanup(_ part: String) -> Bool { task(part)?.needsCleanup == true || missedCancellation(part) }
+
+    /// Whether a part has failed the execution on a side of a partition that did not have a client's cancellation. With
+    /// it, that side would have written another ending. `Tasks` reopens the part.
+    private func missedCancellation(_ part: String) -> Bool {
+        guard task(part)?.hasFailedWithoutCleanup == true, cancellation?.state == .cancelled,
+            let (at, _, _) = parse(part), workflow.steps[at].onFailure == .fail
+        else { return false }
+        return failure(part) != nil && ends.values.contains { $0.status == .failed }
+    }
+
+    /// Whether `Tasks` has reopened a part for its cleanup, while its step still counts as failed.
+    func isReopenedForCleanup(_ part: Part) -> Bool {
+        steps[part.step].status == .failed && task(part.name)?.round ?? 0 > round(ofPart: part.name)
+    }
+
+    /// Whether a step has cleaned up on one side of a partition, and has a result from another.
+    var hasSupersededCleanup: Bool {
+        tasks.keys.contains { task($0)?.cleanupEnding != nil && result($0) != nil }
     }
 
     /// Whether a step was told to clean up for this execution, on any basis, and has neither completed nor been retried.

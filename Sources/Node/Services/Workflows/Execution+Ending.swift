@@ -6,10 +6,12 @@ import Tasks
 /// Decides how an execution ends.
 ///
 /// The coordinators on both sides of a partition may each write an ending. An ending holds while its reason follows from
-/// the merged fields, and the earliest one that holds counts. Two rules keep this in line with the agents' work:
+/// the merged fields, and the earliest one that holds counts. Three rules keep this in line with the agents' work:
 ///
 /// - An undo or a cleanup that was handed out is a point of no return. No completion holds after it, even if a merge overrules the
 ///   timeout or the cancellation that led to it.
+/// - The exception is the cleanup of a step that has a result from another side. The result's line of the journal counts,
+///   so that side's completion counts too.
 /// - A failure or cancellation that counts is suspended while finished work remains to be undone. It keeps its rank
 ///   meanwhile, so a later completion on another side does not replace it.
 extension Execution {
@@ -93,7 +95,10 @@ extension Execution {
             completion?.output = outputDigest
             finalOutput = lastOutputs
         }
-        let holding = ends.values.filter { holds($0, evidence, completion: completion) }
+        var holding = ends.values.filter { holds($0, evidence, completion: completion) }
+        if holding.count > 1, holding.contains(where: { $0.status == .completed }), hasSupersededCleanup {
+            holding.removeAll { $0.status != .completed }
+        }
         let first = holding.earliest
         if first?.status == .completed { reversal = nil }
         if reversal != nil { openUndos() }

@@ -95,7 +95,7 @@ extension Execution {
     }
 
     private func progress(of part: Part) -> Progress {
-        if part.isDraining, cancellation(of: part) != nil { return .unfinished }
+        if part.isDraining, cancellation(of: part) != nil, !isReopenedForCleanup(part) { return .unfinished }
         if tasks[part.name]?.records.values.contains(where: { $0.cancellation != nil }) == true { return .decisive }
         if part.isDraining || repeatedUndos.contains(part.name) { return .decisive }
         guard isOver(part.name) else { return openParts[part.name] != nil || isPending(part) ? .unfinished : .decisive }
