@@ -163,6 +163,24 @@ struct FinishedExecutionTests {
         }
     }
 
+    @Test("A call expires on time if the details of its posted task have to be read first")
+    mutating func callOfTaskWithLateWrite() throws {
+        launch { $0.keepFinishedMs = 60_000 }
+        try send(.put("/api/agents/ada"), "{}")
+        try send(.post("/api/tasks"), #"{"id":"t","created_by":"ada","description":"d","assigned_to":["ada"]}"#)
+        let (_, holder) = try claim()
+        let call = #"{"name":"c","kind":"call","status":"open","steps":[{"id":"s","agent_id":"bob"}]}"#
+        try send(.post("/api/tasks/t/journal"), #"{\#(holder),"after":null,"entries":[\#(call)]}"#)
+        try work(by: "bob")
+        try send(.post("/api/tasks/t/complete"), #"{\#(holder),"result":1}"#)
+        world.run(milliseconds: 45_000)
+        #expect(world.nodes[0].engine.documents.fieldCount(of: "task/t") == 1)
+        world.put("task/t", [.set(field: "late", value: Array("1".utf8))], at: 0)
+        #expect(world.metric(0, "executions_bytes") != 0)
+        world.run(milliseconds: 25_000)
+        #expect(world.metric(0, "executions_bytes") == 0)
+    }
+
     @Test("While details cannot move, new executions are refused and no id is forgotten")
     mutating func refusal() throws {
         launch()

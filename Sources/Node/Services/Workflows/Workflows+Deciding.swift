@@ -108,7 +108,7 @@ extension Workflows {
     mutating func decide(_ work: Work, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         switch work {
         case .check(let loaded): try check(loaded, timerMs, &tx)
-        case .expire(let key): expire(key, &tx)
+        case .expire(let key): try expire(key, &tx)
         }
     }
 
@@ -141,7 +141,7 @@ extension Workflows {
         var agenda = loaded.agenda
         if execution.end != nil, keptUntilMs == nil {
             if let reportMs { return NextCheck(atMs: reportMs, isLive: true) }
-            return expire(key, &tx)
+            return try expire(key, &tx)
         }
         if timerMs != nil { agenda.dueMs = nil }
         if exchange(&agenda.isStale, with: false) || changes.isWide || timerMs != nil {
@@ -221,8 +221,7 @@ extension Workflows {
     /// Updates everything that this node derives from an execution, and passes the changes of its tasks on to `Tasks`.
     private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: borrowing Transaction) {
         let key = execution.id
-        let isAwaited =
-            execution.terms.call != nil && execution.end != nil && isAwaitedByParent(key, execution.parent, tx)
+        let isAwaited = isAwaitedCall(execution, tx)
         let (before, activity) = (index.all[key], ExecutionIndex.Activity(execution, isAwaited: isAwaited))
         heldEvents.release(key)
         if execution.end == nil || isAwaited {

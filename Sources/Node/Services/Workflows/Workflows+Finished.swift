@@ -83,7 +83,7 @@ extension Workflows {
         // An absent member may have an event that was in time for a wait that has timed out here.
         let mayLackEvents = !execution.expiredWaits.isEmpty && !tx.cluster.hasAllWrites(through: end.stamp)
         let isUnneeded = try isUnneeded(key, execution, tx)
-        guard !mayLackEvents, isUnneeded == execution.isOrphan, !isAwaitedByParent(key, execution.parent, tx),
+        guard !mayLackEvents, isUnneeded == execution.isOrphan, try !isAwaitedByParent(key, execution.parent, tx),
             !Self.hasPermit(key, tx),
             !Self.hasPermit(index.root(of: key), tx) || end.status == .completed && !execution.hasUnreportedAttempt
         else {
@@ -172,10 +172,10 @@ extension Workflows {
     }
 
     /// Deletes an execution whose retention has ended, unless it is still needed.
-    mutating func expire(_ key: Name, _ tx: inout Transaction) -> NextCheck {
+    mutating func expire(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         // New work with its id would find a detached child that has outlived it.
         let hasDetached = index.calls[key]?.values.contains { $0.call?.isDetached == true } == true
-        if !hasDetached, !isAwaitedByParent(key, index.all[key]?.parent, tx), !Self.hasPermit(key, tx) {
+        if !hasDetached, try !isAwaitedByParent(key, index.all[key]?.parent, tx), !Self.hasPermit(key, tx) {
             _ = try? tx.cluster.forgetFinished(DocumentKind.execution.name(key))
         }
         return NextCheck(atMs: tx.nowMs + Self.finishedRetryMs, isLive: true)

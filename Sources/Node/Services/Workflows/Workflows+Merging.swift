@@ -8,19 +8,31 @@ import Kit
 /// the events that it has stopped waiting for.
 extension Workflows {
     /// Whether the parent of an execution may have yet to copy its outcome.
+    ///
+    /// - Throws: `blobIsSlow` while the parent's details are being read.
     mutating func isAwaitedByParent(_ key: Name, _ link: ExecutionIndex.ParentLink?, _ tx: borrowing Transaction)
-        -> Bool
+        throws(NodeError) -> Bool
     {
         guard let link else { return false }
-        if let call = link.call {
-            do throws(NodeError) { return try callingTaskUnlessMoved(link.task, tx)?.awaits(key, call) == true } catch {
-                return !hasEnded(link.id)
-            }
+        do throws(NodeError) {
+            if let call = link.call { return try callingTaskUnlessMoved(link.task, tx)?.awaits(key, call) == true }
+            guard let parent = try findUnlessMoved(link.id, tx) else { return false }
+            return parent.openParts[link.part].map { parent.basis($0) == link.basis } ?? false
+        } catch {
+            if hasEnded(link.id) { return false }
+            guard error == .blobIsSlow else { return true }
+            throw error
         }
-        let parent: Execution?
-        do throws(NodeError) { parent = try findUnlessMoved(link.id, tx) } catch { return !hasEnded(link.id) }
-        guard let parent else { return false }
-        return parent.openParts[link.part].map { parent.basis($0) == link.basis } ?? false
+    }
+
+    /// Whether an execution is a finished call whose caller may have yet to copy its outcome.
+    mutating func isAwaitedCall(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        guard execution.end != nil, let link = execution.parent, link.call != nil else { return false }
+        do throws(NodeError) { return try isAwaitedByParent(execution.id, link, tx) } catch {
+            // The caller's review waits for its details, and wakes this child if the answer was wrong.
+            callers.recheck(link.task)
+            return true
+        }
     }
 
     /// Whether an execution's parent no longer needs it. The parent is read once; `reviewChildren` tracks changes.
