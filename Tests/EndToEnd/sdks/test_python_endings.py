@@ -12,7 +12,7 @@ def payer(payments: list[int], error: Exception):
         payments.append(amount)
 
     @agent(durable=True)
-    async def paying(_: None) -> str:
+    async def paying(_: str) -> str:
         is_first = not payments
         await step(pay, 1 if is_first else 2)
         if is_first:
@@ -29,7 +29,7 @@ def test_a_caller_cannot_catch_the_mismatch_of_an_agent(hypha_node):
     @workflow
     async def order(_: None) -> str:
         try:
-            return await call(paying, None, attempts=2)
+            return await call(paying, "pay", attempts=2)
         except CallFailed:
             return "paid in another way"
 
@@ -45,7 +45,7 @@ def test_a_caller_cannot_catch_the_mismatch_of_an_agent(hypha_node):
 def test_the_retry_of_a_posted_task_can_accept_a_mismatch(hypha_node):
     client, payments = hypha_node.client, []
     hypha_node.serve(payer(payments, NonRetryableError("down")))
-    client.post_task("pay", None, to="paying", id="t", attempts=1)
+    client.post_task("pay", to="paying", id="t", attempts=1)
     assert client.wait_for_task("t").failure.code == "failed"
     client.retry_task("t")
     assert client.wait_for_task("t").failure.code == "mismatch"
