@@ -299,7 +299,8 @@ def test_work_that_was_cancelled_across_a_partition_cleans_up_even_without_its_c
 
 def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(world):
     ada, bob, cyd = nodes = world.launch("ada bob cyd")
-    shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step)] for _ in range(3))
+    # The side that takes over a task has the higher token, and that depends on its id. So several of them fail.
+    shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step) * pairs] for pairs in (1, 5, 1))
 
     def refund(holder: Holder):
         holder.append(step("refund#1", cleanup=True))
@@ -323,10 +324,6 @@ def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(w
         holder.complete()
         assert ending(holder) == ("completed", None)
     for holder in failed + missed:
-        # The failure gets the highest token.
-        for _ in range(3):
-            holder.fail(lost=True)
-            holder.take()
         holder.append(step("ship#1", status="failed", error={"code": "failed", "message": "down"}))
         holder.fail(retry=False, operations=["ship#1"])
         assert ending(holder) == ("failed", None)
@@ -334,7 +331,8 @@ def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(w
     settle(nodes)
 
     completed, cancelled = ("completed", None, ["rent#1", "ship#1"]), ("cancelled", "completed", ["rent#1", "refund#1"])
-    assert [outcome(holder) for holder in shipped + failed] == [completed, completed, cancelled, cancelled]
+    for holder in failed + shipped:
+        assert outcome(holder) == (completed if holder in shipped else cancelled)
     for holder in missed:
         assert holder.take().task["cancellation"]["code"] == "cancelled"
         assert holder.read()[-1]["status"] == "reset"
