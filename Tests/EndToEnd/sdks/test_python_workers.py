@@ -255,6 +255,17 @@ def test_a_suspect_runs_alone_and_the_least_suspicious_goes_first():
     asyncio.run(scenario())
 
 
+def test_other_tasks_go_first_after_a_crash_and_take_turns_with_suspects():
+    async def scenario():
+        isolation, arrivals = Isolation(lambda: None), {"suspect": 3, "a": 0, "b": 1}
+        for expected in [[False, True, True], [True, False, False]] * 2:
+            assert await asyncio.gather(*map(isolation.admit, arrivals, arrivals.values())) == expected
+            for task in arrivals:
+                isolation.set_running(task, False)
+
+    asyncio.run(scenario())
+
+
 PATCHES = """
 import asyncio, httpx
 from concurrent.futures import ThreadPoolExecutor

@@ -4,6 +4,8 @@ A crash counts against every task that the process holds, so the culprit and its
 a suspect runs, the worker therefore holds no other task, not even in a queue: it returns them to the cluster, which
 does not count. Only the culprit collects further losses, and the suspect with the fewest goes first.
 
+Suspects take turns with the other tasks. Those go first in a new process, because a suspect's turn may end it.
+
 A function that waits does not count as running, because it may wait for another agent of the same worker.
 """
 
@@ -14,7 +16,7 @@ import enum
 from collections.abc import Callable
 
 SUSPECT_LOSSES = 2
-#: The tasks that each agent takes while a suspect is chosen. All but one of them are returned.
+#: The tasks that each agent takes while a suspect is chosen. Those that are not chosen are returned.
 _CANDIDATES = 4
 #: How long candidates may take to arrive, in seconds.
 _CHOOSING_TIME = 0.1
@@ -37,6 +39,7 @@ class Isolation:
     def __init__(self, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self._phase = _Phase.SHARED
+        self._is_turn_of_suspects = False
         self._timer: asyncio.TimerHandle | None = None
         self._running: set[object] = set()
         self._candidates: dict[object, tuple[int, asyncio.Future[bool]]] = {}
@@ -52,6 +55,7 @@ class Isolation:
         if self._phase is _Phase.SHARED:
             if losses < SUSPECT_LOSSES:
                 self._running.add(task)
+                self._is_turn_of_suspects = True
                 return True
             self._enter(_Phase.EMPTYING if self._running else _Phase.CHOOSING)
         if self._phase is not _Phase.CHOOSING:
@@ -81,12 +85,17 @@ class Isolation:
     def _choose(self) -> None:
         candidates, self._candidates = self._candidates, {}
         suspects = {task: losses for task, (losses, _) in candidates.items() if losses >= SUSPECT_LOSSES}
+        others = candidates.keys() - suspects.keys()
         if not suspects:
-            phase, admitted = _Phase.SHARED, set(candidates)
+            phase, admitted = _Phase.SHARED, others
+        elif others and not self._is_turn_of_suspects:
+            phase, admitted = _Phase.EMPTYING, others
         elif self._running:
             phase, admitted = _Phase.EMPTYING, set()
         else:
             phase, admitted = _Phase.ALONE, {min(suspects, key=suspects.__getitem__)}
+        if admitted:
+            self._is_turn_of_suspects = phase is not _Phase.ALONE
         self._running |= admitted
         self._enter(phase)
         for task, (_, verdict) in candidates.items():
