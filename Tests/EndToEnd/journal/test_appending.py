@@ -105,6 +105,15 @@ def test_a_restart_empties_the_journal_and_frees_its_memory(one, hold):
     holder.append(step("a", "again"))
 
 
+def test_a_journal_reports_that_it_is_nearly_full_while_a_result_still_fits(one, hold):
+    holder, warnings = hold(one), []
+    while (response := holder.try_append(step(f"s{len(warnings)}", "," * 20_000))).ok:
+        holder.head = response.json()["head"]
+        warnings.append(response.json().get("nearly_full", False))
+        assert len(warnings) < 100
+    assert warnings[-2:] == [True, True] and not any(warnings[:-3])
+
+
 def test_a_full_journal_can_clean_up_and_complete(one, hold):
     holder, count = hold(one), 0
     for size in 100_000, 10_000, 1_000, 100, 0:

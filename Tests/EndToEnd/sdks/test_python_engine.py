@@ -361,10 +361,48 @@ def test_a_refusal_is_an_ordinary_exception_of_one_operation():
             raise Refused("it is too large")
 
     async def function():
-        return [type(it) for it in await gather(call("a", 1), call("a", "large"), do("b", "large"), return_exceptions=True)]
+        return [type(it) for it in await gather(call("a", 1), call("a", "large"), do("b", 2), return_exceptions=True)]
 
     (execution := Execution()).check = check
-    assert execution.replayed(function) == [int, OperationRefused, OperationRefused]
+    assert execution.replayed(function) == [int, OperationRefused, int]
+
+
+@pytest.mark.parametrize("refused", [{"completed"}, {"completed", "failed"}])
+def test_a_function_cannot_catch_the_refusal_of_a_step_that_has_run(refused):
+    def check(entry):
+        if entry["name"] == "pay#1" and entry["status"] in refused:
+            raise Refused("no room")
+
+    async def function():
+        try:
+            await do("pay", 1)
+        except OperationRefused:
+            await do("pay_otherwise", 1)
+
+    (execution := Execution()).check = check
+    for _ in range(1 if "failed" in refused else 2):
+        error = execution.run(function).error
+        assert (error["code"], execution.begun) == ("limit", ["pay#1"]) and "pay#1 has run" in error["message"]
+
+
+def test_a_nearly_full_journal_refuses_a_step_before_it_runs_but_allows_cleanup():
+    class Small(Execution):
+        async def commit(self, entries, collect):
+            return dataclasses.replace(await super().commit(entries, collect), is_nearly_full="fill#1" in self.latest())
+
+    async def function():
+        await do("fill", 1)
+        await do("pay", 1)
+
+    async def with_cleanup():
+        try:
+            await function()
+        finally:
+            await do("undo", 1)
+
+    (execution := Small()).retry(execution.run(function))
+    assert isinstance(execution.run(with_cleanup).exception, OperationRefused)
+    assert execution.begun == ["fill#1", "undo#1"]
 
 
 # Concurrency

@@ -55,7 +55,7 @@ class RemoteJournal:
         if cancellation := response.get("cancellation"):
             self._attempt.note_cancellation(cancellation)
         outcomes = await self._load(response["entries"])
-        return Receipt(outcomes, response.get("has_more", False), cancellation)
+        return Receipt(outcomes, response.get("has_more", False), cancellation, response.get("nearly_full", False))
 
     async def _post(self, request: dict[str, Any]) -> Any:
         """Waits for as long as the cluster is unavailable or full, because giving up would repeat a finished step."""

@@ -23,6 +23,8 @@ class Receipt:
     entries: Sequence[Entry] = ()
     has_more: bool = False
     cancellation: Cancellation | None = None
+    #: The remaining room is for running steps and for cleanup.
+    is_nearly_full: bool = False
 
 
 class Refused(Exception):

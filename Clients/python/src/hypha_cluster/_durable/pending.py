@@ -328,15 +328,19 @@ class Pending:
 
     async def write(self, entry: Entry) -> None:
         """If the entry is refused, this records a failure in its place, so that a replay takes the same path."""
-        if (refusal := await self._append(entry)) is None:
-            return
-        error = {"code": "limit", "message": truncate(f"the cluster refused a {self.request.kind}: {refusal}", 1000)}
+        if (refusal := await self.try_write(entry)) is not None:
+            await self.refuse(f"the cluster refused a {self.request.kind}: {refusal}")
+
+    async def refuse(self, reason: str) -> None:
+        """Records a failure that `deliver` raises as `OperationRefused`."""
+        error = {"code": "limit", "message": truncate(reason, 1000)}
         self.request.input = None
         # A full journal still has room for failures.
-        if await self._append(self.entry("failed", {"refused": True}, error=error)):
+        if await self.try_write(self.entry("failed", {"refused": True}, error=error)):
             raise self._refused(error)
 
-    async def _append(self, entry: Entry) -> Exception | None:
+    async def try_write(self, entry: Entry) -> Exception | None:
+        """Returns the cluster's refusal, if any."""
         with self.engine.lock:
             if self._is_abandoned:
                 self.interrupt()

@@ -14,7 +14,7 @@ from uuid import UUID, uuid4
 from typing_extensions import TypedDict, TypeVarTuple, Unpack
 
 from .._definition import Target
-from .._values import Duration, milliseconds, present, seconds
+from .._values import Duration, milliseconds, present, seconds, truncate
 from ..errors import NonRetryableError, RetryAfter
 from . import failures, results
 from .activity import State
@@ -90,18 +90,40 @@ class _Step:
         while record is None or record.status == "open":
             if record is not None:
                 await self._back_off(record)
-            await self._begin()
+            if not await self._begin():
+                await pending.refuse("the journal is full, so the step has not run; restart the function, or split its work")
+                break
             self._job = self._entry = None
             entry = self._entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
             if hooks is not None:
                 hooks.before_record(pending.name)
-            await pending.write(entry)
+            await self._record(entry)
             record = pending.record
             if hooks is not None and entry["status"] != "open":
                 hooks.after_step(pending.name)
         return await self._result(await pending.deliver())
 
-    async def _begin(self) -> None:
+    async def _record(self, entry: Entry) -> None:
+        pending = self._pending
+        if entry["status"] != "completed":
+            await pending.write(entry)
+        elif (refusal := await pending.try_write(entry)) is not None:
+            pending.request.input = None
+            error = {"code": "limit", "message": truncate(self._lost_result(refusal), 1000)}
+            if await pending.try_write(pending.entry("failed", {"has_run": True}, error=error)):
+                await self._halt(error)
+
+    def _lost_result(self, cause: Exception) -> str:
+        return f"{self._pending.name} has run, but its result cannot be stored: {cause}"
+
+    async def _halt(self, error: dict[str, Any]) -> None:
+        """The step has had its effect, so the function must not handle the error as a failure of that."""
+        name = self._pending.name
+        self._engine.halt(Failed(NonRetryableError(error["message"]), error | {"step": name}, [name]))
+        await self._pending.require_running()
+
+    async def _begin(self) -> bool:
+        """False if the journal might have no room for the result."""
         pending = self._pending
         # A step with recorded operations inside it is entered even after a cancellation, because it may have cleanup to do.
         has_begun = pending.name in self._engine.history.parents
@@ -113,9 +135,12 @@ class _Step:
         await pending.confirm_claim()
         if not has_begun:
             await pending.require_wanted()
+            if self._engine.writer.is_nearly_full and not pending.must_finish:
+                return False
         if self._engine.hooks is not None:
             self._engine.hooks.before_step(pending.name)
         await pending.require_running()
+        return True
 
     async def _back_off(self, record: Record) -> None:
         """The delay is a recorded sleep, so it survives a crash and needs no worker."""
@@ -228,7 +253,7 @@ class _Step:
         try:
             plain, metadata = results.encode(value, self._invocation.returns)
         except Exception as error:
-            problem = NonRetryableError(f"{self._pending.name} has run, but its result cannot be stored: {error}")
+            problem = NonRetryableError(self._lost_result(error))
             return self._pending.entry("failed", error=failures.describe(problem, "bug"))
         return self._pending.entry("completed", metadata | present(**changes), value=plain)
 
@@ -261,10 +286,8 @@ class _Step:
         if record.status == "cancelled":
             raise pending.cancelled()
         if record.status == "failed":
-            if (error := record.entry["error"])["code"] == "bug":
-                # The step has had its effect, so the function must not handle this as a failure of that.
-                self._engine.halt(Failed(NonRetryableError(error["message"]), error | {"step": record.name}, [record.name]))
-                await pending.require_running()
+            if (error := record.entry["error"])["code"] == "bug" or record.metadata.get("has_run"):
+                await self._halt(error)
             raise failures.step_failure(record.name, error, record.metadata)
         changed = record.metadata.get("changed")
         if not changed or self._invocation.keep_private(changed, self._engine.changes):

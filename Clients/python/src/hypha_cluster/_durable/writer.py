@@ -56,7 +56,7 @@ class Writer:
         self._has_begun = self._should_collect = self._is_closed = False
         #: A commit under the present claim has succeeded, so no other attempt has overtaken this one.
         self._is_confirmed = False
-        self.is_busy = self.is_suspended = False
+        self.is_busy = self.is_suspended = self.is_nearly_full = False
 
     @property
     def is_paused(self) -> bool:
@@ -195,6 +195,7 @@ class Writer:
         with self._lock:
             self._is_confirmed |= bool(entries or receipt.entries)
             self._should_collect |= receipt.has_more
+            self.is_nearly_full |= receipt.is_nearly_full
             self._listener.committed(entries, receipt)
             for write in batch:
                 self._finish(write)

@@ -15,6 +15,8 @@ struct JournalDraft {
 
     /// The weight that is set aside for the outcome of each open wait.
     private static let outcomeWeight = 50
+    /// The last part of the room for work, which is for the results of steps that are already running.
+    private static let runningStepsWeight = 100_000
     private static let maximumMetadataBytes = 4 << 10
 
     let line: JournalLine
@@ -32,7 +34,7 @@ struct JournalDraft {
     ///
     /// - Throws: 400 or 413, with the entry as the error's field.
     init(_ given: [JournalEntry], after line: JournalLine, isRunning: (_ child: Name) -> Bool) throws(NodeError) {
-        (self.line, weight) = (line, line.weight + Self.outcomeWeight * line.openWaitNames.count)
+        (self.line, weight) = (line, Self.usedRoom(of: line))
         for (at, entry) in given.enumerated() {
             do throws(NodeError) {
                 try Self.checkFields(of: entry)
@@ -103,6 +105,13 @@ struct JournalDraft {
     static func checkRoom(for entry: JournalEntry, after line: JournalLine) throws(NodeError) {
         guard line.weight + size(of: entry).weight <= Room.work.rawValue else { throw noRoom(for: entry) }
     }
+
+    /// Whether a worker should begin no further step. The node learns of a step only after it has had its effect.
+    static func isNearlyFull(_ line: JournalLine) -> Bool {
+        usedRoom(of: line) > Room.work.rawValue - runningStepsWeight
+    }
+
+    private static func usedRoom(of line: JournalLine) -> Int { line.weight + outcomeWeight * line.openWaitNames.count }
 
     private static func noRoom(for entry: JournalEntry) -> NodeError {
         NodeError(.tooLarge, "the journal has no room for \(entry.name.shown); restart the function, or split its work")

@@ -69,7 +69,7 @@ struct RecordedEntry: JSONRecord {
 struct JournalPage: JSONRecord {
     var head: JournalCommit.ID?
     var entries: [RecordedEntry] = []
-    var hasMore = false, isPartial = false
+    var hasMore = false, isPartial = false, isNearlyFull = false
     var cancellation: Cancellation?
 
     static let schemaName: String? = "JournalPage"
@@ -78,6 +78,8 @@ struct JournalPage: JSONRecord {
         .field("entries", \.entries, .list(of: .record)),
         .field("has_more", \.hasMore, .bool, "Whether the next request would return further entries."),
         .field("partial", \.isPartial, .bool, "A partition has cost a completed task the beginning of its journal.")
+            .omitting(json: "false"),
+        .field("nearly_full", \.isNearlyFull, .bool, "After an append: begin no further step, except for cleanup.")
             .omitting(json: "false"),
         .ifSet("cancellation", \.cancellation, .record, "After an append: the task has to clean up and end."),
     ]

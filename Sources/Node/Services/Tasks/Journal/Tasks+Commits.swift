@@ -43,6 +43,7 @@ extension Tasks {
         let state = try state(of: request.task, tx)
         let (address, last) = (state.address, state.record.line.commits.last)
         var page = JournalPage(head: last?.id, cancellation: state.cancellation)
+        page.isNearlyFull = JournalDraft.isNearlyFull(state.record.line)
         guard let commit, let last else { return .ok(page) }
         // An error that has lost a secret is returned too, so that the function sees the same as its replay.
         for (at, entry) in commit.entries.enumerated()
