@@ -352,7 +352,8 @@ def test_a_step_in_an_exception_handler_has_all_its_tries():
         except StepFailed:
             step(fail, name="undo", retry=Retry(3, first=0)).result()
 
-    assert (execution := Execution()).run(function).cleaned_up and execution.begun.count("undo#1") == 3
+    assert (execution := Execution()).run(function).operations == ["undo#1"]
+    assert execution.begun.count("undo#1") == 3
 
 
 def test_a_refusal_is_an_ordinary_exception_of_one_operation():

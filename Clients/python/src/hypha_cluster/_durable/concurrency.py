@@ -119,8 +119,7 @@ def _retry_together(pending: Pending, errors: Sequence[BaseException]) -> None:
     frame = pending.scope.frame
     if errors and (origin := origin_of(errors[0])) is not None:
         for error in errors[1:]:
-            if not frame.has_cleaned_up(error):
-                origin.operations += frame.failed_operations(error)
+            origin.operations += frame.retried_operations(error) or ()
 
 
 class _Race:

@@ -105,6 +105,8 @@ class History:
         self.restart: Entry | None = None
         #: The operations that Retry has removed. They may begin again although later ones are recorded.
         self.reset: set[str] = set()
+        #: By name, the last records of the steps among those.
+        self.reset_steps: dict[str, Record] = {}
         #: The operations that have others recorded inside them.
         self.parents: set[str] = set()
         #: By name, the arguments that an operator has accepted instead of the recorded ones.
@@ -157,7 +159,8 @@ class History:
                 self.firings.setdefault(firings.after, []).append(firings)
         elif entry["status"] == "reset":
             self.firings.pop(name, None)
-            self.records.pop(name, None)
+            if (removed := self.records.pop(name, None)) is not None and removed.entry["kind"] == "step":
+                self.reset_steps[name] = removed
             self.reset.add(name)
             if status := entry.get("metadata", {}).get("original_status"):
                 self._originals[name] = Record(entry | {"status": status}, self.length, self._writing_version)

@@ -8,21 +8,30 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ..errors import Cancelled, OperationFailed
 from .cancellation import enter_task, is_interruption
-from .failures import causes
+from .failures import causes, origin_of
 from .pending import Pending, Request
-from .scope import Key, Scope, current_scope, require_scope
+from .scope import Key, Reaction, Scope, current_scope, require_scope
 from .signals import current_owner, drive, running_loop
 
 T_co = TypeVar("T_co", covariant=True)
 
 
+def note_reaction(scope: Scope, name: str, has_effect: bool) -> Reaction:
+    """Attributes an operation that is created now to the exceptions that may be its reason."""
+    trail = scope.engine.owners.trail()
+    reaction = Reaction(name, has_effect, scope.names.path, trail.identity)
+    # The function may have kept a failure, to raise it after its cleanup.
+    errors = [*trail.known_failures(), scope.handled_exception(trail), trail.handled if trail.place is scope.frame else None]
+    with scope.engine.lock:
+        scope.frame.note(reaction, [it for it in errors if it is not None])
+    if has_effect:
+        trail.failures.clear()
+    return reaction
+
+
 def noting_cleanup(scope: Scope) -> Scope:
     """The scope for an operation that is created now. If an exception is propagating, the operation is cleanup."""
     frame, trail = scope.frame, scope.engine.owners.trail()
-    # The function may have kept a failure, to raise it after its cleanup.
-    failures = trail.known_failures()
-    while failures:
-        frame.note_cleanup(failures.pop())
     if (error := scope.handled_exception(trail)) is None:
         if not scope.is_cleanup:
             frame.progress += 1
@@ -30,10 +39,8 @@ def noting_cleanup(scope: Scope) -> Scope:
             frame.cancelled_steps.clear()
             frame.has_cleaned_up_interruption = False
         return scope
-    frame.note_cleanup(error)
     chain = list(causes(error, frame.outer_exception))
     if trail.handled is not None and trail.place is frame:
-        frame.note_cleanup(trail.handled)
         chain += causes(trail.handled, frame.outer_exception)
     is_interrupted = any(map(is_interruption, chain))
     has_gone_on = trail.dropped_at not in (None, frame.progress)
@@ -57,6 +64,7 @@ class Operation(Coroutine[Any, Any, T_co]):
         scope = require_scope(request.description)
         self._request, self._perform = request, perform
         self._name = scope.next_name(label, key)
+        self._reaction = note_reaction(scope, self._name, request.has_effect)
         self._scope = noting_cleanup(scope)
         self._coroutine: Coroutine[Any, Any, T_co] | None = None
         self._has_started = False
@@ -101,6 +109,7 @@ class Operation(Coroutine[Any, Any, T_co]):
             pending.abandon()
             raise
         except OperationFailed as error:
+            self._reaction.failure = origin_of(error)
             pending.engine.owners.trail().failures.append(error)
             raise
         finally:

@@ -33,11 +33,12 @@ class Trail:
     #: The exception that its creator was handling, and where.
     handled: BaseException | None = None
     place: Place | None = None
-    #: Those since its last operation.
+    #: Those since its last operation with an effect.
     failures: list[BaseException] = field(default_factory=list)
     failed_tasks: list[Any] = field(default_factory=list)
     #: If it closes a generator, the progress of the frame when that was dropped.
     dropped_at: int | None = None
+    identity: object = field(default_factory=object)
 
     def known_failures(self) -> list[BaseException]:
         """The failure of a task that it has created counts once that is retrieved."""

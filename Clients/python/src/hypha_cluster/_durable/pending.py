@@ -16,6 +16,7 @@ from typing import Any, NoReturn, TypeVar
 from .._loop import call_soon
 from .._values import present, substitute, truncate
 from ..errors import Cancelled, OperationRefused, TaskCancelled
+from . import functions
 from .activity import Activity, State
 from .arguments import digest
 from .failures import Origin, with_origin
@@ -52,12 +53,17 @@ class Request:
     #: The digests of the caller's variables that a step's function uses, by name.
     captured: dict[str, str] = field(default_factory=dict)
     input: Any = None
+    #: The full name of a step's function, unless the step has a name of its own.
+    function: str | None = None
+    has_effect: bool = True
 
 
 class Pending:
     is_brief = False
     #: It ends at once when its region is lost.
     is_wait = False
+    #: It is a step that has read its idempotency key.
+    has_used_key = False
     _is_abandoned = False
     _last_write: Write | None = None
     _watched: str | None = None
@@ -171,34 +177,54 @@ class Pending:
                 self.engine.history.unreplayed.pop(self.name, None)
             if record.status == "abandoned":
                 await self._stay_abandoned(record)
+        elif (earlier := self.engine.history.reset_steps.get(self.name)) is not None:
+            self._compare_repetition(earlier)
         return self.record
 
+    def _compare_repetition(self, earlier: Record) -> None:
+        """A failed step may have had its effect. Other code may correct it, unless a service has seen its key."""
+        if self.engine.history.is_of_other_code(earlier) and not earlier.metadata.get("used_key"):
+            return
+        if (problem := self._difference(earlier)) and not self.is_accepted():
+            self.engine.stop(
+                f"{problem}. Its earlier try may have had an effect, under the same idempotency key. Compute arguments "
+                "in steps, such as uuid(). To run it nevertheless, resume or retry with --accept, or pass compare=False",
+                self.name,
+                "mismatch",
+            )
+
     def compare(self, record: Record) -> None:
-        request, history = self.request, self.engine.history
-        kind, captured = record.entry["kind"], record.metadata.get("captured", {})
         if self._may_have_shifted(record):
             problem = (
                 f"{self.name} was recorded before the checkpoint at which this attempt continues, so it may be another "
                 "operation; give it a key=, or run it before reading task.last_checkpoint"
             )
             self.engine.stop(problem, self.name, "mismatch")
-        if kind != request.kind:
-            problem = f"{self.name} is a {request.kind}, but was recorded as a {kind}"
-            if not record.has_outcome:
-                self.engine.mismatch(problem, record)
-        elif request.arguments is None:
+        if (difference := self._difference(record)) is None:
             return
-        elif record.entry.get("arguments", request.arguments) != request.arguments:
-            problem = (
-                f"{self.name} has other arguments than its record: {request.preview}, not {record.entry.get('preview')}"
-            )
-        elif changed := [name for name, it in request.captured.items() if captured.get(name, it) != it]:
-            problem = f"{self.name} has other arguments than its record: it uses `{changed[0]}`, which has another value"
-        else:
-            return
+        if record.entry["kind"] != self.request.kind and not record.has_outcome:
+            self.engine.mismatch(difference, record)
         if not self.is_accepted():
-            suffix = "" if history.is_of_other_code(record) else " (pass compare=False if they may differ)"
-            self.engine.mismatch(problem + suffix, record)
+            is_optional = not self.engine.history.is_of_other_code(record) and self._has_function_of(record)
+            self.engine.mismatch(difference + (" (pass compare=False if they may differ)" if is_optional else ""), record)
+
+    def _has_function_of(self, record: Record) -> bool:
+        function = self.request.function
+        return function is None or functions.is_same(record.metadata.get("function", function), function)
+
+    def _difference(self, record: Record) -> str | None:
+        request, captured = self.request, record.metadata.get("captured", {})
+        if record.entry["kind"] != request.kind:
+            return f"{self.name} is a {request.kind}, but was recorded as a {record.entry['kind']}"
+        if not self._has_function_of(record):
+            return f"{self.name} runs {request.function}, but was recorded for {record.metadata['function']}"
+        if request.arguments is None:
+            return None
+        if record.entry.get("arguments", request.arguments) != request.arguments:
+            return f"{self.name} has other arguments than its record: {request.preview}, not {record.entry.get('preview')}"
+        if changed := [name for name, it in request.captured.items() if captured.get(name, it) != it]:
+            return f"{self.name} has other arguments than its record: it uses `{changed[0]}`, which has another value"
+        return None
 
     def _may_have_shifted(self, record: Record) -> bool:
         if record.metadata.get("checkpoint") == self._checkpoint or record.metadata.get("optional"):
@@ -208,7 +234,8 @@ class Pending:
 
     def is_accepted(self) -> bool:
         """Whether an operator lets this request have the recorded outcome."""
-        history, identity = self.engine.history, digest([self.request.kind, self.request.arguments, self.request.captured])
+        request, history = self.request, self.engine.history
+        identity = digest([request.kind, request.arguments, request.captured, request.function])
         with self.engine.lock:
             if history.is_accepting and history.accepted_arguments.get(self.name) != identity:
                 self.engine.accept(arguments={self.name: identity})
@@ -313,6 +340,7 @@ class Pending:
 
     def entry(self, status: str, metadata: dict[str, Any] | None = None, **fields: Any) -> Entry:
         request = self.request
+        compared = present(captured=request.captured or None, function=request.function, checkpoint=self._checkpoint)
         return present(
             name=self.name,
             kind=request.kind,
@@ -320,7 +348,7 @@ class Pending:
             arguments=request.arguments,
             preview=request.preview,
             input=request.input if status != "abandoned" else None,
-            metadata=(metadata or {}) | present(captured=request.captured or None, checkpoint=self._checkpoint) or None,
+            metadata=(metadata or {}) | compared | present(used_key=self.has_used_key or None) or None,
             cleanup=self.scope.is_cleanup or None,
             shielded=self.scope.is_shielded or None,
             **fields,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -208,7 +209,7 @@ class Run:
         )
         if error is not None and is_bug and not scope.frame.has_cleaned_up(error):
             await self._keep_late_results(error)
-            return Bug(error, describe(error, "bug"))
+            return Bug(error, self._describe_bug(error))
         await scope.wind_down(error)
         engine.require_reached("", "has returned" if error is None else f"has ended with {type(error).__name__}")
         if error is None or isinstance(error, Restart):
@@ -222,10 +223,27 @@ class Run:
             return await self._restart(first.input)
         code = first.code if isinstance(first, Cancelled) else "bug" if is_bug else self._failure_code(first)
         await self._keep_late_results(error)
-        operations = scope.frame.failed_operations(error)
+        retried = scope.frame.retried_operations(error)
+        operations = retried or scope.frame.failed_operations(error)
+        if not operations and isinstance(first, NonRetryableError):
+            operations = self._caught_failures()
         operations += [name for name in scope.frame.interrupted if name in engine.history.records]
         described = describe(error if is_bug else first, code)
-        return Failed(error, described, operations[:_MAX_RETRIED], scope.frame.has_cleaned_up(error))
+        return Failed(error, described, operations[:_MAX_RETRIED], retried is None)
+
+    def _caught_failures(self) -> list[str]:
+        """The operations to retry for the failures that the function has caught since its last effect."""
+        errors = self._engine.owners.trail().known_failures()
+        return list(dict.fromkeys(name for it in errors for name in self._scope.frame.retried_operations(it) or ()))
+
+    def _describe_bug(self, error: BaseException) -> dict[str, Any]:
+        described = describe(error, "bug")
+        if caught := self._caught_failures():
+            described["message"] += (
+                f" (after the failure of {caught[0]}, which a replay repeats; to run that again, raise NonRetryableError "
+                f"here and retry, or use `hypha execution fork ID --from {shlex.quote(caught[0])}`)"
+            )
+        return described
 
     def _failure_code(self, error: BaseException) -> str:
         """An uncaught operation passes on its code, unless the node would take that for a statement about this function."""
@@ -236,7 +254,7 @@ class Run:
 
     async def _keep_late_results(self, error: BaseException) -> None:
         frame = self._scope.frame
-        may_continue = self._engine.cancellation is None and not frame.has_cleaned_up(error)
+        may_continue = self._engine.cancellation is None and frame.retried_operations(error) is not None
         if may_continue and frame.cancelled_steps.keys() & frame.interrupted.keys():
             await self._scope.reset_interrupted()
 

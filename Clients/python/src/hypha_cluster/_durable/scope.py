@@ -10,6 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 from uuid import UUID
 
@@ -17,7 +18,7 @@ from .._values import truncate
 from ..errors import Cancelled
 from .activity import Activity, State
 from .engine import Engine, Region
-from .failures import causes, origin_of, release_variables
+from .failures import Origin, causes, origin_of, release_variables
 from .history import has_key
 from .interface import Entry
 from .owners import Trail
@@ -31,7 +32,7 @@ _ESCAPES = str.maketrans({character: f"%{ord(character):02X}" for character in "
 _MAX_LABEL_BYTES = 80
 #: How long the thread of a cancelled step has to end before that step could run again, in seconds.
 THREAD_GRACE = 30.0
-#: The attribute of an exception that lists the frames in which an operation began while it was propagating.
+#: The attribute of an exception that has, by frame, the indexes of the reactions that began while it was propagating.
 _HANDLED_IN = "_hypha_handled_in"
 
 
@@ -72,10 +73,26 @@ class CancelledStep(Protocol):
         """The outcome, if it has completed despite its cancellation."""
 
 
+@dataclass
+class Reaction:
+    """An operation that was created after an exception, and so may be cleanup."""
+
+    name: str
+    has_effect: bool
+    #: Its scope, and its task or thread.
+    path: str
+    trail: object
+    failure: Origin | None = None
+
+    def follows(self, earlier: Reaction) -> bool:
+        """False for concurrent branches."""
+        return self.trail is earlier.trail or self.path.startswith(earlier.path) or earlier.path.startswith(self.path)
+
+
 class Frame:
     """The function, or one try of a step: code that succeeds or fails as a whole."""
 
-    has_operations = is_over = False
+    has_operations = has_used_key = is_over = False
     #: It has read the checkpoint of an earlier attempt.
     may_skip = False
     #: The number of its operations that were not cleanup.
@@ -95,6 +112,8 @@ class Frame:
         self.has_cleaned_up_interruption = False
         #: Keeps the closers of its async generators alive.
         self.closers: dict[int, object] = {}
+        #: All its operations since the first one that followed an exception.
+        self._reactions: list[Reaction] = []
         self._identity = object()
 
     def outwards(self) -> Iterator[Frame]:
@@ -103,16 +122,46 @@ class Frame:
             yield frame
             frame = frame.parent
 
-    def note_cleanup(self, error: BaseException) -> None:
-        for cause in causes(error, self.outer_exception):
-            vars(cause).setdefault(_HANDLED_IN, set()).update(frame._identity for frame in self.outwards())
+    def note(self, reaction: Reaction, errors: list[BaseException]) -> None:
+        """Notes a new operation, and the exceptions that its code knows of."""
+        for frame in self.outwards():
+            for cause in (it for error in errors for it in causes(error, self.outer_exception)):
+                vars(cause).setdefault(_HANDLED_IN, {}).setdefault(frame._identity, []).append(len(frame._reactions))
+            if errors or frame._reactions:
+                frame._reactions.append(reaction)
 
     def has_cleaned_up(self, error: BaseException) -> bool:
-        """Whether an operation may have undone earlier ones because of this exception."""
+        """Whether an operation has begun because of this exception."""
         return self.has_cleaned_up_interruption or any(
             self._identity in vars(it).get(_HANDLED_IN, ()) or ((origin := origin_of(it)) and origin.cleaned_up)
             for it in causes(error, self.outer_exception)
         )
+
+    def retried_operations(self, error: BaseException) -> list[str] | None:
+        """The operations that Retry has to remove, or None if earlier ones may have been undone."""
+        chain = list(causes(error, self.outer_exception))
+        if self.has_cleaned_up_interruption or any(it.cleaned_up for it in map(origin_of, chain) if it):
+            return None
+        names = self.failed_operations(error)
+        is_interrupted = self.interrupted or any(isinstance(it, Cancelled) for it in chain)
+        for reaction in self._reactions_to(chain):
+            if not reaction.has_effect:
+                names.append(reaction.name)
+            elif reaction.failure is None or reaction.failure.cleaned_up or is_interrupted:
+                return None
+            else:
+                # A failed refund may have had its effect. So Retry continues there, and keeps the failure before it.
+                names = list(reaction.failure.operations)
+        return names
+
+    def _reactions_to(self, errors: list[BaseException]) -> Iterator[Reaction]:
+        direct = {index for it in errors for index in vars(it).get(_HANDLED_IN, {}).get(self._identity, ())}
+        earlier: list[Reaction] = []
+        for index in range(min(direct), len(self._reactions)) if direct else ():
+            reaction = self._reactions[index]
+            if index in direct or any(map(reaction.follows, earlier)):
+                earlier.append(reaction)
+                yield reaction
 
     def failed_operations(self, error: BaseException) -> list[str]:
         origins = filter(None, map(origin_of, causes(error, self.outer_exception)))

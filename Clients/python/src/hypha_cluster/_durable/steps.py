@@ -16,7 +16,7 @@ from typing_extensions import TypedDict, TypeVarTuple, Unpack
 from .._definition import Target
 from .._values import Duration, milliseconds, present, seconds, truncate
 from ..errors import NonRetryableError, RetryAfter
-from . import failures, results
+from . import failures, functions, results
 from .activity import State
 from .arguments import Invocation
 from .cancellation import is_interruption
@@ -210,6 +210,7 @@ class _Step:
             if not isinstance(error, GeneratorExit):
                 await scope.wind_down(error)
             scope.frame.is_over = True
+            self._pending.has_used_key |= scope.frame.has_used_key
 
     async def _run_body(self, scope: Scope) -> Any:
         """The body runs in its caller's task or thread, unless it would block a loop or may have to be given up."""
@@ -264,7 +265,7 @@ class _Step:
         if isinstance(error, _Timeout):
             error, code = TimeoutError(*error.args), "timeout"
         described = failures.describe(error, code)
-        has_ended = cleaned_up or await scope.reset_interrupted()
+        has_ended = frame.retried_operations(error) is None or await scope.reset_interrupted()
         # Another try would replay a failed operation inside the step, or skip the operations that cleanup has undone.
         is_final = isinstance(error, NonRetryableError) or failures.failed_operation(error) is not None
         has_tries = number < policy.attempts and not cleaned_up and not is_final
@@ -275,10 +276,11 @@ class _Step:
             # Retry begins to count the tries again, so their numbers cannot name the pauses.
             progress = {"tries": number, "delay_ms": delay_ms, "pause": self._engine.history.length}
             return self._pending.entry("open", progress, error=described)
-        causes = frame.failed_operations(error)
+        retried = frame.retried_operations(error)
+        causes = retried or frame.failed_operations(error)
         while sum(len(name.encode()) + 3 for name in causes) > _MAX_CAUSE_BYTES:
             causes.pop()
-        metadata = present(tries=number, causes=causes or None, cleaned_up=cleaned_up or None)
+        metadata = present(tries=number, causes=causes or None, cleaned_up=retried is None or None)
         return self._pending.entry("failed", metadata | failures.blueprint(error), error=described)
 
     async def _result(self, record: Record) -> Any:
@@ -348,6 +350,8 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
         raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
     arguments, preview, captured = invocation.summary(name)
     request = Request("step", f"step({name})", arguments, preview, captured, invocation.stored_arguments())
+    request.function = None if options.get("name") else functions.full_name(function)
+    request.has_effect = function not in (_now, _uuid, _random)
     return Operation(
         request, name, options.get("key"), lambda it: _Step(it, invocation, retry, options.get("timeout")).run()
     )
@@ -358,6 +362,7 @@ def idempotency_key() -> str:
     scope = require_scope("idempotency_key()")
     if scope.frame.step is None:
         raise RuntimeError("idempotency_key() identifies a step; call it inside the step's function")
+    scope.frame.has_used_key = True
     restart = scope.engine.history.restart
     return f"{scope.engine.settings.id}/{restart['value'] if restart else 0}/{scope.frame.step[0]}"
 

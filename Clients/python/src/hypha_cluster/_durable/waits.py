@@ -281,15 +281,16 @@ def ask(
 # Time, events and messages
 
 
-def sleep(duration: Duration, *, name: str = "sleep", key: Key | None = None, compare: bool = True) -> Operation[None]:
-    """Waits for up to 366 days."""
+def sleep(duration: Duration, *, name: str = "sleep", key: Key | None = None, compare: bool = False) -> Operation[None]:
+    """Waits for up to 366 days. A sleep that has begun keeps its end, so the duration may be random."""
     ms = time_limit_ms(duration) or 1
 
     async def perform(pending: Pending) -> None:
         _value(pending, await pending.perform_wait(timeout_ms=ms), lambda _: None)
 
     description = f"sleep({ms / 1000:g})"
-    return Operation(Request("sleep", description, digest(ms) if compare else None, description), name, key, perform)
+    request = Request("sleep", description, digest(ms) if compare else None, description, has_effect=False)
+    return Operation(request, name, key, perform)
 
 
 def wait_for(
