@@ -215,18 +215,16 @@ def test_nothing_continues_after_cleanup_on_the_losing_side_of_a_partition(world
     world.cut([ada, bob], [cyd])
     for case, holder in cases:
         rival = copy.copy(holder)
-        rival.node = cyd
         rival.append(step("refund#1", cleanup=True))
         if case != "unreported":
             rival.fail(cleaned_up=True)
-        # This side gets the highest token.
-        for _ in range(3):
-            holder.fail(lost=True)
-            holder.take()
+        # The side that takes the task over has the higher token.
+        holder.node = cyd
+        holder.append(step("quote#1"))
         if case != "running":
             fail_shipping(holder)
         if case == "retried":
-            call(ada, "POST", f"{path_of(holder)}/retry")
+            call(cyd, "POST", f"{path_of(holder)}/retry")
     world.heal()
     settle(nodes)
     for case, holder in cases:
