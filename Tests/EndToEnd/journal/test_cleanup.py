@@ -299,8 +299,7 @@ def test_work_that_was_cancelled_across_a_partition_cleans_up_even_without_its_c
 
 def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(world):
     ada, bob, cyd = nodes = world.launch("ada bob cyd")
-    # The side that takes over a task has the higher token, and that depends on its id. So several of them fail.
-    shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step) * pairs] for pairs in (1, 5, 1))
+    shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step)] for _ in range(3))
 
     def refund(holder: Holder):
         holder.append(step("refund#1", cleanup=True))
@@ -313,7 +312,8 @@ def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(w
     world.cut([ada, bob], [cyd])
     for holder in shipped + failed + missed:
         twin = copy.copy(holder)
-        twin.node = cyd
+        # The side that takes over has the higher token.
+        holder.node = cyd
         cancel(twin)
         if holder not in missed:
             notice(twin)
@@ -324,6 +324,7 @@ def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(w
         holder.complete()
         assert ending(holder) == ("completed", None)
     for holder in failed + missed:
+        holder.report("heartbeat")
         holder.append(step("ship#1", status="failed", error={"code": "failed", "message": "down"}))
         holder.fail(retry=False, operations=["ship#1"])
         assert ending(holder) == ("failed", None)
