@@ -28,6 +28,7 @@ from ._values import (
     to_faithful_plain,
     to_plain,
     to_stable_plain,
+    without_unset,
 )
 from .errors import NonRetryableError
 
@@ -212,7 +213,10 @@ class Definition(Target[In, Out]):
         plain = to_stable_plain(value)
         # An invalid input fails at the worker, which may have a newer version of the function.
         with contextlib.suppress(NonRetryableError):
-            check_round_trip(value, self._input(plain), f"the input for {self.name}")
+            check_round_trip(value, copy := self._input(plain), f"the input for {self.name}")
+            # With fewer fields, a union might choose another member.
+            if (sparse := without_unset(plain, value, copy)) != plain and self._input(sparse) == copy:
+                return sparse
         return plain
 
     def _encode_output(self, value: Any) -> Any:

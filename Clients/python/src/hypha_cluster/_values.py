@@ -10,7 +10,7 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime, timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_origin
 from urllib.parse import quote
 
 import pydantic
@@ -365,6 +365,31 @@ def to_faithful_plain(value: Any) -> Any:
         else:
             stack += _children(part)
     return plain
+
+
+def without_unset(plain: Any, value: Any, copy: Any) -> Any:
+    """Omits the unset fields of a value's models, so that they stay unset for a receiver who reads `plain` as `copy`."""
+    if isinstance(plain, list) and all(isinstance(it, list | tuple) and len(it) == len(plain) for it in (value, copy)):
+        return list(map(without_unset, plain, value, copy))
+    if not isinstance(plain, dict) or plain is copy:
+        return plain
+    if isinstance(value, dict) and isinstance(copy, dict) and list(value) == list(copy) and len(value) == len(plain):
+        return dict(zip(plain, map(without_unset, plain.values(), value.values(), copy.values()), strict=True))
+    own, others = (it if isinstance(it, dict) else _fields(it) for it in (value, copy))
+    kept = (name for name in plain if not _is_implied(name, value, copy))
+    return {name: without_unset(plain[name], own.get(name), others.get(name)) for name in kept}
+
+
+def _is_implied(name: str, value: Any, copy: Any) -> bool:
+    if not isinstance(value, pydantic.BaseModel) or not isinstance(copy, pydantic.BaseModel):
+        return False
+    field = type(copy).model_fields.get(name)
+    # A literal may be the tag of a union.
+    if field is None or name in value.model_fields_set or get_origin(field.annotation) is Literal:
+        return False
+    # Other factories may give the receiver another value.
+    is_constant = field.default_factory in (None, list, dict, set)
+    return is_constant and bool(field.get_default(call_default_factory=True) == getattr(copy, name))
 
 
 def check_round_trip(value: Any, copy: Any, path: str = "the value") -> None:

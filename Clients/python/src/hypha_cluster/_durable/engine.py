@@ -91,7 +91,7 @@ class Engine:
         #: The abandoned operations that wait for a timer of the function to cancel them again.
         self.expiring: dict[str, Place] = {}
         self.timers = Timers(self)
-        self.sequencer = Sequencer(
+        self.sequencer: Sequencer = Sequencer(
             self.lock, self.history.outcome_positions(), self.running_code, self._overdue, self.timers
         )
         #: Returns the digest of the latest checkpoint.
@@ -127,6 +127,9 @@ class Engine:
     @property
     def is_waiting(self) -> bool:
         return self.activity.state is State.WAITING and self.ending is None and not self.is_resuming
+
+    def has_open_operations(self) -> bool:
+        return bool(self.region.operations)
 
     def running_code(self) -> list[Place]:
         return self.owners.running() + list(self.expiring.values())

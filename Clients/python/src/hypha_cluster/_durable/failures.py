@@ -17,11 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-import httpx
-
 from .._values import dump, present, truncate
 from ..errors import Cancelled, NonRetryableError, OperationFailed, StepFailed
-from . import results
+from . import libraries, results
 
 E = TypeVar("E", bound=BaseException)
 
@@ -30,10 +28,6 @@ _PACKAGE = str(Path(__file__).parent.parent)
 _MAX_MESSAGE_BYTES, _MAX_TRACEBACK_BYTES, _MAX_FIELD_BYTES, _MAX_SHAPE_BYTES = 4000, 8000, 8000, 500
 _MAX_CLASSES = 5
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
-#: The attributes that built-in exceptions keep outside of their dictionary.
-_BUILT_IN_FIELDS = ("errno", "strerror", "filename")
-#: The recorded headers of an exception's HTTP response. Others may be credentials.
-_HEADERS = ("content-type", "retry-after")
 _MAX_HIDDEN = 8
 
 
@@ -133,30 +127,17 @@ def _text(error: BaseException) -> str:
         return "its message cannot be read"
 
 
-def _encode_attribute(value: Any) -> tuple[Any, dict[str, Any]]:
-    """Handlers commonly look at the response in an exception of httpx, requests or an SDK that uses them."""
-    if results.class_name(type(value)) not in ("httpx:Response", "requests.models:Response"):
-        return results.encode(value, Any)
-    plain = {"status_code": value.status_code, "headers": present(**{it: value.headers.get(it) for it in _HEADERS})}
-    with contextlib.suppress(httpx.ResponseNotRead):
-        plain["text"] = truncate(value.text, _MAX_MESSAGE_BYTES // 2)
-    return plain, {"response": True}
-
-
-def _decode_attribute(plain: Any, shape: dict[str, Any]) -> Any:
-    return httpx.Response(**plain) if shape.get("response") else results.decode(plain, shape, Any)
-
-
 def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     """The public attributes that have a small JSON form, and the metadata that restores their types."""
-    given = present(**{name: getattr(error, name) for name in _BUILT_IN_FIELDS}) if isinstance(error, OSError) else {}
+    message = _text(error)
+    given = libraries.computed_attributes(error, message)
     given |= {name: it for name, it in vars(error).items() if not name.startswith("_")}
-    if not all(type(it) is str and it == _text(error) for it in error.args):
+    if not all(type(it) is str and it == message for it in error.args):
         given["args"] = list(error.args)
     fields, shapes = dict[str, Any](), dict[str, Any]()
     for name, value in given.items():
         with contextlib.suppress(Exception):
-            plain, shape = _encode_attribute(value)
+            plain, shape = libraries.encode_attribute(value, message)
             if len(dump([fields, name, plain])) <= _MAX_FIELD_BYTES and len(dump([shapes, shape])) <= _MAX_SHAPE_BYTES:
                 fields[name] = plain
                 shapes |= {name: shape} if shape else {}
@@ -194,7 +175,7 @@ class _RecordedTraceback(Exception):
 
 
 def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> StepFailed:
-    failure = _instantiate(metadata.get("classes", ()))
+    failure = _instantiate(metadata.get("classes", ()), error.get("fields", {}))
     vars(failure).update(vars(OperationFailed(step, error)))
     for hidden in metadata.get("hidden", ()) - vars(failure).keys():
         setattr(type(failure), hidden, property())
@@ -204,17 +185,18 @@ def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> 
     for field, plain in error.get("fields", {}).items():
         with contextlib.suppress(AttributeError, TypeError, ValueError):
             if not field.startswith("_"):
-                object.__setattr__(failure, field, _decode_attribute(plain, metadata.get("shapes", {}).get(field, {})))
+                shape = metadata.get("shapes", {}).get(field, {})
+                object.__setattr__(failure, field, libraries.decode_attribute(plain, shape))
     object.__setattr__(failure, "__cause__", _RecordedTraceback(f"in {step}\n{error.get('traceback', message)}"))
     return with_origin(failure, Origin(error, [step, *metadata.get("causes", ())], metadata.get("cleaned_up", False)))
 
 
-def _instantiate(class_names: list[str]) -> StepFailed:
+def _instantiate(class_names: list[str], fields: dict[str, Any]) -> StepFailed:
     """Uses the most specific class that this process knows and can extend. No `__init__` runs."""
     for name in class_names:
         if bases := _exception_classes(name):
             with contextlib.suppress(Exception):
-                failure: StepFailed = bases[0].__new__(_failure_class(bases))
+                failure: StepFailed = libraries.allocate(_failure_class(bases), fields)
                 return failure
     return StepFailed.__new__(_failure_class(()))
 

@@ -29,7 +29,8 @@ from .._values import _fields, adapter, dump, from_plain, is_altered, is_simple,
 from ..errors import NonRetryableError
 
 T = TypeVar("T")
-#: May have `class`, `zone`, `keys` (of a dictionary, with their own shape) and `parts` (by index, key or field).
+#: May have `class`, `zone`, `keys` (of a dictionary, with their own shape), `unset` and `excluded` (fields of a model),
+#: and `parts` (by index, key or field).
 Shape = dict[str, Any]
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -91,10 +92,27 @@ def _resolve(annotation: Any, module: str, local: tuple[type, ...]) -> Any:
     names = getattr(sys.modules.get(module), "__dict__", {}) | {it.__name__: it for it in local}
     try:
         hints = typing.get_type_hints(SimpleNamespace(__annotations__={"return": annotation}), names, include_extras=True)
-        adapter(hints["return"])
+        adapter(resolved := _without_variables(hints["return"]))
     except (NameError, AttributeError, SyntaxError, pydantic.PydanticUserError):
         return Any
-    return hints["return"]
+    return resolved
+
+
+def _without_variables(annotation: Any) -> Any:
+    """Replaces type variables by Any, so that the shape has the real class. Pydantic would use their default or bound."""
+    if isinstance(annotation, TypeVar):
+        return Any
+    variables = _generic(annotation).get("parameters", getattr(annotation, "__parameters__", ()))
+    return annotation[(Any,) * len(variables)] if variables else annotation
+
+
+def _generic(annotation: Any) -> dict[str, Any]:
+    return getattr(annotation, "__pydantic_generic_metadata__", {})
+
+
+def _origin(kind: type) -> type:
+    """The model `Page` for `Page[Item]`, and otherwise the class itself."""
+    return _generic(kind).get("origin") or kind
 
 
 def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
@@ -133,6 +151,8 @@ def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
     if kind in SCALARS and value == copy:
         return shape
     if type(copy) in _JSON and kind not in _JSON and _is_restorable(kind):
+        # Another process cannot find a `Page[Item]` that a call has created.
+        kind = kind if find_class(class_name(kind)) is kind else _origin(kind)
         shape["class"] = class_name(kind)
         copy = copy if isinstance(value, _COLLECTIONS) else _instance(kind, copy)
     if is_altered(value, copy):
@@ -149,8 +169,10 @@ def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
         pairs = [(key, it, copy[key]) for key, it in value.items() if key in copy]
     elif isinstance(value, (list, *_COLLECTIONS)) and isinstance(copy, list | tuple):
         pairs = list(zip(range(len(copy)), value, copy, strict=False))
-    elif (fields := fields_of(value)) is not None and isinstance(copy, kind):
-        pairs = [(name, it, getattr(copy, name, it)) for name, it in fields.items()]
+    elif (fields := fields_of(value)) is not None and isinstance(copy, _origin(kind)):
+        shape |= _model_shape(value) if isinstance(value, pydantic.BaseModel) else {}
+        others = _fields(copy) | shape.get("excluded", {})
+        pairs = [(name, it, others.get(name, it)) for name, it in fields.items()]
     elif kind in SCALARS or isinstance(value, list | dict) or value == copy:
         return shape
     else:
@@ -159,11 +181,21 @@ def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
     return shape | ({"parts": parts} if parts else {})
 
 
+def _model_shape(model: pydantic.BaseModel) -> Shape:
+    """What the JSON form of a model does not tell."""
+    unset = sorted(type(model).model_fields.keys() - model.model_fields_set)
+    shape: Shape = {"unset": unset} if unset else {}
+    # Other excluded fields may be secrets. This one only repeats the text of the answer.
+    if type(model).__module__.startswith("anthropic.") and (parsed := vars(model).get("parsed_output")) is not None:
+        shape["excluded"] = {"parsed_output": to_plain(parsed)}
+    return shape
+
+
 def _instance(kind: Any, plain: Any) -> Any:
     if issubclass(kind, _COLLECTIONS):
         # A named tuple has another constructor.
         return getattr(kind, "_make", kind)(plain)
-    return kind(plain) if issubclass(kind, PurePath) else from_plain(plain, kind, extra="ignore")
+    return kind(plain) if issubclass(kind, PurePath) else from_plain(plain, _without_variables(kind), extra="ignore")
 
 
 def _restore(value: Any, shape: Shape) -> Any:
@@ -175,6 +207,9 @@ def _restore(value: Any, shape: Shape) -> Any:
             kind, value = None, _instance(kind, value)
     if "zone" in shape and isinstance(value, datetime):
         return value.astimezone(ZoneInfo(shape["zone"]))
+    if isinstance(value, pydantic.BaseModel):
+        value.model_fields_set.difference_update(shape.get("unset", ()))
+        value = value.model_copy(update=to_plain(shape["excluded"])) if "excluded" in shape else value
     if "keys" in shape and isinstance(value, dict):
         value = dict(zip(_restore(*shape["keys"]), value.values(), strict=True))
     value = _restore_parts(value, shape["parts"]) if "parts" in shape else value

@@ -11,18 +11,16 @@ import collections
 import contextvars
 import dataclasses
 import itertools
+import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from .history import TIMERS, Firings
+from .history import TIMERS, Firings, History
 from .interface import Entry
-from .sequencer import SLICE
+from .sequencer import SLICE, Sequencer
 from .signals import after_settling, schedule
-
-if TYPE_CHECKING:
-    from .engine import Engine
 
 #: A timer waits this many seconds for a slow replay to deliver the outcome that has preceded it.
 _HOLD_TIME = 1.0
@@ -42,8 +40,18 @@ class Timer:
     handle: asyncio.TimerHandle = dataclasses.field(init=False)
 
 
+class TimedRun(Protocol):
+    """What the timers need from the engine."""
+
+    lock: threading.RLock
+    history: History
+    sequencer: Sequencer
+
+    def has_open_operations(self) -> bool: ...
+
+
 class Timers:
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: TimedRun) -> None:
         self._engine = engine
         #: The number of operations that the function has started outside steps.
         self._operations = 0
@@ -69,7 +77,7 @@ class Timers:
             if timer.handle.cancelled():
                 return
             is_behind = self._due or engine.sequencer.expects_before(engine.history.inherited)
-            has_rival = engine.region.operations or timer.after != self._after or len(self._pending) > 1
+            has_rival = engine.has_open_operations() or timer.after != self._after or len(self._pending) > 1
             if has_rival and is_behind and time.monotonic() < self._progressed_at + _HOLD_TIME:
                 timer.loop.call_later(SLICE, self.expire, timer)
                 return
