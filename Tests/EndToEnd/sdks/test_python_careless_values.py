@@ -1,6 +1,7 @@
 """More careless programs: values that change in JSON, state in objects, and failures that a handler inspects or replaces."""
 
 import contextlib
+import contextvars
 import dataclasses
 import functools
 import io
@@ -14,7 +15,7 @@ from uuid import uuid4
 import httpx
 import pydantic
 import pytest
-from hypha_cluster import Client, StepFailed, call, restart, step
+from hypha_cluster import Client, StepFailed, call, gather, restart, step
 
 from support.durable_engine import Execution, do, echo, fail
 
@@ -164,6 +165,16 @@ async def a_checkout():
     await step(cart.checkout, name="pay")
 
 
+async def a_branch():
+    cart = Cart()
+
+    async def fill():
+        await step(cart.add, 5)
+
+    await gather(fill())
+    await do("pay", cart.total)
+
+
 async def a_list():
     prices = []
     await step(prices.append, 5)
@@ -197,11 +208,70 @@ def a_transaction(commits=False):
         step(insert, connection, 5, name="pay").result()
 
 
-@pytest.mark.parametrize("function", [a_total, a_checkout, a_list, a_buffer, a_login, a_transaction])
+@pytest.mark.parametrize("function", [a_total, a_checkout, a_branch, a_list, a_buffer, a_login, a_transaction])
 def test_a_change_that_a_replay_would_lose_stops_every_run(function):
     execution = Execution()
     for _ in range(2):
         assert "has changed" in execution.bug(function) and "pay#1" not in execution.begun
+
+
+@dataclasses.dataclass
+class Shop:
+    cart: Cart | None = None
+    cache: dict = dataclasses.field(default_factory=dict)
+
+    def buy(self, price):
+        self.cart.add(price)
+
+    def price(self, item):
+        return self.cache.setdefault(item, 1)
+
+
+CHANGES = {
+    "receiver": (lambda shop: step(shop.cart.add, 5), "Cart._items"),
+    "nested": (lambda shop: step(shop.buy, 5), "Shop.cart"),
+    "argument": (lambda shop: step(Shop.price, shop, "a"), "Shop.cache"),
+    "captured": (lambda shop: step(lambda: shop.buy(5), name="buy"), "Shop.cart"),
+}
+
+
+@pytest.mark.parametrize("form", CHANGES)
+def test_a_changed_attribute_is_named_although_nothing_reads_it(form):
+    change, attribute = CHANGES[form]
+    execution = Execution()
+    for _ in range(2):
+        assert f"has changed `{attribute}`" in execution.bug(lambda: change(Shop(Cart())).result())
+
+
+def test_a_step_keeps_its_context_variables_to_itself():
+    user = contextvars.ContextVar("user", default="nobody")
+
+    def login():
+        user.set("ann")
+        return user.get()
+
+    async def slow_login():
+        login()
+        await do("check")
+        return user.get()
+
+    async def function():
+        return await step(slow_login), user.get()
+
+    for it in (function, lambda: (step(login).result(), user.get())):
+        assert Execution().value(it) == ("ann", "nobody")
+
+
+def test_the_timeout_of_a_client_may_change():
+    class Api(Customer):
+        def __init__(self, timeout):
+            self.timeout = timeout
+
+    def function(api):
+        return step(api.charge).result(), step(Api.charge, api).result()
+
+    execution = Execution()
+    assert execution.value(lambda: function(Api(5))) == execution.value(lambda: function(Api(30)))
 
 
 class Service:
@@ -231,11 +301,24 @@ class Service:
         self._pool.clear()
 
 
-SERVICE, SHARED_CART = Service("shop"), Cart()
+class LocalService(Service):
+    __transient__ = ("_cache", "_pool", "_token", "calls")
+
+
+class LocalShop(Shop):
+    __transient__ = ("cache",)
+
+
+SERVICE, SHARED_CART, SHOP = Service("shop"), Cart(), Shop()
+
+
+async def dataclass_caches():
+    for shop, item in itertools.product((LocalShop(), SHOP), "aab"):
+        await step(Shop.price, shop, item)
 
 
 async def services():
-    for service in (Service("shop"), SERVICE):
+    for service in (LocalService("shop"), SERVICE):
         for item in "aab":
             await step(service.price, item)
             await step(Service.stock, service, item)
@@ -244,6 +327,8 @@ async def services():
 
 async def a_global_store():
     await step(SHARED_CART.add, 5)
+    shop = Shop(SHARED_CART)
+    await step(shop.buy, 5)
     return await step(SHARED_CART.checkout)
 
 
@@ -255,7 +340,7 @@ async def a_client_with_cookies():
     await step(client.close)
 
 
-@pytest.mark.parametrize("function", [services, a_global_store, a_client_with_cookies, lambda: a_transaction(commits=True)])
+@pytest.mark.parametrize("function", [services, dataclass_caches, a_global_store, a_client_with_cookies, lambda: a_transaction(commits=True)])
 def test_state_that_a_replay_does_not_need_is_allowed(function):
     Execution().replayed(function)
 

@@ -82,6 +82,7 @@ class Execution(MemoryJournal):
                 when_waiting(run)
 
         entries = MemoryJournal(self.entries).entries
+        settings["code"] = getattr(function, "__code__", None)
         run = self.current = Run(self, entries, Settings("task", version, 1000, **settings), self.cancellation, on_waiting, self)
         task = asyncio.ensure_future(run.execute(function) if inspect.iscoroutinefunction(function) else in_thread(run.execute_plain, function))
         if not (await asyncio.wait([task], timeout=30))[0]:

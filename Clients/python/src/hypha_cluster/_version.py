@@ -30,11 +30,11 @@ def imported_files(package: str | None = None) -> list[str]:
         for name, module in list(sys.modules.items())
         # getattr would trigger the imports of lazy modules.
         if type(module) is ModuleType and isinstance(path := vars(module).get("__file__"), str) and path.endswith(".py")
-        if name != "sitecustomize" and (name.partition(".")[0] == package or not _is_installed(path))
+        if name != "sitecustomize" and (name.partition(".")[0] == package or not is_installed(path))
     ]
 
 
-def _is_installed(path: str) -> bool:
+def is_installed(path: str) -> bool:
     return path.startswith(_LIBRARY) or f"-packages{os.sep}" in path
 
 
@@ -76,7 +76,7 @@ def _files_for(importer: Path, dots: str, module: str, names: str) -> Iterator[P
     if dots:
         roots = list(importer.parents[len(dots) - 1 : len(dots)])
     else:
-        roots = [Path(it) for it in sys.path if not _is_installed(f"{it}{os.sep}")]
+        roots = [Path(it) for it in sys.path if not is_installed(f"{it}{os.sep}")]
         # The application itself may be an installed package.
         roots += [it.parent for it in importer.parents if it.name == (top or names.partition(".")[0])]
     for name in re.findall(r"[\w.*]+", names):

@@ -9,7 +9,7 @@
 - `loops` watches the function's use of asyncio, whose `timers` are replayed, and whose tasks pass on a `cancellation`.
   `pools` watches its thread pools.
 - `arguments`, `results` and `failures` convert between the application's objects and entries.
-- `objects` and `usage` find the state in those objects that a replay must share, or would lose.
+- `objects` finds the state in those objects that a replay must share, or would lose.
 
 A function may use any number of threads and event loops. One lock for each run guards all shared state. Operations are
 written once, as coroutines that wait only through `signals`; in a thread without an event loop, that blocks instead.

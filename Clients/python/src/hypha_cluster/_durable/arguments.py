@@ -25,7 +25,7 @@ import pydantic
 from .._definition import Target
 from .._file import File
 from .._values import truncate
-from . import objects, usage
+from . import objects
 from .results import SCALARS, STANDARD_VALUES, fields_of, return_type
 
 _ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
@@ -34,6 +34,7 @@ _MAX_PREVIEW_BYTES = 256
 _MAX_CAPTURED = 12
 #: The most attributes of objects that have digests of their own.
 _MAX_ATTRIBUTES = 16
+_NO_HOLDINGS = objects.Holdings([], None)
 _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
 _readable_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
@@ -71,6 +72,7 @@ def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = 
     if isinstance(value, Set):
         return sorted(map(inner, value), key=_sorted_json)
     if (fields := fields_of(value)) is not None:
+        fields = objects.without_transient(value, fields)
         # A deployment may add a field with a default.
         forms, defaults = {name: inner(it) for name, it in fields.items()}, _defaults(value.__class__)
         return {name: form for name, form in forms.items() if name not in defaults or form != defaults[name]}
@@ -112,8 +114,8 @@ def _canonical_object(value: Any, inner: Callable[..., Any]) -> Any:
     return f"<{kind.__name__} {digest(inner(_state(value), opens_objects=False))[:12]}>"
 
 
-def _identity(value: Any) -> str:
-    return digest(objects.sketch(value, objects.identifying_parts))[:12]
+def _identity(value: Any, skips: Callable[[Any], bool] | None = None) -> str:
+    return digest(objects.sketch(value, objects.identifying_parts, skips))[:12]
 
 
 def _state(value: Any) -> Any:
@@ -121,7 +123,9 @@ def _state(value: Any) -> Any:
     given = {name: _identity(it) for name, it in objects.identifying_parts(value).items() if name.startswith("_")}
     if public := {name: it for name, it in attributes.items() if not name.startswith("_")}:
         return given | {
-            name: it for name, it in public.items() if not objects.is_client(value) or objects.is_label(name, it)
+            name: it
+            for name, it in public.items()
+            if not objects.is_setting(name) and (not objects.is_client(value) or objects.is_label(name, it))
         }
     # By convention, a repr in angle brackets does not describe a value.
     if not (text := repr(value)).startswith("<"):
@@ -163,7 +167,8 @@ def _is_private(name: str, code: CodeType, caller: CodeType) -> bool:
     uses = [(source, it) for source, it in pairs if it.opname.endswith("_DEREF") and it.argval == name]
     if name in caller.co_varnames or len(uses) != 1 or uses[0][1].opname != "STORE_DEREF" or uses[0][1].is_jump_target:
         return False
-    return usage.is_constant(uses[0][0])
+    source = uses[0][0]
+    return source.opname in ("LOAD_CONST", "LOAD_SMALL_INT") or (source.opname.startswith("BUILD_") and not source.arg)
 
 
 def _attribute_digests(value: Any) -> dict[str, str]:
@@ -183,15 +188,19 @@ class Changes:
         self.attributes: set[tuple[type, str]] = set()
         #: By id, the variables that only their step can see. No further step may use them.
         self.cells: dict[int, CellType] = {}
-        #: By id, the function's own objects, each with its changed attributes and the code that has changed them.
-        self.objects: dict[int, tuple[Any, dict[str, CodeType]]] = {}
 
 
 class Invocation:
     """A step's function with its arguments. Raises TypeError if they do not fit, before the step has a record."""
 
     def __init__(
-        self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: Mapping[str, Any], caller: FrameType
+        self,
+        function: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        options: Mapping[str, Any],
+        caller: FrameType,
+        root: CodeType | None,
     ) -> None:
         if not callable(function):
             raise TypeError(
@@ -213,7 +222,6 @@ class Invocation:
         if not is_exact and (signature := _signature(function)) is not None:
             self._bind(signature)
         self._caller = caller.f_code
-        self._code: CodeType | None = getattr(inspect.unwrap(code), "__code__", None)
         self._cells: dict[str, CellType] = {}
         if inspect.isfunction(function) and function.__closure__:
             self._cells = dict(zip(function.__code__.co_freevars, function.__closure__, strict=True))
@@ -224,11 +232,12 @@ class Invocation:
         self._own: dict[str, Any] = {}
         #: By label, the digests that tell this method's object, or this closure, from others.
         self._identity: dict[str, str] = {}
-        self._callers: list[CodeType] = []
+        self._receiver: Any = None
+        self._holdings = _NO_HOLDINGS
         if self._is_compared:
-            self._find_owners(caller)
+            self._find_owners(caller, root)
 
-    def _find_owners(self, caller: FrameType) -> None:
+    def _find_owners(self, caller: FrameType, root: CodeType | None) -> None:
         function = self._function
         is_method = inspect.isroutine(function) and not inspect.isfunction(function)
         receiver = getattr(function, "__self__", None) if is_method else function
@@ -238,20 +247,37 @@ class Invocation:
         values = {"self": receiver} | values
         if not (values := {label: it for label, it in values.items() if type(it) not in SCALARS}):
             return
-        frames = list(objects.callers(caller))
-        is_own, self._callers = objects.ownership(frames), [it.f_code for it in frames]
-        self._own = {label: it for label, it in values.items() if is_own.get(id(it)) and not objects.is_opaque(it)}
+        self._receiver, self._holdings = receiver, objects.Holdings(list(objects.callers(caller)), root)
+        self._own = {label: it for label, it in values.items() if self._holdings.holds(it)}
+        self._identity = self._identify_receiver()
+
+    def _identify_receiver(self) -> dict[str, str]:
+        receiver, is_shared = self._receiver, self._holdings.is_shared
+        if receiver is None:
+            return {}
         if isinstance(receiver, (str, *STANDARD_VALUES)):
-            self._identity = {"self": _identity(receiver)}
-        elif receiver is not None:
-            prefix = "" if inspect.isfunction(receiver) else "self."
-            parts = sorted(objects.identifying_parts(receiver).items())[:_MAX_CAPTURED]
-            if not is_own.get(id(receiver), True):
-                # The configuration of a global service may change.
-                parts = [(name, it) for name, it in parts if name == "id" or (fields_of(receiver) and isinstance(it, str))]
-            self._identity = {
-                prefix + name: _identity(it) for name, it in parts if type(it) in SCALARS or is_own.get(id(it), True)
+            return {"self": _identity(receiver)}
+        prefix = "" if inspect.isfunction(receiver) else "self."
+        parts = sorted(objects.identifying_parts(receiver).items())[:_MAX_CAPTURED]
+        if is_shared(receiver):
+            # The configuration of a global service may change, but a loop may also go through several global objects.
+            has_labels = fields_of(receiver) or self._holdings.is_in_variable(receiver)
+            parts = [(name, it) for name, it in parts if name == "id" or (has_labels and isinstance(it, str))]
+        return {prefix + name: _identity(it, is_shared) for name, it in parts if not is_shared(it)}
+
+    def _is_global_model(self, value: Any) -> bool:
+        return self._holdings.is_global(value) and fields_of(value) is not None
+
+    def _digests(self, value: Any) -> dict[str, str]:
+        if self._is_global_model(value):
+            return {"__class__": type(value).__name__} | {
+                name: _identity(it) for name, it in objects.identifying_parts(value).items()
             }
+        digests = _attribute_digests(value)
+        if self._holdings.is_global(value):
+            # Other executions change the private state of a service.
+            return {name: "" if name.startswith("_") else it for name, it in digests.items()}
+        return digests
 
     def _bind(self, signature: inspect.Signature) -> None:
         for option in self._options.keys() & signature.parameters.keys():
@@ -305,46 +331,32 @@ class Invocation:
     def _find_objects(self) -> None:
         room = _MAX_ATTRIBUTES
         for place, value in (*enumerate(self._args, 1), *sorted(self._kwargs.items()), *self._variables.items()):
-            if id(value) not in self._objects and 0 < len(digests := _attribute_digests(value)) <= room:
+            if id(value) not in self._objects and 0 < len(digests := self._digests(value)) <= room:
                 self._objects[id(value)] = (value, f"argument {place}" if isinstance(place, int) else str(place), digests)
                 room -= len(digests)
 
     def _form(self, value: Any) -> Any:
-        return canonical(value, id(value) not in self._objects)
+        return f"<{type(value).__name__}>" if id(value) in self._objects else canonical(value)
 
     def volatile_attributes(self, changes: Changes) -> list[str]:
         """The labels of the attributes that have changed during this step or an earlier one."""
         labels = []
         for value, label, before in self._objects.values():
-            after = _attribute_digests(value)
+            after = self._digests(value)
             changes.attributes.update((type(value), name) for name in before if before[name] != after.get(name))
             labels += [f"{label}.{name}" for name in before if (type(value), name) in changes.attributes]
-        for label, value in self._own.items():
-            labels += [f"{label}.{name}" for name in changes.objects.get(id(value), (None, ()))[1]]
-        return labels
+        identity = self._identify_receiver()
+        return labels + [label for label, it in self._identity.items() if identity.get(label) != it]
 
     def snapshots(self) -> dict[str, Any]:
-        return {label: objects.snapshot(it) for label, it in self._own.items()}
+        return {label: self._holdings.snapshot(it) for label, it in self._own.items()}
 
-    def changed_attributes(self, snapshots: dict[str, Any]) -> list[str]:
-        changed = ((label, objects.changed_attributes(self._own[label], it)) for label, it in snapshots.items())
-        return [f"{label}.{name}" for label, names in changed for name in names][:_MAX_ATTRIBUTES]
-
-    def note_attributes(self, labels: Sequence[str], changes: Changes) -> str | None:
-        """Notes the attributes that this step has changed, and describes one on which its callers depend."""
-        for label, _, name in (it.partition(".") for it in labels):
-            if (value := self._own.get(label)) is not None and self._code is not None:
-                changes.objects.setdefault(id(value), (value, {}))[1][name] = self._code
-                if any(usage.caller_depends(it, value.__class__, name, self._code) for it in self._callers):
-                    return f"`{type(value).__name__}.{name}`"
-        return None
-
-    def stale_attribute(self, changes: Changes) -> str | None:
-        """Describes an attribute on which this step depends, and which an earlier one has changed."""
-        for value, writers in filter(None, (changes.objects.get(id(it)) for it in self._own.values())):
-            for name, writer in list(writers.items()):
-                if self._code is not None and usage.step_depends(self._code, value.__class__, name, writer):
-                    return f"`{type(value).__name__}.{name}`, which {writer.co_name} has changed"
+    def _changed_attribute(self, snapshots: dict[str, Any], changed_data: list[str]) -> str | None:
+        for label, value in self._own.items():
+            if changed_data and isinstance(value, objects.COLLECTIONS):
+                continue
+            if names := self._holdings.changed_attributes(value, snapshots[label]):
+                return f"`{type(value).__name__}.{min(names)}`"
         return None
 
     def stale_variable(self, changes: Changes) -> str | None:
@@ -356,9 +368,9 @@ class Invocation:
                 return f"uses `{name}`, which has changed since the step was created, as in a loop; pass it as an argument"
         return None
 
-    def change_since(self, before: dict[str, str]) -> str | None:
-        after = self.mutable_state()
-        return min((it for it in after if after[it] != before.get(it)), key=self._is_private, default=None)
+    def change_since(self, before: dict[str, str], snapshots: dict[str, Any]) -> str | None:
+        changed = [label for label, it in self.mutable_state().items() if it != before.get(label)]
+        return self._changed_attribute(snapshots, changed) or min(changed, key=self._is_private, default=None)
 
     def _is_private(self, label: str) -> bool:
         name = label.strip("`")
@@ -384,10 +396,4 @@ class Invocation:
             # The caller may assign to its variables while the step runs.
             variables |= {name: it for name, it in self._variables.items() if name not in _assigned(self._function.__code__)}
         values |= {f"`{name}`": it for name, it in (self._kwargs | variables).items()}
-        state = {label: digest(canonical(it, False)) for label, it in values.items()}
-        if isinstance(receiver := self._own.get("self"), list | dict | set):
-            state[f"its {type(receiver).__name__}"] = digest(objects.sketch(receiver, fields_of))
-        for label, value in self._own.items():
-            if writes := objects.unsaved_writes(value):
-                state[f"the unsaved content of a {type(value).__name__} ({label})"] = str(writes)
-        return state
+        return {label: digest(canonical(it, False)) for label, it in values.items() if not self._is_global_model(it)}

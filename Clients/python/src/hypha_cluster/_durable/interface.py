@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from types import CodeType
 from typing import Any, Protocol
 
 from .._values import to_faithful_plain
@@ -81,6 +82,8 @@ class Settings:
     after_try: Callable[[str, int, bool], None] = lambda *_: None
     #: Converts the input of `restart`. Raises TypeError if the function would receive another value.
     encode_input: Callable[[Any], Any] = to_faithful_plain
+    #: That of the function, which tells its own variables from those around it.
+    code: CodeType | None = None
 
 
 @dataclass(frozen=True)

@@ -1,30 +1,40 @@
-"""The objects that a step receives: whose they are, what identifies them, and what the step has changed in them."""
+"""The objects that a step receives: whose they are, what identifies them, and what the step has changed in them.
+
+A step must not change an object of the application's classes that its function holds. Global objects, objects of
+installed libraries and the attributes in a class's `__transient__` are exempt.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import enum
+import functools
 import inspect
 import io
 import itertools
 import re
+import sys
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from types import FrameType
+from datetime import date
+from types import CodeType, FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
 import pydantic
 
+from .._version import is_installed
 from .results import SCALARS, STANDARD_VALUES, fields_of
-from .usage import given_attributes, updated_attributes, usage
 
 PACKAGE = __name__.partition(".")[0] + "."
 COLLECTIONS = (list, tuple, deque, set, frozenset, Mapping)
+_TEXTS = (str, enum.Enum, *STANDARD_VALUES)
+_Opener = Callable[[Any], dict[str, Any] | None]
 #: A sketch has at most this many parts, so that an object with a large cache does not slow its steps down.
-_MAX_PARTS = 64
-#: These may be rotated while a function runs.
-_CREDENTIAL = re.compile("(api|access|auth|refresh)_?(key|token)|secret|password")
+_MAX_PARTS = 1000
+#: Credentials and limits, which may change while a function runs.
+_SETTING = re.compile("(api|access|auth|refresh)_?(key|token)|secret|password|timeout|retries")
 
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:
@@ -34,18 +44,98 @@ def callers(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def ownership(frames: list[FrameType]) -> dict[int, bool]:
-    """By id, whether a value is in the function's own variables, or else a global one that outlives the run."""
-    is_own: dict[int, bool] = {}
-    for frame in frames:
-        code, variables = frame.f_code, frame.f_globals
-        is_own |= {id(variables[name]): False for name in code.co_names if name in variables}
-        # Only the caller of a method knows where its object comes from.
-        is_own |= {id(it): name not in code.co_freevars for name, it in frame.f_locals.items() if name != "self"}
-    return is_own
+def _module_variables(kind: type) -> dict[str, Any]:
+    return getattr(sys.modules.get(kind.__module__), "__dict__", {})
+
+
+def _is_of_library(kind: type) -> bool:
+    path = _module_variables(kind).get("__file__")
+    return is_installed(path) if path else kind.__module__.partition(".")[0] in sys.stdlib_module_names
+
+
+def _is_among(value: Any, variables: dict[str, Any]) -> bool:
+    return id(value) in map(id, list(variables.values()))
+
+
+def _contains(outer: CodeType, inner: CodeType) -> bool:
+    return outer is inner or any(_contains(it, inner) for it in outer.co_consts if isinstance(it, CodeType))
+
+
+class Holdings:
+    """Tells the values that a function holds, which a replay creates anew, from those that outlive its run."""
+
+    def __init__(self, frames: list[FrameType], root: CodeType | None) -> None:
+        #: The application may itself be installed.
+        self._packages = {it.f_globals.get("__name__", "").partition(".")[0] for it in (*frames[:1], *frames[-1:])}
+        self._globals: set[int] = set()
+        self._enclosing: set[int] = set()
+        self._variables: dict[int, Any] = {}
+        for frame in frames:
+            self._globals.update(map(id, list(frame.f_globals.values())))
+            # A branch has no frame of the durable function, but uses its variables.
+            outer = root if root is not None and _contains(root, frame.f_code) else frame.f_code
+            for name, it in frame.f_locals.items():
+                if name in frame.f_code.co_freevars and name in outer.co_freevars:
+                    self._enclosing.add(id(it))
+                # Only the caller of a method knows where its object comes from.
+                elif name != "self":
+                    self._enclosing.discard(id(it))
+                    self._variables[id(it)] = it
+
+    def is_global(self, value: Any) -> bool:
+        return id(value) in self._globals
+
+    def is_shared(self, value: Any) -> bool:
+        return type(value) not in SCALARS and (self.is_global(value) or id(value) in self._enclosing)
+
+    def is_in_variable(self, value: Any) -> bool:
+        return id(value) in self._variables
+
+    def holds(self, value: Any) -> bool:
+        if self.is_shared(value) or is_opaque(value):
+            return False
+        if self.is_in_variable(value):
+            return True
+        # Plain data is watched wherever it comes from, so it is not worth a search.
+        return type(value) not in (dict, tuple) and any(
+            it is value for root in self._variables.values() for it in _walk(root, self._state, self.is_shared)
+        )
+
+    def _state(self, value: Any) -> dict[str, Any]:
+        """The parts of an object that a step must not change."""
+        kind = type(value)
+        if is_opaque(value):
+            return {}
+        if inspect.isfunction(value):
+            return _closure(value)
+        is_data = kind is SimpleNamespace or fields_of(value) is not None
+        if not is_data and _is_of_library(kind) and kind.__module__.partition(".")[0] not in self._packages:
+            return _unsaved_state(value)
+        if _is_among(value, _module_variables(kind)):
+            return {}
+        attributes = attributes_of(value).items()
+        return {name: it for name, it in attributes if not isinstance(getattr(kind, name, None), functools.cached_property)}
+
+    def snapshot(self, value: Any) -> dict[str, list[Any]]:
+        parts = self._state(value) | ({"content": value} if isinstance(value, COLLECTIONS) else {})
+        return {name: sketch(it, self._state, self.is_shared) for name, it in parts.items()}
+
+    def changed_attributes(self, value: Any, before: dict[str, list[Any]]) -> list[str]:
+        """Only data counts. A connection does not, nor an attribute that a descriptor has loaded on demand."""
+        changed = (name for name, it in self.snapshot(value).items() if it and it != before.get(name))
+        return [name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")]
+
+
+def without_transient(value: Any, attributes: dict[str, Any]) -> dict[str, Any]:
+    names = getattr(type(value), "__transient__", ())
+    return {name: it for name, it in attributes.items() if name not in ([names] if isinstance(names, str) else names)}
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
+    return without_transient(value, _all_attributes(value))
+
+
+def _all_attributes(value: Any) -> dict[str, Any]:
     if (fields := fields_of(value)) is not None:
         return fields | getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
     kind = type(value)
@@ -63,50 +153,90 @@ def is_label(name: str, value: Any) -> bool:
     return isinstance(value, str) or name.rpartition("_")[2] == "id"
 
 
+def is_setting(name: str) -> bool:
+    return _SETTING.search(name) is not None
+
+
 def is_opaque(value: Any) -> bool:
     return inspect.isclass(value) or inspect.ismodule(value) or type(value).__module__.startswith(PACKAGE)
 
 
-def _given(value: Any) -> frozenset[str]:
+def _closure(function: FunctionType) -> dict[str, Any]:
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # A variable may not have a value yet.
+        with contextlib.suppress(ValueError):
+            variables[name] = cell.cell_contents
+    return variables
+
+
+@functools.lru_cache(maxsize=1024)
+def _parameters(kind: type) -> dict[str, bool]:
+    """Whether each parameter of the constructors is required."""
+    constructors = filter(inspect.isfunction, (vars(base).get("__init__") for base in reversed(kind.__mro__)))
+    parameters = (it for function in constructors for it in list(inspect.signature(function).parameters.values())[1:])
+    return {it.name: it.default is it.empty for it in parameters if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)}
+
+
+def _given(value: Any, attributes: dict[str, Any]) -> set[str]:
+    """The attributes that hold the arguments of the constructor."""
     kind: type = type(value)
     if issubclass(kind, pydantic.BaseModel):
-        return frozenset(value.model_fields_set)
+        return set(value.model_fields_set)
     if dataclasses.is_dataclass(kind):
-        return frozenset(it.name for it in dataclasses.fields(kind) if it.init and it.default_factory is dataclasses.MISSING)
-    return given_attributes(value.__class__)
+        return {it.name for it in dataclasses.fields(kind) if it.init and it.default_factory is dataclasses.MISSING}
+    parameters = _parameters(value.__class__)
+    named = {name for name in attributes if name.lstrip("_") in parameters}
+    if _is_of_library(kind) or _is_among(value, _module_variables(kind)):
+        return {name for name in named if is_label(name, attributes[name])}
+    stored = {name.lstrip("_") for name in _all_attributes(value)}
+    if all(name in stored or is_setting(name) for name, is_required in parameters.items() if is_required):
+        return named
+    # An argument is stored under another name, so everything counts that cannot be a reading of the clock.
+    return named | {name for name, it in attributes.items() if not isinstance(it, float | date)}
 
 
 def identifying_parts(value: Any) -> dict[str, Any]:
-    """The id of an object, or else what it or a closure was created from, without the state that it maintains."""
+    """The id of an object, or else what it or a closure was created from."""
     if is_opaque(value) or hasattr(type(value), "get_secret_value"):
         return {}
     if inspect.ismethod(value):
         return identifying_parts(value.__self__)
     if inspect.isfunction(value):
-        parts, updated = {}, usage(value.__code__).updates
-        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            # A variable may not have a value yet.
-            with contextlib.suppress(ValueError):
-                parts[name] = cell.cell_contents
-        return {name: it for name, it in parts.items() if name.lstrip("_") not in updated}
+        return _closure(value)
     if inspect.getattr_static(value, "id", None) is not None:
         return {"id": getattr(value, "id", None)}
-    kind: type = type(value)
-    given, updated = _given(value), updated_attributes(kind)
-    parts = {name: it for name, it in attributes_of(value).items() if name in given and not _CREDENTIAL.search(name)}
-    if is_client(value):
-        return {name: it for name, it in parts.items() if is_label(name, it)}
-    return {name: it for name, it in parts.items() if is_label(name, it) or name.lstrip("_") not in updated}
+    attributes = attributes_of(value)
+    parts = {name: attributes[name] for name in _given(value, attributes) & attributes.keys() if not is_setting(name)}
+    return {name: it for name, it in parts.items() if not is_client(value) or is_label(name, it)}
 
 
-def sketch(value: Any, parts_of: Callable[[Any], dict[str, Any] | None]) -> list[Any]:
-    """JSON for the first parts of a value, breadth first. `parts_of` opens objects."""
-    queue, forms = [value], list[Any]()
+def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None) -> Iterator[Any]:
+    """A value and its first parts, breadth first."""
+    queue, opened = [value], set()
     for it in queue:
-        parts: Any = ()
+        if skips is not None and skips(it):
+            continue
+        yield it
+        if type(it) in SCALARS or len(queue) == _MAX_PARTS or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
+            continue
+        # Another thread may be changing it, and a jar of cookies may refuse to list them.
+        with contextlib.suppress(Exception):
+            if isinstance(it, COLLECTIONS):
+                parts = it.values() if isinstance(it, Mapping) else it
+            else:
+                opened.add(id(it))
+                parts = [part for _, part in sorted((parts_of(it) or {}).items())]
+            queue += itertools.islice(parts, _MAX_PARTS - len(queue))
+
+
+def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = None) -> list[Any]:
+    """JSON for the first parts of a value. `parts_of` opens objects."""
+    forms = list[Any]()
+    for it in _walk(value, parts_of, skips):
         if type(it) in SCALARS:
             forms.append(it)
-        elif isinstance(it, (str, enum.Enum, *STANDARD_VALUES)):
+        elif isinstance(it, _TEXTS):
             forms.append(str(it))
         elif isinstance(it, set | frozenset):
             forms.append(
@@ -114,26 +244,20 @@ def sketch(value: Any, parts_of: Callable[[Any], dict[str, Any] | None]) -> list
             )
         elif isinstance(it, COLLECTIONS):
             forms.append([len(it)])
-            parts = it.values() if isinstance(it, Mapping) else it
-        else:
-            parts = [part for _, part in sorted((parts_of(it) or {}).items())]
-        # Another thread may be changing it, and a jar of cookies may refuse to list them.
-        with contextlib.suppress(Exception):
-            queue += itertools.islice(parts, _MAX_PARTS - len(queue))
+        elif isinstance(it, bytes | bytearray):
+            forms.append(zlib.crc32(it))
     return forms
 
 
-def snapshot(value: Any) -> dict[str, list[Any]]:
-    return {name: sketch(it, fields_of) for name, it in attributes_of(value).items()}
+def _unsaved_state(value: Any) -> dict[str, Any]:
+    """The only state of a library's object that is watched."""
+    state: dict[str, Any] = {"content": writes} if (writes := _unsaved_writes(value)) else {}
+    if is_client(value) and inspect.getattr_static(value, "headers", None) is not None:
+        state["headers"] = getattr(value, "headers", None)
+    return state
 
 
-def changed_attributes(value: Any, before: dict[str, list[Any]]) -> list[str]:
-    """Only data counts. A connection does not, nor an attribute that a descriptor has loaded on demand."""
-    changed = (name for name, it in snapshot(value).items() if it and it != before.get(name))
-    return [name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")]
-
-
-def unsaved_writes(value: Any) -> int:
+def _unsaved_writes(value: Any) -> int:
     """Changes with each write that a replay would lose: to a buffer, a file that it truncates, or an open transaction."""
     # It may be closed, or belong to another thread.
     with contextlib.suppress(Exception):

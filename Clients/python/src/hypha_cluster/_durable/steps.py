@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 import sys
 from collections.abc import Awaitable, Callable
@@ -27,7 +28,7 @@ from .jobs import Group, Job
 from .operation import Operation
 from .pending import Pending, Request
 from .retry import Retry
-from .scope import Frame, Key, Names, Scope, entering, require_scope
+from .scope import Frame, Key, Names, Scope, current_scope, entering, require_scope
 from .signals import on_loop, running_loop
 
 P = ParamSpec("P")
@@ -47,6 +48,30 @@ def _is_awaitable(value: object) -> bool:
     return hasattr(type(value), "__await__")
 
 
+class _InContext:
+    """Awaits in the same task, but in another context. It shows the state of a coroutine, which `owners` reads."""
+
+    def __init__(self, context: contextvars.Context, awaitable: Awaitable[Any]) -> None:
+        self._context, self._awaitable, self._iterator = context, awaitable, awaitable.__await__()
+
+    def send(self, value: Any = None, /) -> Any:
+        return self._context.run(self._iterator.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._context.run(self._iterator.throw, *error)
+
+    def close(self) -> None:
+        self._context.run(self._iterator.close)
+
+    def __await__(self) -> Any:
+        return self
+
+    __next__ = send
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._awaitable, name)
+
+
 class _Step:
     def __init__(self, pending: Pending, invocation: Invocation, retry: Retry | None, timeout: Duration | None) -> None:
         self._pending, self._engine, self._invocation = pending, pending.engine, invocation
@@ -59,12 +84,6 @@ class _Step:
         pending = self._pending
         if problem := self._invocation.stale_variable(self._engine.changes):
             self._engine.stop(f"{pending.name} {problem}", pending.name)
-        if (stale := self._invocation.stale_attribute(self._engine.changes)) and not pending.is_accepted():
-            self._engine.stop(
-                f"{pending.name} uses {stale}, but a replay would not; return the new value from that step, and set it "
-                "outside. If this step does not depend on the change, pass compare=False",
-                pending.name,
-            )
         try:
             return await self._run_tries()
         except asyncio.CancelledError:
@@ -181,8 +200,7 @@ class _Step:
         else:
             # Concurrent code that has run meanwhile may have made a change.
             if (before or snapshots) and deliveries == engine.sequencer.deliveries:
-                attributes = self._invocation.changed_attributes(snapshots)
-                entry = self._success(value, changed=self._invocation.change_since(before), attributes=attributes or None)
+                entry = self._success(value, changed=self._invocation.change_since(before, snapshots))
             else:
                 entry = self._success(value)
         engine.has_tried_step = True
@@ -221,9 +239,11 @@ class _Step:
         if self._timeout is not None or is_exposed or invocation.is_async != has_loop:
             return await on_loop(self._run_job(Job(scope, invocation.call, invocation.is_async)))
         with entering(scope):
-            value = invocation.call()
+            # A replay would not set the context variables that the body sets.
+            context = contextvars.copy_context()
+            value = context.run(invocation.call)
             while has_loop and _is_awaitable(value):
-                value = await value
+                value = await _InContext(context, value)
         return await on_loop(self._run_job(Job(scope, value, True))) if _is_awaitable(value) else value
 
     async def _run_job(self, job: Job) -> Any:
@@ -292,12 +312,12 @@ class _Step:
                 await self._halt(error)
             raise failures.step_failure(record.name, error, record.metadata)
         changed = record.metadata.get("changed")
-        if not changed or self._invocation.keep_private(changed, self._engine.changes):
-            changed = self._invocation.note_attributes(record.metadata.get("attributes", ()), self._engine.changes)
-        if changed and pending.request.arguments and not pending.is_accepted():
+        is_visible = changed and not self._invocation.keep_private(changed, self._engine.changes)
+        if is_visible and pending.request.arguments and not pending.is_accepted():
             self._engine.stop(
                 f"{record.name} has changed {changed}, which a replay would not do; return the new value instead, or pass "
-                "a copy. If the function does not depend on the change, pass compare=False",
+                "a copy. If the function does not depend on the change, as with a cache, list the attribute in its class's "
+                "`__transient__`, keep the object in a global variable, or pass compare=False",
                 record.name,
             )
         # Only another try of a step around it would read the value again.
@@ -342,7 +362,8 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
     if isinstance(function, Target):
         raise TypeError(f"{function.name} runs at a worker of its own; use call({function.name}, …)")
     options = {option: kwargs.pop(option) for option in _Options.__annotations__ if option in kwargs}
-    invocation = Invocation(function, args, kwargs, options, sys._getframe(1))
+    root = None if (scope := current_scope.get(None)) is None else scope.engine.settings.code
+    invocation = Invocation(function, args, kwargs, options, sys._getframe(1), root)
     name, retry = options.get("name") or invocation.name, options.get("retry")
     if name is None:
         require_scope("step()").engine.stop("a step needs name= if its function has no name, like a lambda")
