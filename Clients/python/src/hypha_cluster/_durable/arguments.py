@@ -263,6 +263,8 @@ class Invocation:
             # The configuration of a global service may change, but a loop may also go through several global objects.
             has_labels = fields_of(receiver) or self._holdings.is_in_variable(receiver)
             parts = [(name, it) for name, it in parts if name == "id" or (has_labels and isinstance(it, str))]
+        elif receiver is self._holdings.outermost:
+            parts = [(name, it) for name, it in parts if objects.is_label(name, it) or fields_of(it)]
         return {prefix + name: _identity(it, is_shared) for name, it in parts if not is_shared(it)}
 
     def _is_global_model(self, value: Any) -> bool:

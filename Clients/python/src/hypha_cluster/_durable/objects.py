@@ -67,6 +67,8 @@ class Holdings:
     def __init__(self, frames: list[FrameType], root: CodeType | None) -> None:
         #: The application may itself be installed.
         self._packages = {it.f_globals.get("__name__", "").partition(".")[0] for it in (*frames[:1], *frames[-1:])}
+        #: The object of the outermost method, which may outlive the run.
+        self.outermost = frames[-1].f_locals.get("self") if frames else None
         self._globals: set[int] = set()
         self._enclosing: set[int] = set()
         self._variables: dict[int, Any] = {}
