@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import gc
+import sys
 import threading
 import time
 from concurrent import futures
@@ -321,3 +322,41 @@ def test_a_recorded_timer_may_be_removed():
 
     (execution := Execution()).value(a_wait_with_a_timeout)
     execution.value(function, version="2")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("ending", ["returns", "fails", "drops"])
+def test_the_inspection_of_arguments_keeps_no_generator_alive(ending, is_async):
+    def work(items):
+        if ending == "fails":
+            raise ConnectionError
+
+    def lease():
+        try:
+            yield
+        finally:
+            do("release").result()
+
+    def plain():
+        next(held := lease())
+        step(work, [1]).result()
+        if ending == "drops":
+            del held
+            do("next").result()
+
+    async def async_lease():
+        try:
+            yield
+        finally:
+            await do("release")
+
+    async def function():
+        await anext(held := async_lease())
+        await step(work, [1])
+        if ending == "drops":
+            del held
+
+    if is_async and sys.version_info < (3, 11):
+        pytest.skip("Python 3.10 needs contextlib.aclosing")
+    (execution := Execution()).run(function if is_async else plain)
+    assert [name.rpartition("/")[2] for name in execution.begun[:2]] == ["work#1", "release#1"]

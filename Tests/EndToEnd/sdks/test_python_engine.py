@@ -451,6 +451,27 @@ def test_the_loser_of_a_race_consumes_no_message(form):
     assert Execution(a=[1], b=[2]).replayed(function) == [(0, 1), (1, 2)]
 
 
+def test_a_replay_writes_nothing_for_a_loser_that_was_too_slow_to_begin():
+    has_ended = threading.Event()
+
+    def loser():
+        has_ended.wait(30)
+        return receive("b").result()
+
+    async def winner():
+        while has_ended.is_set() and "race#1.1/receive#1" not in execution.current._engine.watchers:
+            await asyncio.sleep(0)
+        return await receive("a")
+
+    async def function():
+        result = await race(winner, loser)
+        has_ended.set()
+        return result
+
+    execution = Execution(a=[1], b=[2])
+    assert execution.replayed(function) == (0, 1) and execution.consumed() == ["a0"]
+
+
 @pytest.mark.parametrize("wait", [lambda: sleep(3600), lambda: step(forever), forever], ids=["wait", "step", "asyncio"])
 def test_a_loser_cleans_up_even_across_a_crash(wait):
     async def function():
@@ -637,3 +658,15 @@ def test_a_cancelled_step_is_entered_again_for_its_cleanup():
     ending = execution.run(function)
     assert isinstance(ending, Failed) and ending.cleaned_up
     assert execution.statuses() == {"train#1/rent#1": "completed", "train#1/receive#1": "cancelled", "train#1/release#1": "completed"}
+
+
+def test_the_use_of_an_idempotency_key_is_remembered_after_a_crash_between_tries():
+    def pay():
+        fail(idempotency_key() if current_step()[1] == 1 else "it is down")
+
+    def function():
+        step(pay, retry=Retry(2, first=3600)).result()
+
+    execution = Execution().crash(function)
+    execution.resolve = lambda _: {}
+    assert isinstance(execution.run(function), Failed) and execution.latest()["pay#1"]["metadata"]["used_key"]

@@ -213,16 +213,19 @@ class Bank:
         self.account, self.calls = account, 0
 
 
-def test_the_counter_of_a_client_is_not_compared():
+ANN, BOB = Bank("ann"), Bank("bob")
+
+
+def test_the_counter_of_a_global_client_is_not_compared():
     def pay(bank):
         bank.calls += 1
 
-    def function(account="ann"):
-        bank = Bank(account)
+    def function(bank=ANN):
         return [step(pay, bank).result(), step(lambda: pay(bank), name="again").result(), step(bool, bank).result()]
 
     (execution := Execution()).replayed(function)
-    assert "`argument 1.account`" in execution.bug(lambda: function("bob"))
+    assert "`argument 1.account`" in execution.bug(lambda: function(BOB))
+    assert "has changed `Bank.calls`" in Execution().bug(lambda: function(Bank("ann")))
 
 
 def test_one_step_may_count_its_tries():

@@ -10,6 +10,7 @@
   `pools` watches its thread pools.
 - `arguments`, `results` and `failures` convert between the application's objects and entries.
 - `objects` finds the state in those objects that a replay must share, or would lose.
+- `functions` identifies the function of a step, and `libraries` records the details of well-known exceptions.
 
 A function may use any number of threads and event loops. One lock for each run guards all shared state. Operations are
 written once, as coroutines that wait only through `signals`; in a thread without an event loop, that blocks instead.

@@ -6,7 +6,6 @@ in its public attributes, and the values that it was created from.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import dis
 import enum
@@ -34,7 +33,7 @@ _MAX_PREVIEW_BYTES = 256
 _MAX_CAPTURED = 12
 #: The most attributes of objects that have digests of their own.
 _MAX_ATTRIBUTES = 16
-_NO_HOLDINGS = objects.Holdings([], None)
+_NO_HOLDINGS = objects.Holdings([], None, {})
 _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
 _readable_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
@@ -228,8 +227,6 @@ class Invocation:
         self._variables = self._captured() if self._is_compared else {}
         #: By id, the objects that are compared attribute by attribute, each with a label and the digests.
         self._objects: dict[int, tuple[Any, str, dict[str, str]]] = {}
-        #: By label, the values that a replay creates anew, without the changes of this step.
-        self._own: dict[str, Any] = {}
         #: By label, the digests that tell this method's object, or this closure, from others.
         self._identity: dict[str, str] = {}
         self._receiver: Any = None
@@ -247,8 +244,7 @@ class Invocation:
         values = {"self": receiver} | values
         if not (values := {label: it for label, it in values.items() if type(it) not in SCALARS}):
             return
-        self._receiver, self._holdings = receiver, objects.Holdings(list(objects.callers(caller)), root)
-        self._own = {label: it for label, it in values.items() if self._holdings.holds(it)}
+        self._receiver, self._holdings = receiver, objects.Holdings(list(objects.callers(caller)), root, values)
         self._identity = self._identify_receiver()
 
     def _identify_receiver(self) -> dict[str, str]:
@@ -263,7 +259,7 @@ class Invocation:
             # The configuration of a global service may change, but a loop may also go through several global objects.
             has_labels = fields_of(receiver) or self._holdings.is_in_variable(receiver)
             parts = [(name, it) for name, it in parts if name == "id" or (has_labels and isinstance(it, str))]
-        elif receiver is self._holdings.outermost:
+        elif self._holdings.is_outermost(receiver):
             parts = [(name, it) for name, it in parts if objects.is_label(name, it) or fields_of(it)]
         return {prefix + name: _identity(it, is_shared) for name, it in parts if not is_shared(it)}
 
@@ -302,11 +298,7 @@ class Invocation:
             return {}
         code = function.__code__
         captured = dict(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
-        for name, cell in self._cells.items():
-            # A variable may not have a value yet.
-            with contextlib.suppress(ValueError):
-                if name in caller.co_cellvars:
-                    captured[name] = cell.cell_contents
+        captured |= {name: it for name, it in objects.closure_of(function).items() if name in caller.co_cellvars}
         return dict(sorted(captured.items())[:_MAX_CAPTURED])
 
     def call(self) -> Any:
@@ -351,10 +343,10 @@ class Invocation:
         return labels + [label for label, it in self._identity.items() if identity.get(label) != it]
 
     def snapshots(self) -> dict[str, Any]:
-        return {label: self._holdings.snapshot(it) for label, it in self._own.items()}
+        return {label: self._holdings.snapshot(it) for label, it in self._holdings.held.items()}
 
     def _changed_attribute(self, snapshots: dict[str, Any], changed_data: list[str]) -> str | None:
-        for label, value in self._own.items():
+        for label, value in self._holdings.held.items():
             if changed_data and isinstance(value, objects.COLLECTIONS):
                 continue
             if names := self._holdings.changed_attributes(value, snapshots[label]):

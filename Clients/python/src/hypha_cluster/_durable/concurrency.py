@@ -150,8 +150,9 @@ class _Race:
                 engine.writer.defer(pending.entry("completed", pending.decision, value=index))
             if self._winner == index:
                 self._group.lose()
-                # The winner and the waits that it ends share one commit.
-                engine.writer.flush()
+                if is_open:
+                    # The winner and the waits that it ends share one commit. A replay has decided nothing.
+                    engine.writer.flush()
 
     async def run(self) -> tuple[int, Any]:
         await _run(self._pending, self._group)

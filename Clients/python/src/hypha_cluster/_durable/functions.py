@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import sys
 from collections.abc import Iterator
 from typing import Any
+
+from .objects import closure_of
 
 #: The most decorators without `functools.wraps` that are looked through.
 _MAX_DECORATORS = 4
@@ -40,9 +41,7 @@ def _find(module: str, name: str) -> object:
 
 
 def _enclosed(function: Any, depth: int = _MAX_DECORATORS) -> Iterator[Any]:
-    for cell in function.__closure__ or () if depth and inspect.isfunction(function) else ():
-        # A variable may not have a value yet.
-        with contextlib.suppress(ValueError):
-            if inspect.isfunction(inner := cell.cell_contents):
-                yield inner
-                yield from _enclosed(inner, depth - 1)
+    if depth and inspect.isfunction(function):
+        for inner in filter(inspect.isfunction, closure_of(function).values()):
+            yield inner
+            yield from _enclosed(inner, depth - 1)

@@ -12,6 +12,7 @@ from types import AsyncGeneratorType
 from typing import Any
 
 from .cancellation import TaskBody, enter_task
+from .objects import PACKAGE
 from .owners import Trail
 from .scope import Names, Scope, current_scope, escape
 from .signals import current_owner, schedule
@@ -54,7 +55,7 @@ def _call_at(
     loop: asyncio.BaseEventLoop, when: float, callback: Callable[..., object], *arguments: Any, context: Any = None
 ) -> asyncio.TimerHandle:
     scope = current_scope.get(None) if context is None else context.get(current_scope)
-    is_internal = str(getattr(callback, "__module__", "")).startswith("hypha_cluster.")
+    is_internal = str(getattr(callback, "__module__", "")).startswith(PACKAGE)
     if scope is None or scope.frame.step is not None or scope.engine.ending is not None or is_internal:
         return type(loop).call_at(loop, when, callback, *arguments, context=context)
     caller = sys._getframe(1)

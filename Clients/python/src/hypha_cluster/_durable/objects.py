@@ -19,7 +19,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date
-from types import CodeType, FrameType, FunctionType, SimpleNamespace
+from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, GeneratorType, SimpleNamespace
 from typing import Any
 
 import pydantic
@@ -61,28 +61,47 @@ def _contains(outer: CodeType, inner: CodeType) -> bool:
     return outer is inner or any(_contains(it, inner) for it in outer.co_consts if isinstance(it, CodeType))
 
 
-class Holdings:
-    """Tells the values that a function holds, which a replay creates anew, from those that outlive its run."""
+def _variables(frame: FrameType) -> dict[str, Any]:
+    """Before Python 3.13, reading them leaves a copy in the frame, which must not delay the cleanup of a generator."""
+    variables = dict(copy := frame.f_locals)
+    if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        for name, it in variables.items():
+            if type(it) in (GeneratorType, AsyncGeneratorType):
+                del copy[name]
+    return variables
 
-    def __init__(self, frames: list[FrameType], root: CodeType | None) -> None:
+
+class Holdings:
+    """Tells the values that a function holds, which a replay creates anew, from those that outlive its run.
+
+    It keeps only the ids of the function's variables, because a generator among them cleans up when it is dropped.
+    """
+
+    def __init__(self, frames: list[FrameType], root: CodeType | None, values: dict[str, Any]) -> None:
         #: The application may itself be installed.
         self._packages = {it.f_globals.get("__name__", "").partition(".")[0] for it in (*frames[:1], *frames[-1:])}
-        #: The object of the outermost method, which may outlive the run.
-        self.outermost = frames[-1].f_locals.get("self") if frames else None
+        self._outermost = id(frames[-1].f_locals.get("self") if frames else None)
         self._globals: set[int] = set()
         self._enclosing: set[int] = set()
-        self._variables: dict[int, Any] = {}
+        variables: dict[int, Any] = {}
         for frame in frames:
             self._globals.update(map(id, list(frame.f_globals.values())))
             # A branch has no frame of the durable function, but uses its variables.
             outer = root if root is not None and _contains(root, frame.f_code) else frame.f_code
-            for name, it in frame.f_locals.items():
+            for name, it in _variables(frame).items():
                 if name in frame.f_code.co_freevars and name in outer.co_freevars:
                     self._enclosing.add(id(it))
                 # Only the caller of a method knows where its object comes from.
                 elif name != "self":
                     self._enclosing.discard(id(it))
-                    self._variables[id(it)] = it
+                    variables[id(it)] = it
+        self._variables = set(variables)
+        #: Those of `values` that the function holds.
+        self.held = {label: it for label, it in values.items() if self._holds(it, variables)}
+
+    def is_outermost(self, value: Any) -> bool:
+        """Whether it is the object of the outermost method, which may outlive the run."""
+        return id(value) == self._outermost
 
     def is_global(self, value: Any) -> bool:
         return id(value) in self._globals
@@ -93,14 +112,14 @@ class Holdings:
     def is_in_variable(self, value: Any) -> bool:
         return id(value) in self._variables
 
-    def holds(self, value: Any) -> bool:
+    def _holds(self, value: Any, variables: dict[int, Any]) -> bool:
         if self.is_shared(value) or is_opaque(value):
             return False
         if self.is_in_variable(value):
             return True
         # Plain data is watched wherever it comes from, so it is not worth a search.
         return type(value) not in (dict, tuple) and any(
-            it is value for root in self._variables.values() for it in _walk(root, self._state, self.is_shared)
+            it is value for root in variables.values() for it in _walk(root, self._state, self.is_shared)
         )
 
     def _state(self, value: Any) -> dict[str, Any]:
@@ -109,7 +128,7 @@ class Holdings:
         if is_opaque(value):
             return {}
         if inspect.isfunction(value):
-            return _closure(value)
+            return closure_of(value)
         is_data = kind is SimpleNamespace or fields_of(value) is not None
         if not is_data and _is_of_library(kind) and kind.__module__.partition(".")[0] not in self._packages:
             return _unsaved_state(value)
@@ -163,7 +182,7 @@ def is_opaque(value: Any) -> bool:
     return inspect.isclass(value) or inspect.ismodule(value) or type(value).__module__.startswith(PACKAGE)
 
 
-def _closure(function: FunctionType) -> dict[str, Any]:
+def closure_of(function: FunctionType) -> dict[str, Any]:
     variables = {}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         # A variable may not have a value yet.
@@ -205,7 +224,7 @@ def identifying_parts(value: Any) -> dict[str, Any]:
     if inspect.ismethod(value):
         return identifying_parts(value.__self__)
     if inspect.isfunction(value):
-        return _closure(value)
+        return closure_of(value)
     if inspect.getattr_static(value, "id", None) is not None:
         return {"id": getattr(value, "id", None)}
     attributes = attributes_of(value)

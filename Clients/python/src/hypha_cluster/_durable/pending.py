@@ -470,7 +470,9 @@ class Pending:
                     frame.interrupted[self.name] = entry["kind"]
             if record is None or record.status != "abandoned":
                 writer.defer(entry)
-                call_soon(writer.loop, functools.partial(writer.loop.call_later, _FLUSH_DELAY, writer.flush))
+                # A loser may come further in a replay than it did before. That has begun nothing, so it needs no commit.
+                if record is not None or not any(region.is_doomed for region in self.scope.exposed_regions):
+                    call_soon(writer.loop, functools.partial(writer.loop.call_later, _FLUSH_DELAY, writer.flush))
 
     def _abandonment(self) -> Entry:
         metadata = {} if self.scope.is_lost else {"abandoned_after_ms": int((time.monotonic() - self._began) * 1000)}

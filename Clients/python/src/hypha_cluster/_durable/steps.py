@@ -108,6 +108,7 @@ class _Step:
         record = await pending.find()
         while record is None or record.status == "open":
             if record is not None:
+                pending.has_used_key |= record.metadata.get("used_key", False)
                 await self._back_off(record)
             if not await self._begin():
                 await pending.refuse("the journal is full, so the step has not run; restart the function, or split its work")
