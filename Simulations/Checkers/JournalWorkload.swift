@@ -99,6 +99,7 @@ final class JournalWorkload: Workload {
     /// Sends what a run needs in order to continue.
     private func attend(to run: FunctionRun, _ response: Response) {
         let (status, operations) = (response.json["status"]?.text, run.function.operations)
+        if isCalm, run.hasEnded { checkCallsHaveEnded(of: run) }
         run.hasEnded =
             status == run.expectedEnding || response.status == 404 && run.start.map { cluster.survives($0) } != true
         guard response.isSuccess, !run.hasEnded else { return }
@@ -175,6 +176,16 @@ final class JournalWorkload: Workload {
         try run.noteCommit(head, outcomes: position.outcomes, floor: floor, mayBranch: mayBranch)
     }
 
+    /// The final check comes too late for this, because moving a caller's details to a blob stops its calls too.
+    private func checkCallsHaveEnded(of run: FunctionRun) {
+        for id in run.children.sorted() {
+            send(.get("/api/executions/\(id)")) { (response) throws(Violation) in
+                guard response.json["status"]?.text == "running" else { return }
+                throw Violation("without faults, calls end with their caller", "\(response.json)")
+            }
+        }
+    }
+
     /// Checks the outcomes that the nodes have supplied.
     func checkOutcomes(_ outcomes: [String], of run: FunctionRun) throws(Violation) {
         var before = DurableFunction.Position()
@@ -248,7 +259,7 @@ final class JournalWorkload: Workload {
         let entries = try cluster.awaitRead("\(path)/journal", at: node).json["entries"]?.array ?? []
         let task = try cluster.awaitRead(path, at: node).json
         try run.checkEnding(task, entries, mayBranch: splits.mayBranch(run, cluster))
-        if run.isCancelled, !splits.wasSplit(since: run.startedAt, cluster),
+        if run.isCancelled, isCalm || !splits.wasSplit(since: run.startedAt, cluster),
             try run.function.replay(entries).next != .confirmCancellation
         {
             throw Violation("a cancelled function cleans up", "\(task)")
