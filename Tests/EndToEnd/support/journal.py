@@ -1,5 +1,6 @@
 """Holds a task and uses its journal over HTTP, as a worker in any language would."""
 
+import time
 import uuid
 
 from support.world import call
@@ -77,8 +78,12 @@ class Holder:
         return recorded
 
     def collect(self, wait_ms: int = 20_000) -> list[dict]:
-        """Waits for outcomes, and records them."""
-        return self.append(collect=True, wait_ms=wait_ms)["entries"]
+        """Waits for outcomes, and records them. A response may come early and be empty, if its node sees an outcome before the coordinator."""
+        deadline = time.monotonic() + wait_ms / 1000
+        while not (entries := self.append(collect=True, wait_ms=wait_ms)["entries"]):
+            if (wait_ms := int((deadline - time.monotonic()) * 1000)) <= 0:
+                break
+        return entries
 
     def suspend(self) -> dict:
         return self.report("suspend", journal=self.head)
