@@ -173,7 +173,8 @@ struct FinishedExecutionTests {
         try send(.post("/api/tasks/t/journal"), #"{\#(holder),"after":null,"entries":[\#(call)]}"#)
         try work(by: "bob")
         try send(.post("/api/tasks/t/complete"), #"{\#(holder),"result":1}"#)
-        world.run(milliseconds: 45_000)
+        // The call is due after 60 s, and is deleted once that time is settled, some 20 s later.
+        world.run(milliseconds: 65_000)
         #expect(world.nodes[0].engine.documents.fieldCount(of: "task/t") == 1)
         world.put("task/t", [.set(field: "late", value: Array("1".utf8))], at: 0)
         #expect(world.metric(0, "executions_bytes") != 0)
