@@ -65,7 +65,7 @@ def test_a_dashboard_lists_runs_and_watches(cluster):
     waiting = one.post(f"{BASE}/api/agents/{made.json()['id']}/execute?wait_ms=100", {"input": "a verse"})
     assert waiting.status_code == 202 and waiting.json()["status"] == "running"
     assert "is a prompt agent" in waiting.json()["waiting"][0]["why"]
-    assert waiting.json()["waiting"][0]["needs_agent"]
+    assert waiting.json()["waiting"][0]["needsAgent"]
 
     # The cost of a call is fixed when it is reported.
     assert one.request("PUT", "/api/prices/gpt-4o?ack=mem:3", json={"input": 2.5, "output": 10}).ok
