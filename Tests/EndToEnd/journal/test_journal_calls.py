@@ -102,7 +102,7 @@ def test_only_a_detached_call_survives_a_restart_and_the_end(caller, callee):
     before_restart = start(caller, "attached", NEVER)
     end(caller, "cancelled", "cancelled")
     caller.append(RESTART)
-    eventually(lambda: caller.node.get(before_restart).json().get("status") == "running", False, "the earlier child runs")
+    eventually(lambda: exists(caller.node, before_restart), False, "the earlier child exists")
     stopped.append(start(caller, "attached", NEVER))
     caller.complete()
     for child in stopped:

@@ -9,6 +9,8 @@ extension Workflows {
     /// The state of a caller at its last review. The next one reads only the commits that follow.
     struct CallerReview: Sendable {
         let head: JournalCommit.ID, stage: CallerStage
+        /// The `obsoleteChildren` that had yet to be deleted.
+        var obsolete: [Name] = []
     }
 
     static let callerReconciler = Reconciler<Self>(
@@ -62,9 +64,9 @@ extension Workflows {
         return isUnneeded
     }
 
-    /// Wakes the children that a change of their caller affects. Its coordinator also deletes the obsolete ones.
+    /// Wakes the children that a change of their caller affects, and finds the obsolete ones.
     private mutating func review(caller task: Name, _ tx: borrowing Transaction) throws(NodeError)
-        -> Reconciler<Self>.Finding<(caller: Name, children: [Name])>
+        -> Reconciler<Self>.Finding<[Name]>
     {
         let caller = try callingTaskUnlessMoved(task, tx)
         let key = ExecutionIndex.parentKey(ofCaller: task)
@@ -79,13 +81,12 @@ extension Workflows {
             let isLocal = calls.allSatisfy { $0.status == .open || $0.status == .completed }
             let rivals = calls.flatMap(\.consumed).flatMap { heldEvents.holders(of: $0, for: task).keys }
             wake(Set(children + rivals).union(isLocal ? [] : index.callsInUse[key]?[task] ?? []), of: caller, tx)
-            return .settled(.onChange)
+            return planDeletion(among: last.obsolete, of: task, caller, tx)
         }
         if caller?.forcedBy != nil { recheckRunningChildren(of: key) }
         let open = caller?.line.openWaits.compactMap(\.entry.child) ?? []
         wake(Set(open).union(index.callsInUse[key]?[task] ?? []), of: caller, tx)
-        let obsolete = obsoleteChildren(of: task, caller, tx)
-        return obsolete.isEmpty ? .settled(.onChange) : .undecided((task, obsolete))
+        return planDeletion(among: (index.calls[key] ?? [:]).keys, of: task, caller, tx)
     }
 
     private mutating func wake(_ children: Set<Name>, of caller: CallingTask?, _ tx: borrowing Transaction) {
@@ -105,41 +106,46 @@ extension Workflows {
         }
     }
 
-    /// The finished children that this node coordinates and that no journal refers to: those of a deleted posted task,
-    /// and those before a restart. An endless function would otherwise fill the memory for finished executions.
-    private func obsoleteChildren(of task: Name, _ caller: CallingTask?, _ tx: borrowing Transaction) -> [Name] {
-        let (isPosted, restarts) = (task.executionAndPart == nil, caller?.line.restarts ?? 0)
-        guard isPosted || restarts > 0, let calls = index.calls[ExecutionIndex.parentKey(ofCaller: task)] else {
-            return []
+    /// An obsolete child is deleted by its coordinator, once its tree has ended. The caller stays live until then,
+    /// because the child may end later or get another coordinator.
+    private mutating func planDeletion(
+        among children: some Collection<Name>, of task: Name, _ caller: CallingTask?, _ tx: borrowing Transaction
+    ) -> Reconciler<Self>.Finding<[Name]> {
+        let obsolete = obsoleteChildren(among: children, of: task, caller, tx)
+        guard !obsolete.isEmpty else { return .settled(.onChange) }
+        callerReviews[ExecutionIndex.parentKey(ofCaller: task)]?[task]?.obsolete = obsolete
+        var due: [Name] = []
+        for child in obsolete where Self.coordinates(DocumentKind.execution.name(child), tx) {
+            if memberInUse(ofTree: child, tx) == nil { due.append(child) }
         }
-        let isDeleted = !tx.documents.exists(Self.document(ofCaller: task))
-        tx.meter.charge(steps: calls.count)
-        var obsolete: [Name] = []
-        for (child, link) in calls {
-            let isOfDeletedTask = isPosted && (caller.map { $0.basis != link.basis } ?? isDeleted)
-            guard let call = link.call, isOfDeletedTask || call.restarts < restarts && !call.isDetached,
-                link.task == task, Self.coordinates(DocumentKind.execution.name(child), tx),
-                memberInUse(ofTree: child, tx) == nil
-            else { continue }
-            obsolete.append(child)
-        }
-        return obsolete.sorted()
+        return due.isEmpty ? .settled(NextCheck(atMs: tx.nowMs + Self.finishedRetryMs, isLive: true)) : .undecided(due)
     }
 
-    private mutating func delete(obsolete: (caller: Name, children: [Name]), _ tx: inout Transaction) throws(NodeError)
-        -> NextCheck
-    {
-        let members = obsolete.children.flatMap { call in index.family(of: call).sorted().map { (id: $0, call: call) } }
+    /// The children that no journal refers to: those of a deleted posted task, and those before a restart. An endless
+    /// function would otherwise fill the memory for finished executions.
+    private func obsoleteChildren(
+        among children: some Collection<Name>, of task: Name, _ caller: CallingTask?, _ tx: borrowing Transaction
+    ) -> [Name] {
+        let (isPosted, restarts) = (task.executionAndPart == nil, caller?.line.restarts ?? 0)
+        guard isPosted || restarts > 0, !children.isEmpty else { return [] }
+        let isDeleted = !tx.documents.exists(Self.document(ofCaller: task))
+        tx.meter.charge(steps: children.count)
+        return children.filter { child in
+            guard let link = index.all[child]?.parent, let call = link.call else { return false }
+            let isOfDeletedTask = isPosted && (caller.map { $0.basis != link.basis } ?? isDeleted)
+            return (isOfDeletedTask || call.restarts < restarts && !call.isDetached) && link.task == task
+        }.sorted()
+    }
+
+    private mutating func delete(obsolete: [Name], _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let members = obsolete.flatMap { call in index.family(of: call).sorted().map { (id: $0, call: call) } }
         let spenders = members.filter {
             index.all[$0.id]?.usage != nil && tx.documents.exists(DocumentKind.execution.name($0.id))
         }
-        _ = try delete(trees: obsolete.children, &tx)
+        _ = try delete(trees: obsolete, &tx)
         try passOnUsage(ofDeleted: spenders.filter { !tx.documents.exists(DocumentKind.execution.name($0.id)) }, &tx)
-        guard let last = obsolete.children.last, tx.documents.exists(DocumentKind.execution.name(last)) else {
-            return .onChange
-        }
-        forgetReview(of: obsolete.caller)
-        return NextCheck(atMs: tx.nowMs + 1_000, isLive: false)
+        // The next review finds those that remain.
+        return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
     }
 
     /// Adds the model calls of members of calls' trees to the calling step, so that a restart keeps the total.
@@ -156,7 +162,6 @@ extension Workflows {
         try inherited?.compact(&tx)
     }
 
-    @discardableResult
     private mutating func forgetReview(of task: Name) -> CallerReview? {
         let key = ExecutionIndex.parentKey(ofCaller: task)
         defer { if callerReviews[key]?.isEmpty == true { callerReviews[key] = nil } }
@@ -167,6 +172,12 @@ extension Workflows {
     mutating func reviewCallers(in execution: Name) {
         let tasks = Set((index.callsInUse[execution] ?? [:]).keys).union((callerReviews[execution] ?? [:]).keys)
         for task in tasks.sorted() { callers.recheck(task) }
+    }
+
+    /// Queues the caller of a child that is no longer in use, if it has obsolete children.
+    mutating func reviewCaller(of child: ExecutionIndex.Entry, before: ExecutionIndex.Entry?) {
+        guard before?.isInUse == true, !child.isInUse, let link = child.parent, link.call != nil else { return }
+        if callers.live.contains(link.task) { callers.recheck(link.task) }
     }
 
     /// Queues a posted task that has changed, if it has made calls.

@@ -234,6 +234,7 @@ extension Workflows {
         // The parent that has retried it may not have been read again yet.
         if execution.rounds.current > 0, changes.isWide { index.isUnneeded[key] = nil }
         reviewRivals(of: execution, tx)
+        reviewCaller(of: entry, before: before)
         if changes.isWide, execution.skipsCleanup { recheckRunningChildren(of: key) }
         if changes.isWide {
             reviewChildren(of: execution, tx)

@@ -127,6 +127,7 @@ extension Workflows {
         guard let created = tx.documents.created(name) else { return }
         let bytes = Self.summaryOverheadBytes + name.utf8.count + tx.documents.fields(of: name).byteCount
         let entry = index.note(key, summary, ExecutionIndex.Activity(), created: created, bytes: bytes)
+        reviewCaller(of: entry, before: before)
         // A node that was behind may get the summary without having seen the end.
         if let parent = entry.parent, before?.ending != entry.ending { wake(parent, hasNewEnding: before != nil, tx) }
         tx.wake(Self.end(of: key))
