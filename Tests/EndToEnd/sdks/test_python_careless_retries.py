@@ -164,3 +164,18 @@ def test_another_function_of_the_same_name_is_a_mismatch_unless_it_has_moved(mon
 def test_a_sleep_may_have_jitter():
     durations = iter([1, 2])
     Execution().replayed(lambda: sleep(next(durations)).result())
+
+
+def test_a_bug_pauses_although_its_handler_reads_the_clock():
+    def function(order):
+        try:
+            do("pay").result()
+            do("ship", order["address"]).result()
+        finally:
+            now().result()
+
+    execution = Execution()
+    for _ in range(2):
+        assert "KeyError" in execution.bug(lambda: function({}))
+    execution.replayed(lambda: function({"address": "here"}), version="2")
+    assert [it for it in execution.begun if it != "now#1"] == ["pay#1", "ship#1"]

@@ -1,8 +1,10 @@
 """More careless programs: values that change in JSON, state in objects, and failures that a handler inspects or replaces."""
 
+import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import decimal
 import functools
 import io
 import itertools
@@ -15,7 +17,7 @@ from uuid import uuid4
 import httpx
 import pydantic
 import pytest
-from hypha_cluster import Client, StepFailed, call, gather, restart, step
+from hypha_cluster import Client, Retry, StepFailed, call, gather, restart, step
 
 from support.durable_engine import Execution, do, echo, fail
 
@@ -243,23 +245,118 @@ def test_a_changed_attribute_is_named_although_nothing_reads_it(form):
         assert f"has changed `{attribute}`" in execution.bug(lambda: change(Shop(Cart())).result())
 
 
-def test_a_step_keeps_its_context_variables_to_itself():
-    user = contextvars.ContextVar("user", default="nobody")
+def test_a_variable_of_a_callback_is_named():
+    def function():
+        done = []
 
-    def login():
-        user.set("ann")
-        return user.get()
+        def report():
+            done.append(1)
 
-    async def slow_login():
-        login()
-        await do("check")
-        return user.get()
+        step(lambda it: it(), report, name="work").result()
 
+    message = Execution().bug(function)
+    assert "has changed `done` through report()" in message and "__transient__" not in message
+
+
+async def add_slowly(cart, price):
+    await asyncio.sleep(0)
+    if price:
+        cart.add(price)
+    await asyncio.sleep(0.1)
+
+
+def add_in_thread(cart, price):
+    asyncio.run(add_slowly(cart, price))
+
+
+def add_around_a_step(cart, price):
+    cart.add(do("inner", price).result())
+
+
+async def other_branch(cart):
+    cart.add(await do("other", 1))
+
+
+def add_and_fail(cart):
+    if not cart.total:
+        cart.add(5)
+        fail()
+
+
+HIDDEN_CHANGES = {
+    "beside a step": lambda cart: gather(step(add_slowly, cart, 5), do("other")),
+    "in a thread": lambda cart: gather(step(add_in_thread, cart, 5), do("other")),
+    "beside a branch": lambda cart: gather(step(add_slowly, cart, 5), other_branch(cart)),
+    "in a task": lambda cart: asyncio.gather(step(add_slowly, cart, 5), do("other")),
+    "around a step": lambda cart: step(add_around_a_step, cart, 5),
+    "failed step": lambda cart: step(add_and_fail, cart),
+    "failed try": lambda cart: step(add_and_fail, cart, retry=Retry(first=0)),
+}
+
+
+@pytest.mark.parametrize("form", HIDDEN_CHANGES)
+def test_other_operations_and_failures_do_not_hide_a_change(form):
     async def function():
-        return await step(slow_login), user.get()
+        with contextlib.suppress(ConnectionError):
+            await HIDDEN_CHANGES[form](Cart())
 
-    for it in (function, lambda: (step(login).result(), user.get())):
-        assert Execution().value(it) == ("ann", "nobody")
+    execution = Execution()
+    for _ in range(2):
+        assert "has changed `Cart._items`" in execution.bug(function)
+
+
+@pytest.mark.parametrize("read", [add_slowly, add_in_thread])
+def test_a_step_is_not_blamed_for_a_change_beside_it(read):
+    async def function():
+        cart, log = Cart(), Cart()
+        await gather(step(read, cart, 0), other_branch(cart))
+        await gather(step(read, cart, 0), do("first"), lambda: cart.add(1), limit=2)
+        await gather(step(read, log, 0), step(log.add, 1, compare=False))
+        return cart.total
+
+    assert Execution().replayed(function) == 2
+
+
+USER = contextvars.ContextVar("user", default="nobody")
+
+
+def login():
+    USER.set("ann")
+
+
+async def slow_login():
+    await do("check")
+    login()
+
+
+@pytest.mark.parametrize("body", [login, slow_login])
+@pytest.mark.parametrize("timeout", [None, 30])
+def test_a_step_must_not_leave_a_context_variable_changed(body, timeout):
+    async def function():
+        await step(body, timeout=timeout)
+
+    for it in (function, lambda: step(body, timeout=timeout).result()):
+        execution = Execution()
+        for _ in range(2):
+            assert "has changed the context variable `user`" in execution.bug(it)
+
+
+def test_other_changes_of_the_context_stay_in_their_step(monkeypatch):
+    imported = contextvars.ContextVar("span", default=None)
+    monkeypatch.setattr(httpx, "span", imported, raising=False)
+
+    def body():
+        USER.reset(USER.set("ann"))
+        USER.set("nobody")
+        imported.set(1)
+        decimal.setcontext(decimal.Context(prec=3))
+
+    def function():
+        step(body).result()
+        step(login, compare=False).result()
+        return USER.get(), imported.get(), decimal.getcontext().prec
+
+    assert Execution().replayed(function) == ("nobody", None, 28)
 
 
 def test_the_timeout_of_a_client_may_change():

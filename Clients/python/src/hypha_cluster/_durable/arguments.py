@@ -6,6 +6,7 @@ in its public attributes, and the values that it was created from.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import dis
 import enum
@@ -17,7 +18,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence, Set
 from types import CellType, CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import pydantic
 
@@ -189,6 +190,13 @@ class Changes:
         self.cells: dict[int, CellType] = {}
 
 
+class Snapshot(NamedTuple):
+    """By label, the digests of a step's data, and the attributes of the objects that its function holds."""
+
+    data: dict[str, str]
+    attributes: dict[str, dict[str, list[Any]]]
+
+
 class Invocation:
     """A step's function with its arguments. Raises TypeError if they do not fit, before the step has a record."""
 
@@ -216,7 +224,7 @@ class Invocation:
             raise TypeError(f"the step {name} must return its result; stream partial results with task.output()")
         self.is_async = bool(flags & inspect.CO_COROUTINE)
         self.returns = return_type(code)
-        self._is_compared: bool = options.get("compare", True)
+        self.is_compared: bool = options.get("compare", True)
         is_exact = inspect.isfunction(function) and not kwargs and _takes_exactly(function.__code__, len(args))
         if not is_exact and (signature := _signature(function)) is not None:
             self._bind(signature)
@@ -224,14 +232,14 @@ class Invocation:
         self._cells: dict[str, CellType] = {}
         if inspect.isfunction(function) and function.__closure__:
             self._cells = dict(zip(function.__code__.co_freevars, function.__closure__, strict=True))
-        self._variables = self._captured() if self._is_compared else {}
+        self._variables = self._captured() if self.is_compared else {}
         #: By id, the objects that are compared attribute by attribute, each with a label and the digests.
         self._objects: dict[int, tuple[Any, str, dict[str, str]]] = {}
         #: By label, the digests that tell this method's object, or this closure, from others.
         self._identity: dict[str, str] = {}
         self._receiver: Any = None
         self._holdings = _NO_HOLDINGS
-        if self._is_compared:
+        if self.is_compared:
             self._find_owners(caller, root)
 
     def _find_owners(self, caller: FrameType, root: CodeType | None) -> None:
@@ -309,7 +317,7 @@ class Invocation:
 
     def summary(self, name: str) -> tuple[str | None, str, dict[str, str]]:
         """The digest and the preview of the arguments, and the digests of the captured variables."""
-        if not self._is_compared:
+        if not self.is_compared:
             return None, preview(name, [canonical(it, False) for it in self._args]), {}
         for value in (*self._args, *self._kwargs.values()):
             if hasattr(type(value), "__next__") and (inspect.isgenerator(value) or not hasattr(value, "close")):
@@ -342,16 +350,28 @@ class Invocation:
         identity = self._identify_receiver()
         return labels + [label for label, it in self._identity.items() if identity.get(label) != it]
 
-    def snapshots(self) -> dict[str, Any]:
-        return {label: self._holdings.snapshot(it) for label, it in self._holdings.held.items()}
+    def receives(self, value: Any) -> bool:
+        """Whether it is an argument of the function, its object, or a variable of its closure."""
+        closure = objects.closure_of(self._function) if self._cells else {}
+        return any(it is value for it in (self._receiver, *self._args, *self._kwargs.values(), *closure.values()))
 
-    def _changed_attribute(self, snapshots: dict[str, Any], changed_data: list[str]) -> str | None:
-        for label, value in self._holdings.held.items():
-            if changed_data and isinstance(value, objects.COLLECTIONS):
-                continue
-            if names := self._holdings.changed_attributes(value, snapshots[label]):
-                return f"`{type(value).__name__}.{min(names)}`"
+    def snapshot(self) -> Snapshot | None:
+        """None if there is nothing to watch, or if another thread is resizing a collection."""
+        with contextlib.suppress(RuntimeError):
+            attributes = {label: self._holdings.snapshot(it) for label, it in self._holdings.held.items()}
+            if (data := self._mutable_state()) or attributes:
+                return Snapshot(data, attributes)
         return None
+
+    def changes_since(self, before: Snapshot | None) -> list[str]:
+        """Describes the changes, beginning with the most specific ones."""
+        if before is None or (after := self.snapshot()) is None:
+            return []
+        data, attributes = [label for label, it in after.data.items() if it != before.data.get(label)], []
+        for label, value in self._holdings.held.items():
+            if not (data and isinstance(value, objects.COLLECTIONS)):
+                attributes += objects.changed_attributes(value, before.attributes[label], after.attributes[label])
+        return attributes + data
 
     def stale_variable(self, changes: Changes) -> str | None:
         """Describes a captured variable that does not have the intended value when the step starts."""
@@ -362,17 +382,13 @@ class Invocation:
                 return f"uses `{name}`, which has changed since the step was created, as in a loop; pass it as an argument"
         return None
 
-    def change_since(self, before: dict[str, str], snapshots: dict[str, Any]) -> str | None:
-        changed = [label for label, it in self.mutable_state().items() if it != before.get(label)]
-        return self._changed_attribute(snapshots, changed) or min(changed, key=self._is_private, default=None)
-
-    def _is_private(self, label: str) -> bool:
+    def is_private(self, label: str) -> bool:
         name = label.strip("`")
         return name in self._cells and _is_private(name, self._function.__code__, self._caller)
 
     def keep_private(self, label: str, changes: Changes) -> bool:
         """Returns whether the caller cannot see a change, as with a counter of tries. If so, it notes the variable."""
-        if is_private := self._is_private(label):
+        if is_private := self.is_private(label):
             cell = self._cells[label.strip("`")]
             changes.cells[id(cell)] = cell
         return is_private
@@ -380,9 +396,9 @@ class Invocation:
     def stored_arguments(self) -> Any:
         return self._forms() if self._options.get("store_arguments") else None
 
-    def mutable_state(self) -> dict[str, str]:
+    def _mutable_state(self) -> dict[str, str]:
         """The digests of the data through which the step could act on its caller, each with a description."""
-        if not self._is_compared:
+        if not self.is_compared:
             return {}
         values = {f"its argument {number}": it for number, it in enumerate(self._args, 1) if type(it) not in SCALARS}
         variables = self._captured()

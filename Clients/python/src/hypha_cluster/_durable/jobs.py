@@ -12,6 +12,7 @@ from typing import Any
 
 from .activity import Activity, State
 from .loops import watch_loop
+from .operation import Operation
 from .pending import Pending
 from .scope import Scope, current_scope, entering
 from .signals import Signal, current_owner
@@ -37,6 +38,9 @@ class Job:
     def __init__(self, scope: Scope, work: Awaitable[Any] | Callable[[], Any], is_async: bool) -> None:
         self.scope, self.region, self._work, self._is_async = scope, scope.regions[-1], work, is_async
         self._is_step = self.region is scope.frame.region
+        self.is_operation = isinstance(work, Operation)
+        if isinstance(work, Operation):
+            work._resumes_caller = False
 
     def start(self, on_end: Callable[[Job], None]) -> None:
         watch_loop()
@@ -204,6 +208,7 @@ class Group:
         del self.running[job]
         self._on_end(job)
         if self._unstarted:
+            job.scope.frame.resumptions += not self._unstarted[-1].is_operation
             self._start_next()
         if self._is_lost or not self.running:
             self._pending.signal.set()

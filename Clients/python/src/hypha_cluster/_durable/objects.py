@@ -18,8 +18,9 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from datetime import date
-from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, GeneratorType, SimpleNamespace
+from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
 from typing import Any
 
 import pydantic
@@ -141,10 +142,43 @@ class Holdings:
         parts = self._state(value) | ({"content": value} if isinstance(value, COLLECTIONS) else {})
         return {name: sketch(it, self._state, self.is_shared) for name, it in parts.items()}
 
-    def changed_attributes(self, value: Any, before: dict[str, list[Any]]) -> list[str]:
-        """Only data counts. A connection does not, nor an attribute that a descriptor has loaded on demand."""
-        changed = (name for name, it in self.snapshot(value).items() if it and it != before.get(name))
-        return [name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__")]
+
+def changed_attributes(value: Any, before: dict[str, list[Any]], after: dict[str, list[Any]]) -> list[str]:
+    """Only data counts. A connection does not, nor an attribute that a descriptor has loaded on demand."""
+    changed = sorted(name for name, it in after.items() if it and it != before.get(name))
+    if inspect.isfunction(value):
+        return [f"`{name}` through {value.__name__}()" for name in changed]
+    names = (name for name in changed if name in before or not hasattr(getattr(type(value), name, None), "__get__"))
+    return [f"`{type(value).__name__}.{name}`" for name in names]
+
+
+@functools.lru_cache(maxsize=1024)
+def is_application_variable(variable: ContextVar[Any], root: CodeType | None, is_received: bool) -> bool:
+    """Whether a step, a module or a class of the application has it, other than by an import from a library."""
+    # Ordinary access would load a lazy module.
+    modules = [
+        object.__getattribute__(it, "__dict__") for it in list(sys.modules.values()) if issubclass(type(it), ModuleType)
+    ]
+    # The application may itself be installed.
+    packages = {_package(it) for it in modules if root is not None and it.get("__file__") == root.co_filename}
+    own, libraries = list[dict[str, Any]](), list[dict[str, Any]]()
+    for module in modules:
+        is_own = _package(module) in packages or not is_installed(module.get("__file__") or "")
+        (own if is_own and f"{_package(module)}." != PACKAGE else libraries).append(module)
+    is_known = is_received or any(_declares(it, variable) for it in own)
+    return is_known and not any(_declares(it, variable) for it in libraries)
+
+
+def _package(module: dict[str, Any]) -> str:
+    return str(module.get("__name__")).partition(".")[0]
+
+
+def _declares(module: dict[str, Any], value: Any) -> bool:
+    """Whether it is a variable of the module, or of a class that the module defines."""
+    classes = (vars(it) for it in list(module.values()) if issubclass(type(it), type))
+    return _is_among(value, module) or any(
+        _is_among(value, it) for it in classes if it.get("__module__") == module.get("__name__")
+    )
 
 
 def without_transient(value: Any, attributes: dict[str, Any]) -> dict[str, Any]:

@@ -68,6 +68,8 @@ class Operation(Coroutine[Any, Any, T_co]):
         self._scope = noting_cleanup(scope)
         self._coroutine: Coroutine[Any, Any, T_co] | None = None
         self._has_started = False
+        #: False for an argument of `gather` or `race`, after which no code of the application continues.
+        self._resumes_caller = True
         self._value: tuple[T_co] | None = None
         self._error: BaseException | None = None
         scope.unawaited[self._name] = request.description
@@ -113,6 +115,7 @@ class Operation(Coroutine[Any, Any, T_co]):
             pending.engine.owners.trail().failures.append(error)
             raise
         finally:
+            pending.scope.frame.resumptions += self._resumes_caller
             pending.close()
 
     def _starting_scope(self) -> Scope:

@@ -77,6 +77,21 @@ class Owners:
         with self._lock:
             self._places.pop(owner, None)
 
+    @property
+    def has_several(self) -> bool:
+        return len(self._places) > 1
+
+    def has_other_threads(self, places: list[Place]) -> bool:
+        """Whether code of these places may run in parallel with the caller."""
+        with self._lock:
+            owners = [it for it, place in self._places.items() if place in places and it is not threading.current_thread()]
+        return any(
+            it.is_alive()
+            if isinstance(it, threading.Thread)
+            else isinstance(it, concurrent.futures.Future) and not it.done()
+            for it in owners
+        )
+
     def running(self) -> list[Place]:
         """The places of all running code except the caller."""
         caller = current_owner()

@@ -19,6 +19,7 @@ from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Fai
 from .loops import watch_loop
 from .scope import Frame, Names, Scope, current_scope, entering
 from .signals import current_owner, drive
+from .writer import Write
 
 #: The most operations that a `fail` request may name.
 _MAX_RETRIED = 1000
@@ -207,7 +208,7 @@ class Run:
         is_bug = error is not None and not all(
             isinstance(it, (*_FINAL, Restart)) or failed_operation(it) for it in members(error)
         )
-        if error is not None and is_bug and not scope.frame.has_cleaned_up(error):
+        if error is not None and is_bug and await self._forget_reactions(error):
             await self._keep_late_results(error)
             return Bug(error, self._describe_bug(error))
         await scope.wind_down(error)
@@ -258,17 +259,33 @@ class Run:
         if may_continue and frame.cancelled_steps.keys() & frame.interrupted.keys():
             await self._scope.reset_interrupted()
 
+    async def _forget_reactions(self, bug: BaseException) -> bool:
+        """Removes steps such as `now` that have followed a bug, so that corrected code fits. False if there are others."""
+        if (names := self._scope.frame.effectless_reactions(bug)) is None:
+            return False
+        records = list(filter(None, map(self._engine.history.records.get, names)))
+        # A sleep would end the pause in each try, so two faulty versions could take turns forever.
+        if any(it.entry["kind"] != "step" for it in records):
+            return False
+        for record in records:
+            await self._commit({"name": record.name, "kind": "step", "status": "reset"})
+        return True
+
+    async def _commit(self, entry: Entry | None) -> Write:
+        engine = self._engine
+        with engine.lock:
+            write = engine.writer.append(entry, engine.signal)
+        while engine.ending is None and (not write.is_done or engine.writer.is_busy):
+            await engine.signal.wait()
+        return write
+
     async def _restart(self, input: Any) -> Ending:
         """The entry needs a commit to itself."""
-        engine = self._engine
-        for entry in (None, present(name="restart", kind="restart", status="completed", input=input)):
-            with engine.lock:
-                write = engine.writer.append(entry, engine.signal)
-            while engine.ending is None and (not write.is_done or engine.writer.is_busy):
-                await engine.signal.wait()
+        await self._commit(None)
+        write = await self._commit(present(name="restart", kind="restart", status="completed", input=input))
         if write.refusal is not None:
             return Failed(write.refusal, describe(write.refusal, "limit"))
-        return Restarted([engine.history.restart or {}])
+        return Restarted([self._engine.history.restart or {}])
 
 
 #: Creates the runs of a worker. Tests replace it.

@@ -97,6 +97,8 @@ class Frame:
     may_skip = False
     #: The number of its operations that were not cleanup.
     progress = 0
+    #: Grows whenever its own code continues, and so may change what its running steps watch.
+    resumptions = 0
 
     def __init__(self, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal) -> None:
         #: The step's name and the number of the try.
@@ -153,6 +155,13 @@ class Frame:
                 # A failed refund may have had its effect. So Retry continues there, and keeps the failure before it.
                 names = list(reaction.failure.operations)
         return names
+
+    def effectless_reactions(self, error: BaseException) -> list[str] | None:
+        """The operations that have begun because of this exception, or None if any may have undone something."""
+        reactions = list(self._reactions_to(list(causes(error, self.outer_exception))))
+        if self.retried_operations(error) is None or any(it.has_effect for it in reactions):
+            return None
+        return [it.name for it in reactions]
 
     def _reactions_to(self, errors: list[BaseException]) -> Iterator[Reaction]:
         direct = {index for it in errors for index in vars(it).get(_HANDLED_IN, {}).get(self._identity, ())}

@@ -78,7 +78,7 @@ class Sequencer:
         self._holder: object = None
         #: The threads that promise to call `release`.
         self.threads: set[object] = set()
-        self.deliveries = 0
+        self.deliveries = self.replayed_timers = 0
 
     def expect(self, position: int) -> None:
         """Reserves the turn of a new outcome, however slowly its receiver wakes up."""
@@ -96,6 +96,7 @@ class Sequencer:
     def note_timer(self, is_replayed: bool) -> None:
         """Lets the code that a timer wakes act before the next outcome."""
         self.deliveries += is_replayed
+        self.replayed_timers += is_replayed
         self._last_owner = None
         self._wake_first()
 

@@ -30,6 +30,7 @@ from .pending import Pending, Request
 from .retry import Retry
 from .scope import Frame, Key, Names, Scope, current_scope, entering, require_scope
 from .signals import on_loop, running_loop
+from .watch import Sliced, Watch, advice, is_awaitable
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,34 +43,6 @@ _MAX_CAUSE_BYTES = 1500
 
 class _Timeout(TimeoutError):
     pass
-
-
-def _is_awaitable(value: object) -> bool:
-    return hasattr(type(value), "__await__")
-
-
-class _InContext:
-    """Awaits in the same task, but in another context. It shows the state of a coroutine, which `owners` reads."""
-
-    def __init__(self, context: contextvars.Context, awaitable: Awaitable[Any]) -> None:
-        self._context, self._awaitable, self._iterator = context, awaitable, awaitable.__await__()
-
-    def send(self, value: Any = None, /) -> Any:
-        return self._context.run(self._iterator.send, value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._context.run(self._iterator.throw, *error)
-
-    def close(self) -> None:
-        self._context.run(self._iterator.close)
-
-    def __await__(self) -> Any:
-        return self
-
-    __next__ = send
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._awaitable, name)
 
 
 class _Step:
@@ -100,7 +73,7 @@ class _Step:
     def late_result(self) -> Entry | None:
         if self._entry is None and (job := self._job) is not None:
             value, error = (job.detached and job.detached.outcome) or (job.value, job.error)
-            return None if error is not None or _is_awaitable(value) else self._success(value)
+            return None if error is not None or is_awaitable(value) else self._success(value)
         return self._entry if self._entry is not None and self._entry["status"] == "completed" else None
 
     async def _run_tries(self) -> Any:
@@ -186,24 +159,22 @@ class _Step:
         pending.activity.on_change = self._activity_changed
         started_at = _now().isoformat(timespec="milliseconds")[:-6] + "Z"
         engine, history = self._engine, self._engine.history
-        before, deliveries = self._invocation.mutable_state(), engine.sequencer.deliveries
-        snapshots = self._invocation.snapshots()
+        watch = Watch(self._invocation, outer)
         is_known = pending.name in history.reset or pending.name in history.parents
         may_repeat = history.inherited > 0 and (is_known or not engine.has_tried_step)
         try:
             try:
-                value = await self._run_frame(scope)
+                value = await self._run_frame(scope, watch)
             finally:
+                outer.frame.resumptions += not self._invocation.is_compared
                 for attribute in self._invocation.volatile_attributes(engine.changes):
                     pending.request.captured.pop(attribute, None)
         except Exception as error:
             entry = await self._failure(error, scope, number)
         else:
-            # Concurrent code that has run meanwhile may have made a change.
-            if (before or snapshots) and deliveries == engine.sequencer.deliveries:
-                entry = self._success(value, changed=self._invocation.change_since(before, snapshots))
-            else:
-                entry = self._success(value)
+            entry = self._success(value)
+        if change := self._change(watch, entry):
+            entry["metadata"] = entry.get("metadata", {}) | {"changed": change}
         engine.has_tried_step = True
         engine.settings.after_try(pending.name, number, may_repeat)
         if frame.has_operations and isinstance(self._engine.ending, Bug):
@@ -211,15 +182,23 @@ class _Step:
             await pending.require_running()
         return entry | {"started_at": started_at}
 
+    def _change(self, watch: Watch, entry: Entry) -> str | None:
+        """The change to record, which may be that of an earlier try. A failed try may count itself."""
+        if (record := self._pending.record) is not None and "changed" in record.metadata:
+            return str(record.metadata["changed"])
+        is_private = self._invocation.is_private
+        changes = (it for it in watch.changes() if entry["status"] == "completed" or not is_private(it))
+        return min(changes, key=is_private, default=None)
+
     def _activity_changed(self) -> None:
         self._pending.signal.set()
         if self._engine.ending is not None:
             self._engine.review()
 
-    async def _run_frame(self, scope: Scope) -> Any:
+    async def _run_frame(self, scope: Scope, watch: Watch) -> Any:
         error = None
         try:
-            value = await self._run_body(scope)
+            value = await self._run_body(scope, watch)
             await scope.require_awaited()
             return value
         except BaseException as raised:
@@ -231,21 +210,21 @@ class _Step:
             scope.frame.is_over = True
             self._pending.has_used_key |= scope.frame.has_used_key
 
-    async def _run_body(self, scope: Scope) -> Any:
+    async def _run_body(self, scope: Scope, watch: Watch) -> Any:
         """The body runs in its caller's task or thread, unless it would block a loop or may have to be given up."""
         invocation = self._invocation
         has_loop = running_loop() is not None
         # A step at the top has two regions: the function's and its own.
         is_exposed = len(scope.regions) > 2 and (has_loop or any(region.is_racing for region in scope.exposed_regions))
         if self._timeout is not None or is_exposed or invocation.is_async != has_loop:
-            return await on_loop(self._run_job(Job(scope, invocation.call, invocation.is_async)))
+            return await on_loop(self._run_job(Job(scope, watch.call, invocation.is_async)))
         with entering(scope):
             # A replay would not set the context variables that the body sets.
             context = contextvars.copy_context()
-            value = context.run(invocation.call)
-            while has_loop and _is_awaitable(value):
-                value = await _InContext(context, value)
-        return await on_loop(self._run_job(Job(scope, value, True))) if _is_awaitable(value) else value
+            value = context.run(watch.call)
+            while has_loop and is_awaitable(value):
+                value = await Sliced(context.run, value)
+        return await on_loop(self._run_job(Job(scope, value, True))) if is_awaitable(value) else value
 
     async def _run_job(self, job: Job) -> Any:
         group, activity = Group(self._pending, [job]), self._pending.activity
@@ -271,13 +250,13 @@ class _Step:
             raise job.error
         return job.value
 
-    def _success(self, value: Any, **changes: Any) -> Entry:
+    def _success(self, value: Any) -> Entry:
         try:
             plain, metadata = results.encode(value, self._invocation.returns)
         except Exception as error:
             problem = NonRetryableError(self._lost_result(error))
             return self._pending.entry("failed", error=failures.describe(problem, "bug"))
-        return self._pending.entry("completed", metadata | present(**changes), value=plain)
+        return self._pending.entry("completed", metadata, value=plain)
 
     async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:
         frame = scope.frame
@@ -304,6 +283,14 @@ class _Step:
         metadata = present(tries=number, causes=causes or None, cleaned_up=retried is None or None)
         return self._pending.entry("failed", metadata | failures.blueprint(error), error=described)
 
+    def _refuse_change(self, record: Record) -> None:
+        change = record.metadata.get("changed")
+        if not change or self._invocation.keep_private(change, self._engine.changes):
+            return
+        if self._pending.request.arguments and not self._pending.is_accepted():
+            problem = f"{record.name} has changed {change}, which a replay would not do"
+            self._engine.stop(f"{problem}; {advice(change)}", record.name)
+
     async def _result(self, record: Record) -> Any:
         pending = self._pending
         if record.status == "cancelled":
@@ -311,16 +298,9 @@ class _Step:
         if record.status == "failed":
             if (error := record.entry["error"])["code"] == "bug" or record.metadata.get("has_run"):
                 await self._halt(error)
+            self._refuse_change(record)
             raise failures.step_failure(record.name, error, record.metadata)
-        changed = record.metadata.get("changed")
-        is_visible = changed and not self._invocation.keep_private(changed, self._engine.changes)
-        if is_visible and pending.request.arguments and not pending.is_accepted():
-            self._engine.stop(
-                f"{record.name} has changed {changed}, which a replay would not do; return the new value instead, or pass "
-                "a copy. If the function does not depend on the change, as with a cache, list the attribute in its class's "
-                "`__transient__`, keep the object in a global variable, or pass compare=False",
-                record.name,
-            )
+        self._refuse_change(record)
         # Only another try of a step around it would read the value again.
         plain = record.entry.get("value") if pending.scope.frame.step else record.entry.pop("value", None)
         decode = functools.partial(results.decode, metadata=record.metadata, annotation=self._invocation.returns)
