@@ -251,6 +251,8 @@ extension Engine {
     private mutating func adopt(_ contents: ArchiveContents, now: Instant) {
         let old = exchange(&history.archive!.contents, with: contents)
         history.blobs.follow(segments: contents.blobs, in: &blobs)
+        // A repeated search would otherwise list events that other searches no longer find.
+        if contents.droppedEvents != old?.droppedEvents { history.archive?.answers.removeAll() }
         if history.archive?.duplicates.isComplete == false { history.archive?.duplicates.version = -1 }
         if contents.needsRepair, history.archive?.maintenanceDue != nil { history.archive?.maintenanceDue = now }
         guard old.map({ !$0.covered.subtracting(contents.covered).isEmpty }) ?? true else { return }
