@@ -247,6 +247,25 @@ extension Cluster {
             }
     }
 
+    /// Whether the message of the action at `place` may be gone with an agent's mailbox, which is closed a week after the
+    /// agent has retired. The message and the retirement must precede such a time jump, and the agent must not have
+    /// returned before it.
+    func mayHaveClosedMailbox(of agent: Int, after place: Int) -> Bool {
+        let (acts, jump) = (collaboration.acts, collaboration.mail.actsBeforeJump)
+        guard hasSkippedAWeek, place < jump else { return false }
+        if collaboration.unanswered.contains(where: { $0 < jump && acts[$0].operation == .retire(agent) }) {
+            return true
+        }
+        let earlier = collaboration.done.filter { $0.place < jump }
+        let returns = earlier.filter { acts[$0.place].operation == .introduce(agent) && survives($0.holder) }
+        let lastReturn = returns.compactMap(\.stamp).max()
+        return earlier.contains { action in
+            guard acts[action.place].operation == .retire(agent) else { return false }
+            guard let stamp = action.stamp, let lastReturn else { return true }
+            return stamp > lastReturn
+        }
+    }
+
     /// Whether the time jumps, plus the error of a clock that is days behind, add up to a week. Finished votes and
     /// executions are kept for a week, so those created with such a clock may have been deleted.
     var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farClockErrorMs) >= 7 * 86_400_000 }

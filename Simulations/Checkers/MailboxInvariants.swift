@@ -49,6 +49,7 @@ extension Cluster {
             guard let place = collaboration.mail.letters[kept.copy.id], !collaboration.twins.contains(place) else {
                 continue
             }
+            if mayHaveClosedMailbox(of: agent, after: place) { continue }
             throw Violation(
                 "a message can be taken at the node that accepted it", "\(name) missed \(kept.copy.id)")
         }
@@ -114,8 +115,9 @@ extension Cluster {
         for message in shown[Cluster.allMail]?.array ?? [] {
             if let id = message["id"]?.text { stamps[id] = message["stamp"]?.text }
         }
-        let sent = done(survives) { if case .send = $0 { true } else { false } }
+        let acknowledged = done(survives) { if case .send = $0 { true } else { false } }
         for agent in Collaboration.agents {
+            let sent = acknowledged.filter { !mayHaveClosedMailbox(of: agent, after: $0.done.place) }
             let waiting = Set((shown["messages for \(agent)"]?.array ?? []).compactMap { $0["id"]?.text })
             // Count the messages that may be missing legitimately. A node may have marked messages as taken and died
             // before it responded, so each `take` without a response excuses as many messages as it requested.
