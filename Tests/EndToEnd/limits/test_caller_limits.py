@@ -100,7 +100,7 @@ def skip_after(deadline: float):
         pytest.skip("this machine or build is too slow to reach the default limit within its window")
 
 
-def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUESTS + BURST) -> bool:
+def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUESTS + BURST, by_any_limit: bool = False) -> bool:
     """Pipelines cheap requests, with each of `heads` in turn, until one gets 429 or `most` were served.
 
     By default that is more than two allowances, so one window is exceeded wherever it begins. The test is skipped if the
@@ -109,14 +109,17 @@ def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUE
     burst = b"".join(request("GET", "/api/access/me", headers=head) for head in itertools.islice(itertools.cycle(heads), BURST))
     deadline = time.monotonic() + DEFAULT_WINDOW
     with Wire(node.host, node.http) as wire:
-        for _ in range(most // BURST):
+        while most >= BURST:
             wire.send(burst)
             while wire.buffer.count(b"HTTP/1.1 ") < BURST or not wire.buffer.endswith(b"}"):
                 assert wire.fill()
-            if b"HTTP/1.1 429" in wire.buffer:
+            # On a busy machine, the limit on processor time refuses some requests first. That ends within moments.
+            delayed = 0 if by_any_limit else wire.buffer.count(b"processor time")
+            if wire.buffer.count(b"HTTP/1.1 429") > delayed:
                 assert b"retry-after:" in wire.buffer.lower()
                 return True
-            assert wire.buffer.count(b"HTTP/1.1 200") == BURST, wire.buffer[:500]
+            assert wire.buffer.count(b"HTTP/1.1 200") == BURST - delayed, wire.buffer[:500]
+            most -= BURST - delayed
             wire.buffer = b""
             skip_after(deadline)
     return False
@@ -160,7 +163,7 @@ def test_callers_without_a_credential_share_one_default_rate_limit(secured):
 
 def test_the_operator_has_no_rate_limit(secured):
     cluster = secured()
-    assert not is_limited(cluster[0], [cluster.operator.header_lines], most=DEFAULT_REQUESTS + 10 * BURST)
+    assert not is_limited(cluster[0], [cluster.operator.header_lines], most=DEFAULT_REQUESTS + 10 * BURST, by_any_limit=True)
 
 
 # The share of --documents-bytes
