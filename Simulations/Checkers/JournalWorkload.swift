@@ -210,7 +210,10 @@ final class JournalWorkload: Workload {
     }
 
     func settle() throws(Violation) {
-        try cluster.eventually("each function and each of its calls ends", withinMs: 300_000 + cluster.clockSpreadMs) {
+        // A cleanup has no timeout, so a claim that a fault has kept from its worker lasts for the default lease.
+        let leaseMs: UInt64 = !isCalm && runs.contains { $0.isCancelled && !$0.hasEnded } ? 300_000 : 0
+        let limitMs = 300_000 + leaseMs + cluster.clockSpreadMs
+        try cluster.eventually("each function and each of its calls ends", withinMs: limitMs) {
             (cluster) throws(Violation) in
             guard let unfinished = try findUnfinished() else { return nil }
             for _ in 0..<10 {
