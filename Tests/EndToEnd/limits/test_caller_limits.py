@@ -100,7 +100,7 @@ def skip_after(deadline: float):
         pytest.skip("this machine or build is too slow to reach the default limit within its window")
 
 
-def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUESTS + BURST, by_any_limit: bool = False) -> bool:
+def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUESTS + BURST, until_window_ends: bool = False) -> bool:
     """Pipelines cheap requests, with each of `heads` in turn, until one gets 429 or `most` were served.
 
     By default that is more than two allowances, so one window is exceeded wherever it begins. The test is skipped if the
@@ -113,8 +113,8 @@ def is_limited(node, heads: list[tuple[str, ...]], most: int = 2 * DEFAULT_REQUE
             wire.send(burst)
             while wire.buffer.count(b"HTTP/1.1 ") < BURST or not wire.buffer.endswith(b"}"):
                 assert wire.fill()
-            # On a busy machine, the limit on processor time refuses some requests first. That ends within moments.
-            delayed = 0 if by_any_limit else wire.buffer.count(b"processor time")
+            # On a slow machine, the limit on processor time refuses some requests first. That ends within moments.
+            delayed = wire.buffer.count(b"processor time") if until_window_ends else 0
             if wire.buffer.count(b"HTTP/1.1 429") > delayed:
                 assert b"retry-after:" in wire.buffer.lower()
                 return True
@@ -135,7 +135,7 @@ def test_a_caller_without_a_role_has_a_default_rate_limit_over_all_protocols(sec
 
         # The second attempt is for a window that ends between the flood and the check.
         for _ in range(2):
-            assert is_limited(cluster[0], [client.header_lines])
+            assert is_limited(cluster[0], [client.header_lines], until_window_ends=True)
             if is_refused := all_refuse():
                 break
         assert is_refused
@@ -163,7 +163,7 @@ def test_callers_without_a_credential_share_one_default_rate_limit(secured):
 
 def test_the_operator_has_no_rate_limit(secured):
     cluster = secured()
-    assert not is_limited(cluster[0], [cluster.operator.header_lines], most=DEFAULT_REQUESTS + 10 * BURST, by_any_limit=True)
+    assert not is_limited(cluster[0], [cluster.operator.header_lines], most=DEFAULT_REQUESTS + 10 * BURST)
 
 
 # The share of --documents-bytes
