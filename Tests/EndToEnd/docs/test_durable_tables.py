@@ -281,7 +281,7 @@ CHANGES = {
     "Swap two earlier operations that have different names.": {BOB + NEXT + MAIL: MAIL + NEXT + BOB},
     "Reword the prompt of an earlier `task.chat`.": {"Say thanks.": "Thank them."},
     "Change the arguments of an earlier operation that has `compare=False`.": {"draft": "sketch"},
-    "Add a field with a default to the class of an argument or a result.": {"price: int": f"price: int{NEXT}tax: int = 0"},
+    "Add a field with a constant default, or an empty collection, to the class of an argument or a result.": {"price: int": f"price: int{NEXT}tax: int = 0"},
     "Rename the function of an earlier step, and pass the old name as `name=`.": {"def load": "def fetch", "(load)": '(fetch, name="load")'},
     "Add an earlier operation under `if patched(…)`.": {ANN: f'if patched("check"): {ADDED}{NEXT}{ANN}'},
     "Keep a removed operation under `if not patched(…)`.": {MAIL: f'if not patched("no-mail"): {MAIL}'},
@@ -291,7 +291,7 @@ CHANGES = {
     "Change the arguments of an earlier operation.": {'"bob"': '"eve"'},
     "Swap two earlier operations that have the same name.": {ANN + NEXT + BOB: BOB + NEXT + ANN},
     "Move earlier operations into another scope.": {BOB: f"async def helper(): {BOB}{NEXT}await gather(helper())"},
-    "Add a required field to the class of a recorded result.": {"price: int": f"price: int{NEXT}tax: int"},
+    "Add a required field, or one with a generated default such as `uuid4`, to the class of a recorded result.": {"price: int": f"price: int{NEXT}tax: int"},
 }
 
 
