@@ -48,6 +48,12 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.xdist_group(item.path.name))
 
 
+def pytest_collection_finish():
+    """Exempts the imported modules from garbage collection. Scanning them would take 0.4 s whenever a cluster stops."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session")
 def openapi(tmp_path_factory) -> dict:
     """The nodes' OpenAPI document. Once it is loaded, schemas.py validates all responses against it."""

@@ -286,7 +286,7 @@ def test_healthy_nodes_take_over_from_a_node_with_a_full_disk(small_disk, world)
     token = call(full, "POST", "/api/access/tokens", {"subject": "mallory"})
     settle(nodes)
     subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler", "bs=64k"], capture_output=True)
-    poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20).status_code == 507, 60, "the disk is full")
+    poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20).status_code == 507, 60, "the disk is full", every=0.02)
     call(b, "DELETE", f"/api/access/tokens/{token['id']}")
     world.elapse(1, HOUR)
 
@@ -319,7 +319,7 @@ def test_a_disk_that_a_tenant_fills_is_reported_and_survives_a_restart(small_dis
     poll(lambda: full.post("/api/events", bus("jobs"), headers=acme).ok, 20, "the tenant is served")
     subprocess.run(["dd", "if=/dev/zero", f"of={small_disk}/filler", "bs=4k"], capture_output=True)
     poll(lambda: full.post("/api/events", [bus("noise", data="x" * 5_000)] * 20, headers=acme).status_code == 507, 60,
-         "the disk is full")
+         "the disk is full", every=0.02)
     health = full.get("/health")
     assert (health.status_code, health.json()["status"]) == (503, "read-only")
 

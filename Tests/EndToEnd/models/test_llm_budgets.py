@@ -208,7 +208,7 @@ def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gatew
     refusal = spend(cluster[0], "ada")
     assert refusal.status_code == 503 and cluster[2].name in refusal.text and billed(provider) == 400
     assert cluster[0].request("DELETE", f"/api/cluster/members/{cluster[2].name}").ok
-    poll(lambda: spend(cluster[0], "ada").status_code == 429 and billed(provider) == 600, 30, "the whole budget is spent")
+    poll(lambda: spend(cluster[0], "ada").status_code == 429 and billed(provider) == 600, 30, "the whole budget is spent", every=0.02)
 
 
 @pytest.mark.parametrize("founder_knows", ["the budget", "another budget", "no budget"])

@@ -7,6 +7,7 @@ end of that file when a test fails (see conftest.py).
 
 import functools
 import gc
+import itertools
 import json
 import os
 import random
@@ -40,12 +41,13 @@ def hypha_binary() -> str:
     return str(binary)
 
 
-def poll(condition, seconds: float, what: str, every: float = 0.02):
+def poll(condition, seconds: float, what: str, every: float | None = None):
     """Waits until `condition()` is true and returns its value; fails with the last value after `seconds`.
 
     An assertion or a refused connection inside the condition counts as "not yet" and is named in the failure.
+    By default, the interval grows from 20 ms to 100 ms over two seconds, so that long waits take little CPU time.
     """
-    deadline = time.monotonic() + seconds
+    began = time.monotonic()
     while True:
         try:
             last = condition()
@@ -53,9 +55,9 @@ def poll(condition, seconds: float, what: str, every: float = 0.02):
                 return last
         except (AssertionError, requests.RequestException, OSError) as error:
             last = error
-        if time.monotonic() > deadline:
+        if (waited := time.monotonic() - began) > seconds:
             raise AssertionError(f"not within {seconds} s: {what}; last seen: {last!r}")
-        time.sleep(every)
+        time.sleep(min(max(0.02, waited / 20), 0.1) if every is None else every)
 
 
 def clean_environment(**variables: str) -> dict[str, str]:
@@ -88,7 +90,8 @@ def free_ports(count: int) -> int:
     share = (high + 1 - low) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     low, high = low + worker * share, low + (worker + 1) * share - 1
     firsts = range(low, high + 2 - count)
-    for first in random.SystemRandom().sample(firsts, len(firsts)):
+    start = random.SystemRandom().randrange(len(firsts))
+    for first in itertools.chain(firsts[start:], firsts[:start]):
         row = range(first, first + count)
         if not _given & set(row) and all(is_free(port) for port in row):
             _given.update(row)

@@ -47,6 +47,7 @@ def check(method: str, path: str, status: int, content_type: str | None, body: b
         violations.append(f"{method} {path[:200]} -> {status} {body[:300]!r}: {str(problem)[:600]}")
 
 
+@functools.lru_cache(maxsize=1_024)
 def _template(path: str) -> str | None:
     """The path's template in the document. Like the node, it prefers a literal segment to a parameter."""
     segments = [unquote(segment) for segment in path.rstrip("/").split("/")]
@@ -59,14 +60,16 @@ def _template(path: str) -> str | None:
         # Some parameters may contain slashes.
         return any(fits(parts[1:], rest[taken:]) for taken in range(1, len(rest) + 1))
 
-    found = [(template, parts) for template, parts in _templates(segments[1] if segments[1:] else "") if fits(parts, segments)]
+    found = [(template, parts) for template, parts in _templates(*segments[1:3]) if fits(parts, segments)]
     found.sort(key=lambda one: (len(one[1]) != len(segments), [part.startswith("{") for part in one[1]]))
     return found[0][0] if found else None
 
 
-@functools.cache
-def _templates(first: str) -> list[tuple[str, list[str]]]:
-    return [(path, path.rstrip("/").split("/")) for path in _document["paths"] if path.split("/")[1] == first]
+@functools.lru_cache(maxsize=1_024)
+def _templates(first: str = "", second: str = "") -> list[tuple[str, list[str]]]:
+    """The templates that can match a path with these first two segments."""
+    found = [(path, path.rstrip("/").split("/")) for path in _document["paths"] if path.split("/")[1] == first]
+    return [(path, parts) for path, parts in found if len(parts) < 3 or parts[2] == second or parts[2].startswith("{")]
 
 
 @functools.cache

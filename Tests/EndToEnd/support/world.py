@@ -5,11 +5,13 @@ can also set one node's wall clock wrong, and keep nodes from reaching each othe
 closes their connections, or drops their traffic without notifying either end.
 """
 
+import functools
 import itertools
 import mmap
 import shutil
 import struct
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -124,15 +126,24 @@ NODES_AT = DROPS_AT + NODES * NODES
 
 
 def compile_preload(folder: Path, name: str, source: str) -> Path:
-    """Compiles a library for LD_PRELOAD. Skips the test if there is no C compiler."""
+    """Puts a library for LD_PRELOAD into the folder. Skips the test if there is no C compiler."""
+    library = folder / f"{name}.so"
+    # A running node may have mapped an earlier copy, which must not be overwritten in place.
+    library.unlink(missing_ok=True)
+    library.write_bytes(_compile(source))
+    return library
+
+
+@functools.cache
+def _compile(source: str) -> bytes:
     swift = shutil.which("swift")
     compiler = shutil.which("cc") or swift and shutil.which("clang", path=str(Path(swift).resolve().parent))
     if not compiler:
         pytest.skip("this takes a C compiler")
-    (folder / f"{name}.c").write_text(source)
-    library = folder / f"{name}.so"
-    subprocess.run([compiler, "-O1", "-shared", "-fPIC", "-o", library, folder / f"{name}.c", "-ldl"], check=True)
-    return library
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "preload.c").write_text(source)
+        subprocess.run([compiler, "-O1", "-shared", "-fPIC", "-o", "preload.so", "preload.c", "-ldl"], cwd=folder, check=True)
+        return Path(folder, "preload.so").read_bytes()
 
 
 class World(Cluster):

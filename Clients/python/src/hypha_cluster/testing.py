@@ -216,7 +216,8 @@ class Node:
                 self._process.stdin.flush()
 
     def _has_gateway(self) -> bool:
-        metrics = httpx.get(f"{self.url}/metrics", trust_env=False).text.splitlines()
+        # The URL has no TLS, and loading the certificate authorities would take 0.1 s for each request.
+        metrics = httpx.get(f"{self.url}/metrics", trust_env=False, verify=False).text.splitlines()
         return any(line.startswith("hypha_model_gateways") and float(line.split()[-1]) > 0 for line in metrics)
 
     def _wait_for_peers(self) -> None:
