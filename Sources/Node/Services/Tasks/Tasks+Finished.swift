@@ -19,9 +19,9 @@ extension Tasks {
 
     /// Whether a posted task has ended and needs no further decision.
     func isSettled(_ decider: TaskDecider, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        guard decider.state.endedMs != nil, !decider.awaitsRevocation, decider.state.unreportedLines.isEmpty else {
-            return false
-        }
+        guard decider.state.endedMs != nil, !decider.awaitsRevocation, decider.state.unreportedLines.isEmpty,
+            decider.state.missedCancellation == nil
+        else { return false }
         return try Self.reasonToKeep(decider.state.id, tx) == nil
     }
 

@@ -557,7 +557,7 @@ package struct Tasks: Service {
         return NextCheck(
             atMs: owedMs ?? next,
             isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil
-                || !unreported.isEmpty)
+                || !unreported.isEmpty || new.missedCancellation != nil)
     }
 
     static let retryMs: UInt64 = 1_000
