@@ -100,6 +100,7 @@ extension Tasks {
 
         _ = try Self.reporter(report.agent, tx)
         var coordinator = try coordinator(of: task, needing: [.work], tx)
+        if report.body.token == nil { coordinator = try coordinator.bound(to: incarnation(of: task, tx), of: task, tx) }
         let found = try find(task, tx)
         let (terms, nowMs) = (found?.terms, tx.nowMs)
         if case .remark = statement {

@@ -60,9 +60,10 @@ extension Tasks {
             about: "Only its poster, or a step's definer, may cancel it. It stays readable until it is deleted.",
             tag: tag, needs: asPoster, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, cancel: Cancel, tx) in
-                var coordinator = try tasks.coordinator(of: cancel.target.task, needing: [.start, .read], tx)
-                if cancel.isForced { coordinator.attachment = .members(["author": tasks.source?.author(tx)]) }
-                return coordinator
+                let author = cancel.isForced ? tasks.source?.author(tx) : JSONValue?.none
+                return try tasks.boundCoordinator(
+                    of: cancel.target.task, needing: [.start, .read], attaching: author.map { [("author", $0)] } ?? [],
+                    tx)
             }
         ) { try $0.cancel($1.target.task, isForced: $1.isForced, &$2) },
         Route(
@@ -73,7 +74,7 @@ extension Tasks {
             tag: tag, needs: asWorker, traits: .end, statuses: statuses,
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
                 _ = try tx.agent(or: claim.action.agent)
-                var coordinator = try tasks.coordinator(of: claim.action.task, needing: [.work, .read], tx)
+                var coordinator = try tasks.boundCoordinator(of: claim.action.task, needing: [.work, .read], tx)
                 coordinator.isStrict = try tasks.find(claim.action.task, tx)?.terms.strict ?? false
                 return coordinator
             } confirm: {
@@ -99,7 +100,7 @@ extension Tasks {
             coordinated: Coordination { (tasks: inout Self, rating: Rate, tx) in
                 _ = try rating.action.sender(tx)
                 let verb: Grant.Verb = tx.may(.work, .task, rating.action.task) ? .work : .start
-                return try tasks.coordinator(of: rating.action.task, needing: [verb, .read], tx)
+                return try tasks.boundCoordinator(of: rating.action.task, needing: [verb, .read], tx)
             }
         ) { try $0.rate($1, &$2) },
         Route(

@@ -15,7 +15,8 @@ import Kit
 /// service, which is the caller.
 package protocol WorkSource: Sendable {
     /// The document that a task would belong to, and the name against which grants are checked; nil if there is none.
-    func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (document: String, subject: Name)?
+    func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> (document: String, subject: Name, incarnation: WorkIncarnation?)?
 
     /// Whether the grants for this name apply to tasks of the source.
     func hasSubject(_ name: Name, _ tx: borrowing Transaction) -> Bool

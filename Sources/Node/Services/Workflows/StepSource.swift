@@ -34,9 +34,11 @@ struct StepSource: WorkSource {
         return (execution, execution.named(part, Budget()))
     }
 
-    func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (document: String, subject: Name)? {
+    func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> (document: String, subject: Name, incarnation: WorkIncarnation?)?
+    {
         try execution(of: task, tx).map { execution, _ in
-            (DocumentKind.execution.name(execution.id), execution.terms.workflow)
+            (DocumentKind.execution.name(execution.id), execution.terms.workflow, execution.incarnation)
         }
     }
 

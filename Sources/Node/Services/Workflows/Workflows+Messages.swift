@@ -66,7 +66,9 @@ extension Workflows {
         about: "It is kept until a `receive` of one of its steps takes it.", tag: tag, needs: [.start(), .read(.task)],
         statuses: NewMessage.statuses,
         coordinated: Coordination { (service: inout Self, message: NewMessage, tx) in
-            message.coordinator(of: DocumentKind.execution.name(try service.recipient(of: message, tx).id), tx)
+            let document = DocumentKind.execution.name(try service.recipient(of: message, tx).id)
+            let incarnation = try service.execution(message.recipient, for: tx.caller, tx).incarnation
+            return try message.coordinator(of: document, tx).bound(to: incarnation, of: message.recipient, tx)
         }
     ) { (service: inout Self, message: NewMessage, tx) in
         try service.store(message, for: nil, of: service.recipient(of: message, tx), &tx)

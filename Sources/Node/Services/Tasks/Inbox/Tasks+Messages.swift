@@ -124,7 +124,8 @@ extension Tasks {
         about: "It is kept until a `receive` takes it. A step can get messages before its execution has reached it.",
         tag: tag, needs: [.start(), .read(.task)], statuses: NewMessage.statuses,
         coordinated: Coordination { (tasks: inout Self, message: NewMessage, tx) in
-            message.coordinator(of: try tasks.check([.start, .read], message.recipient, tx), tx)
+            try message.coordinator(of: tasks.check([.start, .read], message.recipient, tx), tx)
+                .bound(to: tasks.incarnation(of: message.recipient, tx), of: message.recipient, tx)
         }
     ) { try $0.accept(message: $1, &$2) }.example(#"{"data":"stop"}"#).idempotent(.byID)
 
