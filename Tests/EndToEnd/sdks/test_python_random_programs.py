@@ -61,7 +61,7 @@ class World(Execution):
         return receipt
 
     def before_step(self, name):
-        if any(entry["name"] == name for entry in self.entries):
+        if any(entry["name"] == name and entry["status"] != "open" for entry in self.entries):
             self.repeated.append(name)
 
     def work(self, action, label, value):
