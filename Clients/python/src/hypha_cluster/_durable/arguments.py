@@ -350,6 +350,20 @@ class Invocation:
         identity = self._identify_receiver()
         return labels + [label for label, it in self._identity.items() if identity.get(label) != it]
 
+    def service_state(self) -> list[str]:
+        """The labels of the attributes that may outlive the run with a change by this step, except texts and ids."""
+        return [
+            f"{label}.{name}"
+            for value, label, digests in self._objects.values()
+            if self._holdings.is_shared(value) or self._holdings.is_outermost(value)
+            for name in digests
+            if not objects.is_label(name, objects.attributes_of(value).get(name))
+        ]
+
+    def mentions(self, name: str) -> bool:
+        """Whether the function's own code uses a global variable or an attribute with this name."""
+        return name in getattr(getattr(self._function, "__code__", None), "co_names", ())
+
     def receives(self, value: Any) -> bool:
         """Whether it is an argument of the function, its object, or a variable of its closure."""
         closure = objects.closure_of(self._function) if self._cells else {}

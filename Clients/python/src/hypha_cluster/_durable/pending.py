@@ -205,6 +205,8 @@ class Pending:
         if record.entry["kind"] != self.request.kind and not record.has_outcome:
             self.engine.mismatch(difference, record)
         if not self.is_accepted():
+            if record.status == "open" and record.metadata.get("used_key"):
+                self.engine.mismatch(f"{difference}. A service may have seen its idempotency key already", record)
             is_optional = not self.engine.history.is_of_other_code(record) and self._has_function_of(record)
             self.engine.mismatch(difference + (" (pass compare=False if they may differ)" if is_optional else ""), record)
 

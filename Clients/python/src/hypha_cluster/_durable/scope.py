@@ -92,7 +92,9 @@ class Reaction:
 class Frame:
     """The function, or one try of a step: code that succeeds or fails as a whole."""
 
-    has_operations = has_used_key = is_over = False
+    has_operations = is_over = False
+    #: For a step: is called before it receives its idempotency key.
+    on_key_use: Callable[[Frame], None]
     #: It has read the checkpoint of an earlier attempt.
     may_skip = False
     #: The number of its operations that were not cleanup.

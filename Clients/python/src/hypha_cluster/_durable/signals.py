@@ -50,14 +50,14 @@ class Signal:
         _parked[owner := id(current_owner())] = self
         try:
             if (loop := running_loop()) is None:
-                self._block(timeout)
+                self.block(timeout)
             else:
                 await self._suspend(loop, timeout)
         finally:
             _parked.pop(owner, None)
             self._wake, self._is_set = None, False
 
-    def _block(self, timeout: float | None) -> None:
+    def block(self, timeout: float | None) -> None:
         wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._wake = functools.partial(wakeups.put, None)
         if not self._is_set:

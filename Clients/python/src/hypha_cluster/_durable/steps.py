@@ -25,6 +25,7 @@ from .engine import Region
 from .history import Record
 from .interface import Bug, Entry, Failed
 from .jobs import Group, Job
+from .keys import KeyUse
 from .operation import Operation
 from .pending import Pending, Request
 from .retry import Retry
@@ -49,6 +50,7 @@ class _Step:
     def __init__(self, pending: Pending, invocation: Invocation, retry: Retry | None, timeout: Duration | None) -> None:
         self._pending, self._engine, self._invocation = pending, pending.engine, invocation
         self._retry, self._timeout = retry, timeout
+        self._key_use = KeyUse(pending, invocation)
         #: Those of the latest try.
         self._job: Job | None = None
         self._entry: Entry | None = None
@@ -132,6 +134,9 @@ class _Step:
                 return False
         if self._engine.hooks is not None:
             self._engine.hooks.before_step(pending.name)
+        if self._key_use.is_expected() and self._engine.ending is None:
+            # After a refusal, reading the key tries again and fails the step.
+            await pending.try_write(self._key_use.entry())
         await pending.require_running()
         return True
 
@@ -153,6 +158,7 @@ class _Step:
     async def _try(self, number: int) -> Entry:
         pending, outer = self._pending, self._pending.scope
         frame = Frame((pending.name, number), outer.frame, Region(), pending.signal)
+        frame.on_key_use = self._key_use.record
         names = Names(f"{pending.name}/", outer.names, pending.is_foreign)
         regions = (*outer.regions, frame.region)
         scope = Scope(self._engine, names, frame, pending.activity, {}, regions, outer.shielded_regions, outer.is_cleanup)
@@ -208,7 +214,6 @@ class _Step:
             if not isinstance(error, GeneratorExit):
                 await scope.wind_down(error)
             scope.frame.is_over = True
-            self._pending.has_used_key |= scope.frame.has_used_key
 
     async def _run_body(self, scope: Scope, watch: Watch) -> Any:
         """The body runs in its caller's task or thread, unless it would block a loop or may have to be given up."""
@@ -360,11 +365,14 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
 
 
 def idempotency_key() -> str:
-    """Identifies the running step. It is the same in every try and attempt, after a retry, and across a partition."""
+    """Identifies the running step. It is the same in every try and attempt, after a retry, and across a partition.
+
+    It returns once the step's arguments are recorded, so that a replay cannot use the key with other ones.
+    """
     scope = require_scope("idempotency_key()")
     if scope.frame.step is None:
         raise RuntimeError("idempotency_key() identifies a step; call it inside the step's function")
-    scope.frame.has_used_key = True
+    scope.frame.on_key_use(scope.frame)
     restart = scope.engine.history.restart
     return f"{scope.engine.settings.id}/{restart['value'] if restart else 0}/{scope.frame.step[0]}"
 
