@@ -107,6 +107,57 @@ def test_cleanup_for_a_failure_that_another_task_has_returned():
     assert_refunds_once(function)
 
 
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_cleanup_after_the_handler_of_a_failure_in_a_thread_pool(is_async, is_durable):
+    def ship():
+        step(fail, key="a").result()
+
+    def plain():
+        try:
+            in_pool(ship)
+        except ConnectionError as error:
+            failure = error
+        do("refund").result()
+        raise failure
+
+    async def with_await():
+        current.set(object())
+        try:
+            await asyncio.to_thread(ship)
+        except ConnectionError as error:
+            failure = error
+        await refund()
+        raise failure
+
+    _attribution.instrument()
+    assert Execution().run(with_await if is_async else plain, is_durable=is_durable).cleaned_up
+
+
+@pytest.mark.parametrize("form", ["race", "wait_for"])
+def test_a_change_by_a_cancelled_step_is_a_bug_in_every_run(form):
+    async def collect(found):
+        found.append("partial")
+        has_changed.set()
+        await forever()
+
+    async def winner():
+        await has_changed.wait()
+
+    async def function():
+        found = []
+        with contextlib.suppress(asyncio.TimeoutError):
+            await (race(step(collect, found), step(winner)) if form == "race" else asyncio.wait_for(step(collect, found), 0.5))
+        return await do("report", found)
+
+    execution, has_changed = Execution(), asyncio.Event()
+    for _ in range(2):
+        assert "collect#1 has changed its argument 1" in execution.bug(function)
+    assert execution.begun.count("collect#1") == 1 and "report#1" not in execution.begun
+    execution.accept()
+    assert execution.replayed(function) == []
+
+
 def test_work_beside_an_unnoticed_failure_is_no_cleanup():
     async def function():
         await asyncio.wait([task := asyncio.create_task(step(fail))])

@@ -1,4 +1,8 @@
-"""Stops a function that gives up waiting for an operation in a thread pool. A replay would find it on time."""
+"""Watches the futures of a function's thread pools.
+
+A durable function that gives up waiting for an operation in one is stopped, because a replay would find it on time. Once a
+failure is retrieved, the next operation of the code that has submitted the work may be cleanup.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +10,22 @@ import concurrent.futures
 from collections.abc import Callable
 from typing import Any
 
+from .failures import failed_operation
+from .owners import Trail
 from .scope import Scope, current_scope
 
 
 def watch_future(future: concurrent.futures.Future[Any], scope: Scope) -> None:
     scope.engine.owners.add(future, scope.frame)
-    if scope.frame.step is None and scope.engine.settings.is_durable and type(future) is concurrent.futures.Future:
+    if type(future) is concurrent.futures.Future:
         future.__class__, future._waiters = _Future, _Waiters()
+        vars(future)["_submitter"] = scope.engine.owners.trail()
 
 
 def _note_timeout() -> None:
-    if (scope := current_scope.get(None)) is not None and scope.frame.step is None and scope.engine.region.operations:
+    if (scope := current_scope.get(None)) is None or scope.frame.step is not None:
+        return
+    if scope.engine.settings.is_durable and scope.engine.region.operations:
         scope.engine.stop(
             "a wait for a thread pool has timed out during an operation, which a replay would not repeat; "
             "give the step a timeout=, or use race with sleep from hypha_cluster"
@@ -24,12 +33,18 @@ def _note_timeout() -> None:
 
 
 class _Future(concurrent.futures.Future[Any]):
+    _submitter: Trail | None
+
     def exception(self, timeout: float | None = None) -> BaseException | None:
         try:
-            return super().exception(timeout)
+            error = super().exception(timeout)
         except concurrent.futures.TimeoutError:
             _note_timeout()
             raise
+        submitter, self._submitter = self._submitter, None
+        if submitter is not None and error is not None and failed_operation(error):
+            submitter.failures.append(error)
+        return error
 
     def result(self, timeout: float | None = None) -> Any:
         self.exception(timeout)

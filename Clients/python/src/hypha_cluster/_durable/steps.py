@@ -62,12 +62,24 @@ class _Step:
         try:
             return await self._run_tries()
         except asyncio.CancelledError:
+            self._refuse_abandoned_change()
             if self._entry is None and (record := pending.record) is not None and record.status == "completed":
                 self._entry = pending.entry("completed", record.metadata, value=record.entry.get("value"))
             if self._entry is not None or (self._job is not None and (self._job.detached or not self._job.error)):
                 for frame in pending.scope.frame.outwards():
                     frame.cancelled_steps[pending.name] = self
             raise
+
+    def _refuse_abandoned_change(self) -> None:
+        """The abandonment records the change, so that a replay stops too. Cleanup after a cancellation takes precedence."""
+        pending, engine = self._pending, self._engine
+        metadata = (pending.record.metadata if pending.record else {}) | (self._entry or {}).get("metadata", {})
+        change = (metadata | pending.decision).get("changed")
+        if change and engine.ending is None and engine.cancellation is None and not self._invocation.is_private(change):
+            pending.decision["changed"] = change
+            pending.abandon()
+            engine.writer.flush()
+            self._refuse_change(change)
 
     def is_running(self) -> bool:
         return self._job is not None and self._job.detached is not None and self._job.detached.outcome is None
@@ -175,11 +187,14 @@ class _Step:
                 outer.frame.resumptions += not self._invocation.is_compared
                 for attribute in self._invocation.volatile_attributes(engine.changes):
                     pending.request.captured.pop(attribute, None)
+        except asyncio.CancelledError:
+            pending.decision |= present(changed=self._change(watch, "abandoned"))
+            raise
         except Exception as error:
             entry = await self._failure(error, scope, number)
         else:
             entry = self._success(value)
-        if change := self._change(watch, entry):
+        if change := self._change(watch, entry["status"]):
             entry["metadata"] = entry.get("metadata", {}) | {"changed": change}
         engine.has_tried_step = True
         engine.settings.after_try(pending.name, number, may_repeat)
@@ -188,12 +203,12 @@ class _Step:
             await pending.require_running()
         return entry | {"started_at": started_at}
 
-    def _change(self, watch: Watch, entry: Entry) -> str | None:
+    def _change(self, watch: Watch, status: str) -> str | None:
         """The change to record, which may be that of an earlier try. A failed try may count itself."""
         if (record := self._pending.record) is not None and "changed" in record.metadata:
             return str(record.metadata["changed"])
         is_private = self._invocation.is_private
-        changes = (it for it in watch.changes() if entry["status"] == "completed" or not is_private(it))
+        changes = (it for it in watch.changes() if status == "completed" or not is_private(it))
         return min(changes, key=is_private, default=None)
 
     def _activity_changed(self) -> None:
@@ -288,13 +303,12 @@ class _Step:
         metadata = present(tries=number, causes=causes or None, cleaned_up=retried is None or None)
         return self._pending.entry("failed", metadata | failures.blueprint(error), error=described)
 
-    def _refuse_change(self, record: Record) -> None:
-        change = record.metadata.get("changed")
+    def _refuse_change(self, change: str | None) -> None:
         if not change or self._invocation.keep_private(change, self._engine.changes):
             return
         if self._pending.request.arguments and not self._pending.is_accepted():
-            problem = f"{record.name} has changed {change}, which a replay would not do"
-            self._engine.stop(f"{problem}; {advice(change)}", record.name)
+            problem = f"{self._pending.name} has changed {change}, which a replay would not do"
+            self._engine.stop(f"{problem}; {advice(change)}", self._pending.name)
 
     async def _result(self, record: Record) -> Any:
         pending = self._pending
@@ -303,9 +317,9 @@ class _Step:
         if record.status == "failed":
             if (error := record.entry["error"])["code"] == "bug" or record.metadata.get("has_run"):
                 await self._halt(error)
-            self._refuse_change(record)
+            self._refuse_change(record.metadata.get("changed"))
             raise failures.step_failure(record.name, error, record.metadata)
-        self._refuse_change(record)
+        self._refuse_change(record.metadata.get("changed"))
         # Only another try of a step around it would read the value again.
         plain = record.entry.get("value") if pending.scope.frame.step else record.entry.pop("value", None)
         decode = functools.partial(results.decode, metadata=record.metadata, annotation=self._invocation.returns)
