@@ -14,6 +14,7 @@ from typing import Any, Literal, TypeVar
 from urllib.parse import quote
 
 import httpx
+from typing_extensions import TypedDict, Unpack
 
 from ._attempt import Attempt
 from ._client import AsyncClient
@@ -38,6 +39,13 @@ _MODEL_TIMEOUT = 600.0
 _MODEL_FAILOVER_TIMEOUT = 5.0
 
 current: contextvars.ContextVar[Task | AsyncTask] = contextvars.ContextVar("hypha_cluster.task")
+
+
+class _AskOptions(TypedDict, total=False):
+    timeout: Duration | None
+    name: str | None
+    key: Key | None
+    compare: bool
 
 
 def current_task() -> Task | AsyncTask | None:
@@ -245,7 +253,12 @@ class BaseTask:
         return self._attempt.checkpoint(self._last_checkpoint)
 
     def _ask(
-        self, question: Any, timeout: Duration | None, name: str | None, key: Key | None, compare: bool
+        self,
+        question: Any,
+        timeout: Duration | None = None,
+        name: str | None = None,
+        key: Key | None = None,
+        compare: bool = True,
     ) -> Operation[Any]:
         def keep(answer: dict[str, Any]) -> None:
             self._attempt.answer = answer
@@ -268,20 +281,12 @@ class AsyncTask(BaseTask):
         """Saves progress. The next attempt finds it in `last_checkpoint`."""
         await _on_io_loop(self._checkpoint(value))
 
-    def ask(
-        self,
-        question: Any,
-        *,
-        timeout: Duration | None = None,
-        name: str | None = None,
-        key: Key | None = None,
-        compare: bool = True,
-    ) -> Operation[Any]:
+    def ask(self, question: Any, **options: Unpack[_AskOptions]) -> Operation[Any]:
         """Asks the task's poster or another person, and returns the answer. The question is a text or an object.
 
         This is the operation `ask`: later attempts receive the same answer, and the wait counts toward no timeout.
         """
-        return self._ask(question, timeout, name, key, compare)
+        return self._ask(question, **options)
 
     def chat(
         self,
@@ -321,16 +326,8 @@ class Task(BaseTask):
     def checkpoint(self, value: Any) -> None:
         self._block(self._checkpoint(value))
 
-    def ask(
-        self,
-        question: Any,
-        *,
-        timeout: Duration | None = None,
-        name: str | None = None,
-        key: Key | None = None,
-        compare: bool = True,
-    ) -> Any:
-        return self._ask(question, timeout, name, key, compare).result()
+    def ask(self, question: Any, **options: Unpack[_AskOptions]) -> Any:
+        return self._ask(question, **options).result()
 
     def chat(
         self,
