@@ -341,6 +341,18 @@ def test_a_timer_has_the_same_effect_in_a_replay(program):
     assert len(execution.entries) < 8
 
 
+def test_a_replay_fires_a_timeout_of_anyio_before_its_deadline():
+    async def function():
+        timeout, pause = durations.pop(0)
+        with anyio.move_on_after(timeout) as scope:
+            await do("pay")
+            await anyio.sleep(pause)
+        return await do("ship", scope.cancelled_caught)
+
+    durations = [(0.2, 20), (20, 0.2)]
+    assert Execution().replayed(function)
+
+
 def test_a_timeout_that_has_paused_the_function_does_not_fire_again():
     async def function():
         async with asyncio.timeout(timeout):

@@ -61,10 +61,18 @@ def _call_at(
     caller = sys._getframe(1)
     while caller.f_back and caller.f_globals.get("__name__", "").startswith(("asyncio.", "anyio.", "contextlib")):
         caller = caller.f_back
-    timer = Timer(loop, functools.partial(callback, *arguments), context or contextvars.copy_context())
+    timer = Timer(loop, functools.partial(_fire, loop, callback, *arguments), context or contextvars.copy_context())
     timer.handle = type(loop).call_at(loop, when, scope.engine.timers.expire, timer, context=timer.context)
     scope.engine.timers.add(timer, f"{scope.names.path}{caller.f_code.co_name}.{getattr(callback, '__name__', '')}")
     return timer.handle
+
+
+def _fire(loop: asyncio.BaseEventLoop, callback: Any, *arguments: Any) -> None:
+    """A replay fires a timer early. A cancel scope of anyio would check the clock, and keep waiting."""
+    if getattr(callback, "__qualname__", "") == "CancelScope._timeout" and callback.__self__.deadline > loop.time():
+        callback.__self__.deadline = loop.time()
+    else:
+        callback(*arguments)
 
 
 class _Closer:
