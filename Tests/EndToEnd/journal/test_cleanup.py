@@ -297,6 +297,27 @@ def test_work_that_was_cancelled_across_a_partition_cleans_up_even_without_its_c
     assert ending(holder) == ("cancelled", "completed")
 
 
+def test_a_forced_cancellation_holds_after_a_merge_and_shows_the_steps_of_both_sides(world):
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    holders = [rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step)]
+    settle(nodes)
+    world.cut([ada, bob], [cyd])
+    for holder in holders:
+        twin, holder.node = copy.copy(holder), cyd
+        twin.append(step("pack#1"))
+        cancel(twin, force=True)
+        holder.append(step("ship#1"))
+        holder.append(step("bill#1"))
+    world.heal()
+    settle(nodes)
+    for holder in holders:
+        assert ending(holder) == ("cancelled", "skipped")
+        assert holder.try_append(step("late#1")).status_code == 409
+        steps = holder.steps()
+        assert sorted(found["name"] for found in steps) == ["bill#1", "pack#1", "rent#1", "ship#1"]
+        assert [found["name"] for found in steps if found.get("superseded")] in (["pack#1"], ["ship#1", "bill#1"])
+
+
 def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(world):
     ada, bob, cyd = nodes = world.launch("ada bob cyd")
     shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step)] for _ in range(3))

@@ -181,6 +181,28 @@ def test_restarts_hide_no_event_after_hundreds_of_topics(one):
         assert receive(caller) == [number]
 
 
+@pytest.mark.soak
+def test_a_restart_warns_once_it_may_hide_an_event(one):
+    caller, topic = Holder.of_task(one), unique()
+    waits = {"for_each": "input", "wait": {"topic": topic, "correlation_id": "{{item}}"}}
+
+    def warnings() -> list[str]:
+        return [line["message"] for line in call(one, "GET", f"/api/logs?task_id={caller.id}&level=warn")]
+
+    for batch in range(34):
+        assert warnings() == []
+        orders = [f"{topic}-{batch}-{number}" for number in range(256)]
+        for order in orders:
+            publish(one, topic, batch, correlation_id=order)
+        start(caller, "orders", waits, input=orders)
+        assert len(caller.collect()[0]["consumed"]) == len(orders)
+        caller.append(RESTART)
+    [warning] = warnings()
+    assert topic in warning and "skip" in warning
+    caller.append(RESTART)
+    assert warnings() == [warning]
+
+
 def test_a_posted_task_is_deleted_with_its_children(three):
     caller = Holder.of_task(node := three[0])
     child = start(caller, "c", NEVER, detached=True)

@@ -59,6 +59,20 @@ def test_an_answer_is_refused_at_a_node_that_is_cut_off_from_its_question(hosts,
     assert holder.collect()[0]["value"]["text"] == "yes"
 
 
+def test_an_answer_is_refused_before_the_partition_is_detected(world):
+    world.profile = "lan"
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    holder = Holder.of_task(ada)
+    path = f"/api/tasks/{holder.id}/input"
+    holder.append(attempt())
+    holder.suspend()
+    settle(nodes)
+    poll(lambda: cyd.post(path, {"text": "hurry"}).ok, 20, "a connected node accepts input")
+    world.drop([ada, bob], [cyd])
+    refused = cyd.post(path, {"text": "yes"})
+    assert refused.status_code == 503 and "no pending question here" in refused.text
+
+
 def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, make_cluster):
     cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
     holders = task, run, strict = Holder.of_task(cluster[0]), Holder.of_step(cluster[0]), Holder.of_task(cluster[0], strict=True)

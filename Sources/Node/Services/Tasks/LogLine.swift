@@ -40,6 +40,13 @@ package struct LogLine: JSONRecord {
         return { event in event.withUnsafeBytes { $0.firstRange(of: lastMember) != nil } }
     }
 
+    func publish(for state: TaskState, attempt: Int, by agent: Name, _ tx: inout Transaction) throws(NodeError) {
+        try publish(
+            execution: state.offer.map { ($0.execution, $0.listedWorkflow ?? LogLine.unnamed) },
+            postedTask: state.offer?.listedWorkflow == nil ? state.subject : nil,
+            attempt: (state.id, attempt), incarnation: state.incarnation, by: agent, &tx)
+    }
+
     /// Publishes the line without its secrets. With `postedTask`, the grants for that task protect it.
     package func publish(
         execution: (id: Name, workflow: Name)?, postedTask: Name?, attempt: (task: Name, number: Int)? = nil,

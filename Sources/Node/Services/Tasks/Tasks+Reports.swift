@@ -272,11 +272,7 @@ extension Tasks {
                     "\(agent.shown) was not given \(state.id.shown) under this token; if it was claimed "
                         + "at another node, send the Hypha-Clock of that response")
             }
-            try line.publish(
-                execution: state.offer.map { ($0.execution, $0.listedWorkflow ?? LogLine.unnamed) },
-                postedTask: state.offer?.listedWorkflow == nil ? state.subject : nil,
-                attempt: (state.id, attempt.number), incarnation: state.incarnation,
-                by: agent, &tx)
+            try line.publish(for: state, attempt: attempt.number, by: agent, &tx)
         }
     }
 }

@@ -41,6 +41,13 @@ package struct ReadBarrier: Service {
             ms: Int(patienceMs) + 1, else: .catchingUp)
     }
 
+    /// After `wait`: the linked peers for which it has stopped waiting.
+    static func unreadPeers(_ tx: borrowing Transaction) -> [ReplicaID] {
+        let startedAt = tx.call.startedAt
+        let peers = tx.reading(Self.self) { $0.peers }
+        return tx.cluster.linkedPeers.filter { id in peers[id]?.readUntil.map { $0 < startedAt } ?? true }
+    }
+
     private mutating func awaits(_ id: ReplicaID, _ tx: inout Transaction) -> Bool {
         var peer = peers[id] ?? Peer()
         defer { peers[id] = peer }

@@ -96,8 +96,13 @@ extension Tasks {
     /// Refuses input that may be the answer to a question behind a partition, because a function reads no answer from an
     /// event. Storing it for the merge would be unsafe: it could answer a question that its sender has never seen.
     private static func checkHasNoUnseenQuestion(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
-        guard state.record.line.attempt != nil, tx.cluster.mayBePartitioned else { return }
-        if let node = state.active?.node, node == tx.cluster.me || tx.cluster.member(node)?.state == .alive { return }
+        guard state.record.line.attempt != nil else { return }
+        // A member that is cut off counts as alive until the failure detector has noticed.
+        let unread = ReadBarrier.unreadPeers(tx)
+        guard tx.cluster.mayBePartitioned || tx.cluster.isMemberMissing || !unread.isEmpty else { return }
+        if let node = state.active?.node, !unread.contains(node) {
+            if node == tx.cluster.me || tx.cluster.member(node)?.state == .alive { return }
+        }
         throw NodeError(
             .unavailable,
             "task \(state.id.shown) has no pending question here, but may have one at an unreachable node; "

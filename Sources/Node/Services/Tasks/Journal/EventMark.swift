@@ -21,11 +21,14 @@ package struct EventMark: Equatable, JSONRecord {
     /// That of the latest event.
     package private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
     package var isCorrelated = false
+    /// For a floor: the number of events in the batches that it has replaced.
+    private(set) var forgottenCount: UInt64 = 0
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("id", \.id, .anyName), .ifSet("topic", \.topic, .anyName), .required("stamp", \.stamp, .stamp),
         .flag("correlated", \.isCorrelated),
         .field("fingerprints", \.fingerprints, .list(of: .count)).omitting(json: "[]"),
+        .field("forgotten", \.forgottenCount, .count).omitting(json: "0"),
     ]
 
     package init() {}
@@ -64,7 +67,7 @@ package struct EventMark: Equatable, JSONRecord {
             } else if let id = mark.id, mark.isCorrelated || topic == nil {
                 addToBatch(id, on: topic, stamp: mark.stamp)
             } else {
-                raiseFloor(on: topic, to: mark.stamp)
+                raiseFloor(on: topic, to: mark.stamp, forgetting: mark.forgottenCount)
             }
         }
 
@@ -73,7 +76,7 @@ package struct EventMark: Equatable, JSONRecord {
             batches.sort { ($1.fingerprints.count, $0.stamp) < ($0.fingerprints.count, $1.stamp) }
             while batches.reduce(0, { $0 + $1.fingerprints.count }) > maximumFingerprints {
                 let batch = batches.removeFirst()
-                raiseFloor(on: batch.topic, to: batch.stamp)
+                raiseFloor(on: batch.topic, to: batch.stamp, forgetting: UInt64(batch.fingerprints.count))
             }
         }
 
@@ -84,10 +87,10 @@ package struct EventMark: Equatable, JSONRecord {
             batches[at].stamp = max(batches[at].stamp, stamp)
         }
 
-        private mutating func raiseFloor(on topic: Name?, to stamp: HybridTimestamp) {
-            guard let at = floors.firstIndex(where: { $0.topic == topic }) else {
-                return floors.append(EventMark(id: nil, topic: topic, stamp: stamp))
-            }
+        private mutating func raiseFloor(on topic: Name?, to stamp: HybridTimestamp, forgetting count: UInt64) {
+            let at = floors.firstIndex { $0.topic == topic } ?? floors.count
+            if at == floors.count { floors.append(EventMark(id: nil, topic: topic, stamp: stamp)) }
+            floors[at].forgottenCount &+= count
             floors[at].stamp = max(floors[at].stamp, stamp)
         }
     }

@@ -124,9 +124,31 @@ extension Tasks {
             request: digest, proposedRoot: root, atMs: tx.nowMs)
         try Self.write([.set(field: field, value: value)], in: state, &tx)
         if commit.restarts != nil { try Self.deleteJournal(of: state, before: draft.entries[0], &tx) }
+        if draft.isRestart { Self.warnOfSkippedEvents(after: draft.entries[0], of: state, under: claim, &tx) }
         journalCounters.commits += 1
         journalCounters.entries += draft.entries.count
         return commit
+    }
+
+    /// Logs a line for each floor that a restart has raised over events that the function may not have received.
+    private static func warnOfSkippedEvents(
+        after restart: JournalEntry, of state: TaskState, under claim: TaskClaim, _ tx: inout Transaction
+    ) {
+        let earlier = (state.record.line.restartEntry?.events ?? []).filter(\.isFloor)
+        for floor in restart.events where floor.forgottenCount > 0 {
+            guard earlier.first(where: { $0.topic == floor.topic })?.forgottenCount != floor.forgottenCount
+            else { continue }
+            let (topic, time) = (floor.topic?.shown ?? "any topic", tx.wallMs(of: floor.stamp))
+            var line = LogLine()
+            line.level = .warn
+            line.message =
+                "a restart remembers only \(EventMark.maximumFingerprints) received events, so waits now skip all "
+                + "events on \(topic) up to \(ISOTime.text(milliseconds: time)); publish any unreceived ones again "
+                + "with new ids, or send messages, which are never skipped"
+            do throws(NodeError) { try line.publish(for: state, attempt: claim.attempt, by: claim.agent, &tx) } catch {
+                tx.log(.warning, "task \(state.id.shown): \(line.message)")
+            }
+        }
     }
 
     /// The engine exempts small writes of running work from its memory limits, but a journal has thousands of those.
