@@ -18,7 +18,7 @@ final class JournalWorker {
         case suspend
         /// `complete` or `fail`, with further fields.
         case report(String, String)
-        /// Gives the claim up, and then tries to append all the same.
+        /// Releases the claim, and then tries to append without it.
         case vanish, appendWithoutClaim
     }
 

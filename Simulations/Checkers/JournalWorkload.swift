@@ -96,7 +96,7 @@ final class JournalWorkload: Workload {
         }
     }
 
-    /// Sends what a run needs in order to continue.
+    /// Sends the retry, claim, message or cancellation that lets a run continue.
     private func attend(to run: FunctionRun, _ response: Response) {
         let (status, operations) = (response.json["status"]?.text, run.function.operations)
         if isCalm, run.hasEnded { checkCallsHaveEnded(of: run) }

@@ -16,7 +16,7 @@ package struct BugPause: Equatable, JSONRecord {
         /// After this many, all versions are excluded. Forgetting one could let the workers take turns forever.
         static let maximumCount = 64
 
-        /// Nil stands for the workers without a version.
+        /// Nil represents the workers without a version.
         fileprivate(set) var names: [String?] = []
 
         func contains(_ version: String?) -> Bool { names.count >= Self.maximumCount || names.contains(version) }

@@ -72,7 +72,7 @@ extension TaskRecord {
 
     /// The operations that run again after a retry, in the order in which they began.
     package var operationsToRetry: [JournalLine.Operation] {
-        // On another line, the names in the report stand for other operations.
+        // On another line, the names in the report refer to other operations.
         let report = failure?.journal ?? line.head == line.head ? failure?.report : nil
         let (reported, sinceMs) = (Set(report?.operations ?? []), cancellation?.atMs ?? .max)
         func runsAgain(_ operation: JournalLine.Operation) -> Bool {

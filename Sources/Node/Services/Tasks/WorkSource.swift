@@ -73,7 +73,7 @@ package protocol WorkSource: Sendable {
     func outcome(ofCall call: JournalEntry, of state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
         -> JournalEntry?
 
-    /// Refuses the retry of a posted task that one of its descendants could not follow.
+    /// Refuses to retry a posted task if any of its descendants cannot be retried.
     func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
 
     /// Whether any child of a posted task is still kept.

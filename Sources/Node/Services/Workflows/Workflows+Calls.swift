@@ -62,7 +62,7 @@ extension Workflows {
         }
     }
 
-    /// Refuses what `beginCall` would refuse after `earlier` other calls, and writes nothing.
+    /// Runs the checks of `beginCall` as if `earlier` other calls had begun, and writes nothing.
     mutating func checkCall(
         _ entry: JournalEntry, _ request: CallRequest, after earlier: Int, of state: TaskState,
         _ tx: borrowing Transaction

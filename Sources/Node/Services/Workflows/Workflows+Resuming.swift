@@ -7,7 +7,7 @@ import Tasks
 
 /// Ends pauses: that of a client, and those on a bug (`BugPause`).
 extension Workflows {
-    /// The most executions that one request resumes.
+    /// The maximum number of executions that a request resumes.
     private static let maximumResumed = 1_000
     /// The work of resuming one step, in steps of the `Meter`.
     private static let stepsPerResumption = 200

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Kit
 
-/// The messages that one task can receive, and the place where they are stored.
+/// The messages that a task can receive, and their storage address.
 package struct MessageInbox: Equatable, Sendable {
     let queue: MessageQueue
     let address: TaskAddress

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 import Kit
 
-/// Stands for events that a function has received: a single one, a *batch* of them, or as a *floor* all up to a stamp.
+/// Identifies events that a function has received: a single one, a *batch* of them, or as a *floor* all up to a stamp.
 ///
 /// An endless function must never receive an event twice, but cannot remember all ids. The latest ids are kept, because
 /// events arrive late from other nodes. A wait without a correlation id takes the oldest event, so a floor for its topic

@@ -38,7 +38,7 @@ package struct JournalLine: Equatable, Sendable {
     package private(set) var entryCount = 0, byteCount = 0, weight = 0
     /// The token of the latest commit that has ended an operation or restarted the function.
     private(set) var progressToken: FencingToken?
-    /// The restart on another side of a partition that has deleted this line's beginning. It stands for the messages and
+    /// The restart on another side of a partition that has deleted this line's beginning. It lists the messages and
     /// the detached children of that part.
     private(set) var deletingRestart: JournalEntry?
 
