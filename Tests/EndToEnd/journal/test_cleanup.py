@@ -318,6 +318,27 @@ def test_a_forced_cancellation_holds_after_a_merge_and_shows_the_steps_of_both_s
         assert [found["name"] for found in steps if found.get("superseded")] in (["pack#1"], ["ship#1", "bill#1"])
 
 
+def test_a_cancellation_that_arrives_before_its_coordinator_is_found_dead_leads_to_cleanup(world):
+    ada, bob, cyd = nodes = world.launch("ada bob cyd")
+    # Each survivor takes over some of them.
+    holders = [Holder.of_task(ada) for _ in range(8)]
+    settle(nodes)
+    world.cut([ada, bob], [cyd])
+    for holder in holders:
+        rent(holder).suspend()
+        holder.node = cyd
+        cancel(holder)
+    settle([ada, bob])
+    # A node that starts links sooner than a failure is detected.
+    cyd.kill()
+    world.heal()
+    ada.kill()
+    cyd.start()
+    settle([bob, cyd])
+    for holder in holders:
+        assert holder.take().task["cancellation"]["code"] == "cancelled"
+
+
 def test_a_cancellation_and_an_ending_on_another_side_agree_on_status_and_line(world):
     ada, bob, cyd = nodes = world.launch("ada bob cyd")
     shipped, failed, missed = ([rent(hold(ada)) for hold in (Holder.of_task, Holder.of_step)] for _ in range(3))

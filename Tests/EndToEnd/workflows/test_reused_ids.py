@@ -2,11 +2,15 @@
 
 import logging
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
 from hypha_cluster import Client, agent, errors
 from hypha_cluster.testing import LocalCluster, eventually
+
+from support.journal import Holder, begin
+from support.world import call, settle
 
 
 class Posted:
@@ -93,6 +97,53 @@ def test_an_isolated_node_ends_only_the_deleted_work(tmp_path, work, ending):
         eventually(lambda: "last-write" in str(here.request("GET", "/api/agents")), "the sides have merged")
         assert here.request("GET", work.task)["status"] == "open"
         assert here.request("POST", f"{work.task}/complete", claim(work, here) | {"result": "new"})["result"] == "new"
+
+
+def test_requests_that_reach_their_coordinator_late_do_not_affect_new_work(world):
+    # With this profile, the coordinator stays the same during a short partition.
+    world.profile = "lan"
+    ada, bob = world.launch("ada bob")
+    call(ada, "PUT", "/api/agents/w", {})
+    tasks = ["cancel", "claimed", "checkpoint", "messages"]
+    late = [
+        ("DELETE", "/api/tasks/cancel", None),
+        ("POST", "/api/tasks/claimed/claim", {"agent_id": "w"}),
+        ("POST", "/api/tasks/checkpoint/checkpoint", {"agent_id": "w", "value": "old"}),
+        *(("POST", f"/api/{work}/messages", {"data": "old"}) for work in ("tasks/messages", "tasks/e:a", "executions/e")),
+    ]
+
+    def start() -> dict[str, Holder]:
+        for task in tasks:
+            call(ada, "POST", "/api/tasks", {"id": task, "description": "d"}, "w")
+        call(ada, "POST", "/api/executions?wait_ms=0", {"id": "e", "steps": [{"id": "a", "agent_id": "w"}]})
+        holders = {task: Holder(ada, "w") for task in ("checkpoint", "messages", "e:a")}
+        for task, holder in holders.items():
+            holder.id, holder.token = task, call(ada, "POST", f"/api/tasks/{task}/claim", {}, "w")["token"]
+        return holders
+
+    old = start()
+    settle([ada, bob])
+    world.separate([ada], [bob])
+    with ThreadPoolExecutor(len(late)) as pool:
+        sent = [pool.submit(httpx.request, method, bob.url + path, json=body, timeout=30) for method, path, body in late]
+        eventually(lambda: bob.metric("hypha_forwards_total") >= len(late), "the requests wait for their coordinator")
+        old["e:a"].complete()
+        call(ada, "GET", "/api/executions/e?wait_ms=8000")
+        call(ada, "DELETE", "/api/executions/e")
+        for task in tasks:
+            call(ada, "DELETE", f"/api/tasks/{task}")
+            call(ada, "DELETE", f"/api/tasks?id={task}")
+        new = start()
+        world.heal()
+    settle([ada, bob])
+    found = {task: call(ada, "GET", f"/api/tasks/{task}")["status"] for task in ("cancel", "claimed")}
+    found["checkpoint"] = new["checkpoint"].view().get("checkpoint")
+    for task in ("messages", "e:a"):
+        call(bob, "POST", f"/api/tasks/{task}/messages", {"data": "new"})
+        new[task].append(begin("receive", "receive#1"))
+        found[task] = new[task].collect()[0]["value"]
+    expected = {"cancel": "open", "claimed": "open", "checkpoint": None, "messages": "new", "e:a": "new"}
+    assert found == expected, [response.result().text for response in sent]
 
 
 def test_a_worker_that_still_runs_the_deleted_work_also_runs_the_new_one(tmp_path):
