@@ -10,7 +10,8 @@ import httpx2
 import openai
 import pydantic
 import pytest
-from hypha_cluster import agent, step
+from hypha_cluster import agent, call, receive, step, workflow
+from hypha_cluster.testing import LocalCluster
 
 from support.durable_engine import Execution
 
@@ -117,6 +118,26 @@ def test_an_input_omits_the_unset_fields_that_its_receiver_restores():
     (update := Update()).patches.append(Patch(email=None))
     assert typed._encode_input(update) == {"kind": "update", "id": str(update.id), "patches": [{"email": None}]}
     assert untyped._encode_input(update) == update.model_dump(mode="json")
+
+
+def test_unset_fields_stay_unset_in_the_result_of_an_agent_and_in_a_message(tmp_path):
+    @agent
+    def extract(_: None, task) -> list[Patch]:
+        assert task.metadata == {}
+        return [Patch(name="Ann"), Patch(email=None)]
+
+    @workflow
+    async def edit(_: None):
+        patches = [*await call(extract, None), *Update(**(message := await receive())).patches]
+        return [it.model_dump(exclude_unset=True) for it in patches], message["notify"], await call("extract", None)
+
+    with LocalCluster(tmp_path, size=1) as cluster:
+        cluster.serve(extract, edit)
+        cluster.client.start(edit, None, id="e")
+        cluster.client.send_message("e", Update(patches=[Patch(email=None)]))
+        patches, notify, untyped = cluster.client.result("e", timeout=30)
+    assert patches == [{"name": "Ann"}, {"email": None}, {"email": None}]
+    assert notify and untyped[0] == Patch(name="Ann").model_dump()
 
 
 def handled(body, kind, read):

@@ -84,6 +84,12 @@ def remote(
     return Target(*given.popitem(), returns)
 
 
+def _sparse(plain: Any, value: Any, copy: Any, parse: Callable[[Any], Any]) -> Any:
+    """Omits unset fields, unless that changes the parsed value. With fewer fields, a union might choose another member."""
+    sparse = without_unset(plain, value, copy)
+    return sparse if sparse != plain and parse(sparse) == copy else plain
+
+
 def _caller() -> tuple[str | None, dict[str, Any]]:
     """The innermost module whose top-level code is running, and the classes in the scope that applies the decorator.
 
@@ -214,17 +220,17 @@ class Definition(Target[In, Out]):
         # An invalid input fails at the worker, which may have a newer version of the function.
         with contextlib.suppress(NonRetryableError):
             check_round_trip(value, copy := self._input(plain), f"the input for {self.name}")
-            # With fewer fields, a union might choose another member.
-            if (sparse := without_unset(plain, value, copy)) != plain and self._input(sparse) == copy:
-                return sparse
+            return _sparse(plain, value, copy, self._input)
         return plain
 
-    def _encode_output(self, value: Any) -> Any:
+    def _encode_output(self, value: Any, omits_unset: bool = False) -> Any:
         try:
             plain = to_plain(value)
             # The work is done, so a result that contradicts its annotation is stored, and only a typed caller refuses it.
             with contextlib.suppress(NonRetryableError):
-                check_round_trip(value, self._output(plain))
+                check_round_trip(value, copy := self._output(plain))
+                if omits_unset:
+                    return _sparse(plain, value, copy, self._output)
         except TypeError as error:
             raise NonRetryableError(f"the result of {self.name} cannot be stored: {error}") from None
         return plain

@@ -18,6 +18,7 @@ from ._durable.run import RunFactory
 from ._journal import RemoteJournal
 from ._loop import call_soon
 from ._task import AsyncTask, Task, current
+from ._values import OMIT_UNSET
 from .errors import NonRetryableError, TaskCancelled
 
 #: How long a stopped function has to return by itself, and then to unwind, in seconds.
@@ -70,8 +71,11 @@ class Invocation:
                 raise TypeError(f"{error}; earlier code has accepted this input, so restore its type") from None
             raise
 
+    def _output(self, value: Any) -> Any:
+        return self.definition._encode_output(value, OMIT_UNSET in self.attempt.assignment.get("metadata", {}))
+
     async def _encoded(self, result: Awaitable[Any]) -> Any:
-        return self.definition._encode_output(await result)
+        return self._output(await result)
 
     def _finish(self, ending: Ending) -> None:
         def publish() -> None:
@@ -95,7 +99,7 @@ class Invocation:
             current.set(task := Task(self.attempt, self.definition.is_durable))
             value = self.definition._apply(self._input(), task)
             # A plain decorator can hide that a function is async.
-            return self._encoded(value) if inspect.iscoroutine(value) else self.definition._encode_output(value)
+            return self._encoded(value) if inspect.iscoroutine(value) else self._output(value)
 
         ending: Ending = Evicted()
         with contextlib.suppress(TaskCancelled):

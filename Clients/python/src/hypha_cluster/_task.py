@@ -27,7 +27,7 @@ from ._durable.steps import step
 from ._loop import block, submit
 from ._sync import Client
 from ._transport import BodyReader, unreachable
-from ._values import Duration, encode, present, to_plain
+from ._values import OMIT_UNSET, Duration, encode, present, to_plain
 from .errors import ModelError, TaskCancelled
 from .models import Part
 
@@ -84,7 +84,7 @@ class BaseTask:
         #: The capability for which the agent was chosen.
         self.capability: str | None = given["capability"]
         self.parts = [Part.model_validate(part) for part in given.get("parts", [])]
-        self.metadata: dict[str, Any] = given.get("metadata", {})
+        self.metadata: dict[str, Any] = {name: it for name, it in given.get("metadata", {}).items() if name != OMIT_UNSET}
         #: Add JSON fields to return them with the result.
         self.result_metadata: dict[str, Any] = attempt.result_metadata
         self.conversation_id: str | None = given.get("conversation_id")

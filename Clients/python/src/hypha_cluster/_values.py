@@ -23,6 +23,9 @@ T = TypeVar("T")
 #: A number of seconds, or a timedelta.
 Duration = float | timedelta
 
+#: In a task's metadata: the caller has the class of the result, and so can restore its unset fields.
+OMIT_UNSET = "hypha_omit_unset"
+
 # By default, Pydantic would turn NaN into null.
 _ANY = pydantic.TypeAdapter[Any](Any, config=pydantic.ConfigDict(ser_json_inf_nan="constants"))
 _ENCODER = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"))
@@ -367,17 +370,21 @@ def to_faithful_plain(value: Any) -> Any:
     return plain
 
 
-def without_unset(plain: Any, value: Any, copy: Any) -> Any:
-    """Omits the unset fields of a value's models, so that they stay unset for a receiver who reads `plain` as `copy`."""
+def without_unset(plain: Any, value: Any, copy: Any, *, only_none: bool = False) -> Any:
+    """Omits the unset fields of a value's models, so that they stay unset for a receiver who reads `plain` as `copy`.
+
+    `only_none` is for a receiver that may read a dictionary, whose `get` would replace any other default with None.
+    """
+    inner = functools.partial(without_unset, only_none=only_none)
     if isinstance(plain, list) and all(isinstance(it, list | tuple) and len(it) == len(plain) for it in (value, copy)):
-        return list(map(without_unset, plain, value, copy))
+        return list(map(inner, plain, value, copy))
     if not isinstance(plain, dict) or plain is copy:
         return plain
     if isinstance(value, dict) and isinstance(copy, dict) and list(value) == list(copy) and len(value) == len(plain):
-        return dict(zip(plain, map(without_unset, plain.values(), value.values(), copy.values()), strict=True))
+        return dict(zip(plain, map(inner, plain.values(), value.values(), copy.values()), strict=True))
     own, others = (it if isinstance(it, dict) else _fields(it) for it in (value, copy))
-    kept = (name for name in plain if not _is_implied(name, value, copy))
-    return {name: without_unset(plain[name], own.get(name), others.get(name)) for name in kept}
+    kept = (name for name in plain if (only_none and plain[name] is not None) or not _is_implied(name, value, copy))
+    return {name: inner(plain[name], own.get(name), others.get(name)) for name in kept}
 
 
 def _is_implied(name: str, value: Any, copy: Any) -> bool:

@@ -12,7 +12,17 @@ from ._definition import Definition, Target
 from ._loading import Loader
 from ._packing import LARGE_BYTES
 from ._transport import logger
-from ._values import Duration, convert, milliseconds, present, segment, to_faithful_plain, to_stable_plain, truncate
+from ._values import (
+    Duration,
+    convert,
+    milliseconds,
+    present,
+    segment,
+    to_faithful_plain,
+    to_stable_plain,
+    truncate,
+    without_unset,
+)
 from .errors import ExecutionFailed, NonRetryableError, NotFound
 from .models import (
     Approval,
@@ -34,7 +44,8 @@ def _instant(time: datetime | None) -> int | None:
 
 
 def _message(data: Any, topic: str | None, id: str | None) -> dict[str, Any]:
-    return {"data": to_faithful_plain(data), "id": id or random_id()} | present(topic=topic)
+    plain = without_unset(to_faithful_plain(data), data, data, only_none=True)
+    return {"data": plain, "id": id or random_id()} | present(topic=topic)
 
 
 class WorkClient(BaseClient):

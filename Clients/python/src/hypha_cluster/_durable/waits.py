@@ -9,8 +9,8 @@ from typing import Any, Generic, TypeVar, overload
 
 from typing_extensions import TypedDict, Unpack
 
-from .._definition import Target
-from .._values import Duration, milliseconds, present, time_limit_ms, to_stable_plain
+from .._definition import Definition, Target
+from .._values import OMIT_UNSET, Duration, milliseconds, present, time_limit_ms, to_stable_plain
 from ..errors import CallFailed, OperationFailed, WaitTimedOut
 from ..models import Event
 from .arguments import canonical, digest, preview, shorten
@@ -84,6 +84,8 @@ class _Call:
             timeout_ms=time_limit_ms(options.get("timeout")),
             priority=options.get("priority"),
             strict=is_strict or None,
+            # The child's id depends on this, so it must not change with the result's type.
+            metadata={OMIT_UNSET: True} if isinstance(callee, Definition) and not callee._is_workflow else None,
         )
         self.fields = present(
             steps=[{"id": "call"} | callee._step() | settings],
