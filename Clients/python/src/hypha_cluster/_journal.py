@@ -79,7 +79,8 @@ class RemoteJournal:
         """A failure ends the attempt. The function must never see it, because a replay might succeed."""
         for entry in entries:
             for name in entry.keys() & {"value", "input"}:
-                entry[name] = await Loader(self._attempt.transport, required=True).value(entry[name])
+                if isinstance(entry[name], dict | list):
+                    entry[name] = await Loader(self._attempt.transport, required=True).value(entry[name])
                 self.size += weight(entry[name])
         return entries
 

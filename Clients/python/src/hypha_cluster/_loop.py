@@ -5,7 +5,6 @@ It has a thread of its own, so that heartbeats continue while an agent blocks it
 
 import asyncio
 import concurrent.futures
-import contextlib
 import contextvars
 import os
 import threading
@@ -75,8 +74,10 @@ async def in_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 def call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
     """Schedules a callback from any thread, unless the loop is closed."""
-    with contextlib.suppress(RuntimeError):
+    try:
         loop.call_soon_threadsafe(callback, context=contextvars.Context())
+    except RuntimeError:
+        return
 
 
 async def wait_until_set(event: asyncio.Event, timeout: float) -> bool:

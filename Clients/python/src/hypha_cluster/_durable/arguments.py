@@ -17,7 +17,7 @@ import itertools
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence, Set
-from types import CellType, CodeType, FrameType
+from types import CellType, CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
 import pydantic
@@ -44,6 +44,8 @@ def digest(form: Any) -> str:
 
 
 def shorten(text: str) -> str:
+    if text.isascii() and len(text) <= _MAX_PREVIEW_BYTES - 3:
+        return text
     short = truncate(text[:_MAX_PREVIEW_BYTES], _MAX_PREVIEW_BYTES - 3)
     return short if len(short) == len(text) else f"{short}…"
 
@@ -218,19 +220,20 @@ class Invocation:
         self._function, self._args, self._kwargs, self._options = function, args, kwargs, options
         name = getattr(function, "__name__", None)
         self.name: str | None = None if name == "<lambda>" else name
-        code = function if inspect.isfunction(function) or inspect.isroutine(function) else type(function).__call__
+        is_function = isinstance(function, FunctionType)
+        code = function if is_function or inspect.isroutine(function) else type(function).__call__
         flags = getattr(getattr(code, "__code__", None), "co_flags", 0)
         if flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
             raise TypeError(f"the step {name} must return its result; stream partial results with task.output()")
         self.is_async = bool(flags & inspect.CO_COROUTINE)
         self.returns = return_type(code)
         self.is_compared: bool = options.get("compare", True)
-        is_exact = inspect.isfunction(function) and not kwargs and _takes_exactly(function.__code__, len(args))
+        is_exact = is_function and not kwargs and _takes_exactly(function.__code__, len(args))
         if not is_exact and (signature := _signature(function)) is not None:
             self._bind(signature)
         self._caller = caller.f_code
         self._cells: dict[str, CellType] = {}
-        if inspect.isfunction(function) and function.__closure__:
+        if is_function and function.__closure__:
             self._cells = dict(zip(function.__code__.co_freevars, function.__closure__, strict=True))
         self._variables = self._captured() if self.is_compared else {}
         #: By id, the objects that are compared attribute by attribute, each with a label and the digests.
@@ -239,7 +242,11 @@ class Invocation:
         self._identity: dict[str, str] = {}
         self._receiver: Any = None
         self._holdings = _NO_HOLDINGS
-        if self.is_compared:
+        #: False if it receives only scalars, which have no owner and cannot change.
+        self.has_state = bool(
+            not is_function or self._cells or self._variables or not SCALARS.issuperset(map(type, (*args, *kwargs.values())))
+        )
+        if self.is_compared and self.has_state:
             self._find_owners(caller, root)
 
     def _find_owners(self, caller: FrameType, root: CodeType | None) -> None:
@@ -319,6 +326,9 @@ class Invocation:
         """The digest and the preview of the arguments, and the digests of the captured variables."""
         if not self.is_compared:
             return None, preview(name, [canonical(it, False) for it in self._args]), {}
+        if not self.has_state:
+            forms = [*self._args, self._kwargs] if self._kwargs else list(self._args)
+            return digest(forms), preview(name, forms), {}
         for value in (*self._args, *self._kwargs.values()):
             if hasattr(type(value), "__next__") and (inspect.isgenerator(value) or not hasattr(value, "close")):
                 raise TypeError(f"step({name}): a replay cannot compare an iterator; pass a list")
@@ -342,6 +352,8 @@ class Invocation:
 
     def volatile_attributes(self, changes: Changes) -> list[str]:
         """The labels of the attributes that have changed during this step or an earlier one."""
+        if not self.has_state:
+            return []
         labels = []
         for value, label, before in self._objects.values():
             after = self._digests(value)
@@ -371,6 +383,8 @@ class Invocation:
 
     def snapshot(self) -> Snapshot | None:
         """None if there is nothing to watch, or if another thread is resizing a collection."""
+        if not self.has_state:
+            return None
         with contextlib.suppress(RuntimeError):
             attributes = {label: self._holdings.snapshot(it) for label, it in self._holdings.held.items()}
             if (data := self._mutable_state()) or attributes:

@@ -6,6 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Iterator
+from types import FunctionType
 from typing import Any
 
 from .objects import closure_of
@@ -18,6 +19,8 @@ def full_name(function: Any) -> str:
     """Such as `shop:Payments.create`. It leaves out the functions around a definition, which may move to a helper."""
     while type(function) is functools.partial:
         function = function.func
+    if type(function) is FunctionType and not function.__closure__:
+        return f"{function.__module__ or ''}:{function.__qualname__.rpartition('<locals>.')[2]}"
     outer = getattr(function, "__func__", function)
     defined = next((it for it in _enclosed(outer) if _find(it.__module__, it.__qualname__) is outer), function)
     name = getattr(defined, "__qualname__", type(defined).__name__)

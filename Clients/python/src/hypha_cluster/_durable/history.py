@@ -58,7 +58,7 @@ class Record:
 
     @property
     def has_outcome(self) -> bool:
-        return self.status not in ("open", "abandoned")
+        return self.entry["status"] not in ("open", "abandoned")
 
     @property
     def is_deliverable(self) -> bool:
@@ -170,7 +170,9 @@ class History:
                 record.position = record.position if record.entry.get("detached") else self.length
             record.entry |= entry
         elif kind != "accept":
-            fields = {key: it for key, it in entry.items() if key not in ("input", "steps")}
+            fields = entry.copy()
+            fields.pop("input", None)
+            fields.pop("steps", None)
             self.records[name] = Record(fields, self.length, self._writing_version)
             if "/" in name:
                 self.parents.update(outer for _, outer in lineage(name) if outer != name)
@@ -180,6 +182,8 @@ class History:
         """A replay does not enter a step that has ended."""
         if record.name in self._excused or record.metadata.get("optional"):
             return False
+        if "/" not in record.name and record.name.partition("#")[2].isdecimal():
+            return True
         around = (self.records.get(name) for _, name in lineage(record.name) if name != record.name)
         return not any(it is not None and it.entry["kind"] == "step" and it.status != "open" for it in around)
 

@@ -77,6 +77,8 @@ class Pending:
         #: Metadata that is on its way to the journal, and that an abandonment has to keep.
         self.decision: dict[str, Any] = {}
         self._is_idle = False
+        #: A replay skips the operations inside a step that has ended, and the pauses between its tries.
+        self._is_always_replayed = scope.frame.step is None and name.rpartition("#")[2].isdecimal()
         self._checkpoint = self.engine.checkpoint()
         with self.engine.lock:
             self.activity = Activity(self.engine.lock, scope.activity)
@@ -113,11 +115,6 @@ class Pending:
     @property
     def record(self) -> Record | None:
         return self.engine.history.records.get(self.name)
-
-    @property
-    def _is_always_replayed(self) -> bool:
-        """A replay skips the operations inside a step that has ended, and the pauses between its tries."""
-        return self.scope.frame.step is None and self.name.rpartition("#")[2].isdecimal()
 
     # Waiting
 
@@ -322,10 +319,11 @@ class Pending:
         if self.is_cancelled:
             await settle(1)
             raise self.cancelled()
-        if any(region.is_doomed or region.is_lost for region in self.scope.exposed_regions):
-            await self.idle_until(lambda: self.scope.is_lost, State.ABSENT)
-            await settle(1)
-            self.interrupt()
+        for region in self.scope.exposed_regions:
+            if region.is_doomed or region.is_lost:
+                await self.idle_until(lambda: self.scope.is_lost, State.ABSENT)
+                await settle(1)
+                self.interrupt()
 
     def cancelled(self) -> Cancelled:
         given = self.engine.cancellation or {}
@@ -411,10 +409,13 @@ class Pending:
     async def deliver(self) -> Record:
         if (record := self.record) is None or self._is_abandoned:
             self.interrupt()
+        is_new = record.position >= self.engine.history.inherited
+        is_lone_replay = not is_new and not self.engine.is_concurrent and not self.engine.owners.has_several
+        if is_lone_replay:
+            # Callbacks run here as in the first run, and so do other functions on the event loop.
+            await settle(1)
         with self.engine.lock:
-            # A long replay takes the slow way, which lets other functions on the event loop run.
-            is_new = record.position >= self.engine.history.inherited
-            has_turn = is_new and self.engine.sequencer.take_turn(record.position, self._owner)
+            has_turn = (is_new or is_lone_replay) and self.engine.sequencer.take_turn(record.position, self._owner)
         if not has_turn:
             await self.engine.sequencer.turn(record.position, self._owner, self.signal, self.wait)
         await self.require_running()

@@ -133,6 +133,11 @@ def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
     return plain, metadata | ({"shape": shape} if shape else {})
 
 
+def is_decoded(plain: Any, metadata: dict[str, Any], annotation: Any) -> bool:
+    """Whether it is a scalar that needs neither a copy nor `decode`."""
+    return type(plain) is annotation and annotation in SCALARS and "shape" not in metadata
+
+
 def decode(plain: Any, metadata: dict[str, Any], annotation: Any) -> Any:
     """Raises ValueError."""
     plain, shape = (plain["value"], plain["shape"]) if metadata.get("wrapped") else (plain, metadata.get("shape"))

@@ -128,6 +128,8 @@ class Frame:
 
     def note(self, reaction: Reaction, errors: list[BaseException]) -> None:
         """Notes a new operation, and the exceptions that its code knows of."""
+        if not errors and not self._reactions and self.parent is None:
+            return
         for frame in self.outwards():
             for cause in (it for error in errors for it in causes(error, self.outer_exception)):
                 vars(cause).setdefault(_HANDLED_IN, {}).setdefault(frame._identity, []).append(len(frame._reactions))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import queue
 import threading
@@ -61,8 +60,10 @@ class Signal:
         wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._wake = functools.partial(wakeups.put, None)
         if not self._is_set:
-            with contextlib.suppress(queue.Empty):
+            try:
                 wakeups.get(timeout=timeout)
+            except queue.Empty:
+                return
 
     async def _suspend(self, loop: asyncio.AbstractEventLoop, timeout: float | None) -> None:
         future = loop.create_future()

@@ -46,6 +46,16 @@ class _Timeout(TimeoutError):
     pass
 
 
+@functools.lru_cache(maxsize=1)
+def _whole_second(unix_time: int) -> str:
+    return datetime.fromtimestamp(unix_time, timezone.utc).isoformat()[:-6]
+
+
+def _timestamp(unix_time: float) -> str:
+    second, millisecond = divmod(int(unix_time * 1000), 1000)
+    return f"{_whole_second(second)}.{millisecond:03}Z"
+
+
 class _Step:
     def __init__(self, pending: Pending, invocation: Invocation, retry: Retry | None, timeout: Duration | None) -> None:
         self._pending, self._engine, self._invocation = pending, pending.engine, invocation
@@ -175,7 +185,7 @@ class _Step:
         regions = (*outer.regions, frame.region)
         scope = Scope(self._engine, names, frame, pending.activity, {}, regions, outer.shielded_regions, outer.is_cleanup)
         pending.activity.on_change = self._activity_changed
-        started_at = _now().isoformat(timespec="milliseconds")[:-6] + "Z"
+        started_at = _timestamp(self._engine.settings.clock())
         engine, history = self._engine, self._engine.history
         watch = Watch(self._invocation, outer)
         is_known = pending.name in history.reset or pending.name in history.parents
@@ -207,8 +217,10 @@ class _Step:
         """The change to record, which may be that of an earlier try. A failed try may count itself."""
         if (record := self._pending.record) is not None and "changed" in record.metadata:
             return str(record.metadata["changed"])
+        if not (found := watch.changes()):
+            return None
         is_private = self._invocation.is_private
-        changes = (it for it in watch.changes() if status == "completed" or not is_private(it))
+        changes = (it for it in found if status == "completed" or not is_private(it))
         return min(changes, key=is_private, default=None)
 
     def _activity_changed(self) -> None:
@@ -322,6 +334,8 @@ class _Step:
         self._refuse_change(record.metadata.get("changed"))
         # Only another try of a step around it would read the value again.
         plain = record.entry.get("value") if pending.scope.frame.step else record.entry.pop("value", None)
+        if results.is_decoded(plain, record.metadata, self._invocation.returns):
+            return plain
         decode = functools.partial(results.decode, metadata=record.metadata, annotation=self._invocation.returns)
         return pending.convert(record, decode, plain)
 
@@ -361,13 +375,13 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
     """
     if isinstance(function, Target):
         raise TypeError(f"{function.name} runs at a worker of its own; use call({function.name}, …)")
-    options = {option: kwargs.pop(option) for option in _Options.__annotations__ if option in kwargs}
+    options = {option: kwargs.pop(option) for option in _Options.__annotations__ if option in kwargs} if kwargs else {}
     root = None if (scope := current_scope.get(None)) is None else scope.engine.settings.code
     invocation = Invocation(function, args, kwargs, options, sys._getframe(1), root)
     name, retry = options.get("name") or invocation.name, options.get("retry")
     if name is None:
         require_scope("step()").engine.stop("a step needs name= if its function has no name, like a lambda")
-    if not isinstance(retry, Retry | None):
+    if retry is not None and not isinstance(retry, Retry):
         raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
     arguments, preview, captured = invocation.summary(name)
     request = Request("step", f"step({name})", arguments, preview, captured, invocation.stored_arguments())

@@ -132,7 +132,7 @@ class Timers:
         return None if timer is None or timer.loop.is_closed() else timer
 
     def _advance(self) -> None:
-        if not self._is_firing and (timer := self._next()) is not None:
+        if self._due and not self._is_firing and (timer := self._next()) is not None:
             self._is_firing = True
             schedule(timer.loop, lambda: after_settling(lambda: self._replay(timer)))
 

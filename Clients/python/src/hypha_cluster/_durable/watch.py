@@ -72,7 +72,8 @@ class Watch:
 
     def __init__(self, invocation: Invocation, scope: Scope) -> None:
         self._invocation, self._scope = invocation, scope
-        self._resumptions, self._before = self._count_resumptions(), invocation.snapshot()
+        self._resumptions = self._count_resumptions() if invocation.has_state else 0
+        self._before = invocation.snapshot()
         self._in_slices: set[str] = set()
         self._in_context: set[str] = set()
         self._budget = _SLICE_BUDGET
