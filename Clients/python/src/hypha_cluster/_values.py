@@ -4,6 +4,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import itertools
 import json
 import math
 import secrets
@@ -35,6 +36,8 @@ _BINARY = (bytes, bytearray, memoryview, File)
 _SIZED = (str, bytes, bytearray, memoryview)
 #: A value of a higher `weight` is converted in a thread.
 _HEAVY_BYTES = 64 << 10
+#: A deeper value may contain itself, so it is left to Pydantic.
+_SIMPLE_DEPTH = 16
 _ALTERED = "would change on its way through JSON; pass it as a plain value"
 
 
@@ -169,6 +172,17 @@ def is_simple(value: Any) -> bool:
     return value is None or (kind in (int, bool) and value.bit_length() < 64) or (kind is str and value.isascii())
 
 
+def is_simple_tree(value: Any, depth: int = _SIMPLE_DEPTH) -> bool:
+    """Like `is_simple`, and also true for lists and dictionaries of such values."""
+    if type(value) is dict:
+        if "$blob" in value or not all(type(key) is str and key.isascii() for key in value):
+            return False
+        value = value.values()
+    elif type(value) is not list:
+        return is_simple(value)
+    return depth > 0 and all(map(is_simple_tree, value, itertools.repeat(depth - 1)))
+
+
 def to_plain(value: Any) -> Any:
     """Returns a plain copy by Pydantic's rules, or raises TypeError.
 
@@ -283,8 +297,13 @@ def from_plain(value: Any, annotation: Any, *, extra: Literal["forbid", "ignore"
 
 
 def _validate(value: Any, annotation: Any, options: dict[str, Any]) -> Any:
-    if not _has_binary(value):
-        return adapter(annotation).validate_json(json.dumps(value), **options)
+    try:
+        text = json.dumps(value)
+    except TypeError:
+        if not _has_binary(value):
+            raise
+    else:
+        return adapter(annotation).validate_json(text, **options)
     # Outside of JSON, strict mode would refuse a dictionary for a dataclass, and a text for a date.
     # Validators get a copy, because they may change it.
     parsed = adapter(annotation).validate_python(

@@ -60,7 +60,10 @@ def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = 
         return value
     if id(value) in around:
         return "<cycle>"
-    inner = functools.partial(canonical, opens_objects=opens_objects, around=(*around, id(value)))
+    around = (*around, id(value))
+    if type(value) is list:
+        return [it if type(it) in SCALARS else canonical(it, opens_objects, around) for it in value]
+    inner = functools.partial(canonical, opens_objects=opens_objects, around=around)
     if isinstance(value, Mapping):
         return {key if type(key) is str else _sorted_json(inner(key)): inner(it) for key, it in value.items()}
     if isinstance(value, enum.Enum):
@@ -176,7 +179,8 @@ def _is_private(name: str, code: CodeType, caller: CodeType) -> bool:
 def _attribute_digests(value: Any) -> dict[str, str]:
     """Empty unless the value is an object that is compared by its attributes."""
     label = f"<{type(value).__name__}"
-    if type(value) in SCALARS or isinstance(value, Mapping | Sequence) or canonical(value, False) != f"{label}>":
+    is_data = type(value) in SCALARS or isinstance(value, Mapping | Sequence) or fields_of(value) is not None
+    if is_data or canonical(value, False) != f"{label}>":
         return {}
     state = _state(value) if str(canonical(value)).startswith(f"{label} ") else None
     return {name: digest(canonical(it, False))[:12] for name, it in state.items()} if isinstance(state, dict) else {}

@@ -126,7 +126,7 @@ class Holdings:
     def _state(self, value: Any) -> dict[str, Any]:
         """The parts of an object that a step must not change."""
         kind = type(value)
-        if is_opaque(value):
+        if kind is dict or kind is list or is_opaque(value):
             return {}
         if inspect.isfunction(value):
             return closure_of(value)
@@ -182,7 +182,8 @@ def _declares(module: dict[str, Any], value: Any) -> bool:
 
 
 def without_transient(value: Any, attributes: dict[str, Any]) -> dict[str, Any]:
-    names = getattr(type(value), "__transient__", ())
+    if not (names := getattr(type(value), "__transient__", ())):
+        return attributes
     return {name: it for name, it in attributes.items() if name not in ([names] if isinstance(names, str) else names)}
 
 
@@ -286,8 +287,10 @@ def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None) ->
 
 
 def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = None) -> list[Any]:
-    """JSON for the first parts of a value. `parts_of` opens objects."""
-    forms = list[Any]()
+    """JSON for the first parts of a value. `parts_of` opens objects, and `skips` leaves some out."""
+    if type(value) in SCALARS:
+        return [value]
+    forms: list[Any] = []
     for it in _walk(value, parts_of, skips):
         if type(it) in SCALARS:
             forms.append(it)

@@ -25,7 +25,18 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
-from .._values import _fields, adapter, dump, from_plain, is_altered, is_simple, to_plain, to_stable_plain
+from .._values import (
+    _fields,
+    adapter,
+    dump,
+    from_plain,
+    is_altered,
+    is_simple,
+    is_simple_tree,
+    substitute,
+    to_plain,
+    to_stable_plain,
+)
 from ..errors import NonRetryableError
 
 T = TypeVar("T")
@@ -119,6 +130,8 @@ def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
     """Returns a plain value, and the metadata that `decode` needs. Raises TypeError."""
     if is_simple(value):
         return value, {}
+    if (annotation is Any or annotation is type(value)) and is_simple_tree(value):
+        return substitute(value, lambda it: it), {}
     plain, metadata = to_plain(value), dict[str, Any]()
     try:
         shape = _shape(value, from_plain(plain, annotation, extra="ignore"))
@@ -135,7 +148,7 @@ def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
 
 def is_decoded(plain: Any, metadata: dict[str, Any], annotation: Any) -> bool:
     """Whether it is a scalar that needs neither a copy nor `decode`."""
-    return type(plain) is annotation and annotation in SCALARS and "shape" not in metadata
+    return type(plain) in SCALARS and (annotation is Any or annotation is type(plain)) and "shape" not in metadata
 
 
 def decode(plain: Any, metadata: dict[str, Any], annotation: Any) -> Any:
