@@ -104,9 +104,10 @@ def test_requests_that_reach_their_coordinator_late_do_not_affect_new_work(world
     world.profile = "lan"
     ada, bob = world.launch("ada bob")
     call(ada, "PUT", "/api/agents/w", {})
-    tasks = ["cancel", "claimed", "checkpoint", "messages"]
+    tasks = ["cancel", "claimed", "checkpoint", "messages", "retry"]
     late = [
         ("DELETE", "/api/tasks/cancel", None),
+        ("POST", "/api/tasks/retry/retry", {}),
         ("POST", "/api/tasks/claimed/claim", {"agent_id": "w"}),
         ("POST", "/api/tasks/checkpoint/checkpoint", {"agent_id": "w", "value": "old"}),
         *(("POST", f"/api/{work}/messages", {"data": "old"}) for work in ("tasks/messages", "tasks/e:a", "executions/e")),
@@ -116,9 +117,10 @@ def test_requests_that_reach_their_coordinator_late_do_not_affect_new_work(world
         for task in tasks:
             call(ada, "POST", "/api/tasks", {"id": task, "description": "d"}, "w")
         call(ada, "POST", "/api/executions?wait_ms=0", {"id": "e", "steps": [{"id": "a", "agent_id": "w"}]})
-        holders = {task: Holder(ada, "w") for task in ("checkpoint", "messages", "e:a")}
+        holders = {task: Holder(ada, "w") for task in ("checkpoint", "messages", "retry", "e:a")}
         for task, holder in holders.items():
             holder.id, holder.token = task, call(ada, "POST", f"/api/tasks/{task}/claim", {}, "w")["token"]
+        call(ada, "POST", "/api/tasks/retry/fail", {"token": holders["retry"].token, "reason": "no", "retry": False}, "w")
         return holders
 
     old = start()
@@ -131,18 +133,19 @@ def test_requests_that_reach_their_coordinator_late_do_not_affect_new_work(world
         call(ada, "GET", "/api/executions/e?wait_ms=8000")
         call(ada, "DELETE", "/api/executions/e")
         for task in tasks:
-            call(ada, "DELETE", f"/api/tasks/{task}")
+            if task != "retry":
+                call(ada, "DELETE", f"/api/tasks/{task}")
             call(ada, "DELETE", f"/api/tasks?id={task}")
         new = start()
         world.heal()
     settle([ada, bob])
-    found = {task: call(ada, "GET", f"/api/tasks/{task}")["status"] for task in ("cancel", "claimed")}
+    found = {task: call(ada, "GET", f"/api/tasks/{task}")["status"] for task in ("cancel", "claimed", "retry")}
     found["checkpoint"] = new["checkpoint"].view().get("checkpoint")
     for task in ("messages", "e:a"):
         call(bob, "POST", f"/api/tasks/{task}/messages", {"data": "new"})
         new[task].append(begin("receive", "receive#1"))
         found[task] = new[task].collect()[0]["value"]
-    expected = {"cancel": "open", "claimed": "open", "checkpoint": None, "messages": "new", "e:a": "new"}
+    expected = {"cancel": "open", "claimed": "open", "retry": "failed", "checkpoint": None, "messages": "new", "e:a": "new"}
     assert found == expected, [response.result().text for response in sent]
 
 

@@ -217,6 +217,13 @@ private struct ShareSearch: Sendable {
     }
 }
 
+extension Coordinator {
+    /// The member of an attachment that tells `Response.spending` how many milliseconds a request has waited.
+    package static func requestAge(_ tx: borrowing Transaction) -> (key: String, value: JSONValue) {
+        (key: "age_ms", value: .number(Int(tx.now.milliseconds(since: tx.call.startedAt))))
+    }
+}
+
 extension Coordination {
     /// Routes all attempts of a request with the same `id` to one node, so that a retry changes a shared counter only
     /// once.
@@ -226,13 +233,13 @@ extension Coordination {
     ///
     /// A coordinator cannot keep a forwarded request waiting. If it must first fetch shares of the counter from its
     /// peers (`Response.spending`), it responds with `Response.proposed`, and the node that received the request sends
-    /// it again. Each attempt carries the request's age in milliseconds as its attachment.
+    /// it again. Each attempt carries the request's age in its attachment.
     package static func once(id: @escaping @Sendable (Input) -> Name?) -> Self {
         Self { _, input, tx in
             guard let id = id(input) else { return nil }
             var coordinator = Coordinator(
                 tx.cluster.coordinator(of: id.text, preferred: nil), of: "request \(id.shown)",
-                attachment: .number(Int(tx.now.milliseconds(since: tx.call.startedAt))))
+                attachment: .object([Coordinator.requestAge(tx)]))
             coordinator.failsOver = false
             return coordinator
         } confirm: { _, _, _, _ in
@@ -264,7 +271,7 @@ extension Response {
         switch try attempt(&owner, &tx) {
         case .done(let response): return response
         case .lacking(let wanted, let refusal):
-            let forwardedAgeMs = (tx.call.attachment as? JSONValue)?.wholeNumber
+            let forwardedAgeMs = (tx.call.attachment as? JSONValue)?["age_ms"]?.wholeNumber
             guard forwardedAgeMs ?? Int(tx.now.milliseconds(since: tx.call.startedAt)) < ShareSearch.longestMs,
                 let (kind, key) = DocumentKind.split(Array(wanted.document.utf8).span.bytes)
             else {

@@ -27,9 +27,8 @@ extension Tasks {
         ],
         // As in `Coordination.once`, the request is sent again while the coordinator fetches credits for the reward.
         coordinated: Coordination { (tasks: inout Self, request: RetryRequest, tx) in
-            var coordinator = try tasks.coordinator(of: request.target.task, needing: [.start, .read], tx)
-            coordinator.attachment = .number(Int(tx.now.milliseconds(since: tx.call.startedAt)))
-            return coordinator
+            try tasks.boundCoordinator(
+                of: request.target.task, needing: [.start, .read], attaching: [Coordinator.requestAge(tx)], tx)
         } confirm: { _, _, _, _ in
             .restart
         }
