@@ -34,6 +34,8 @@ final class JournalWorker {
     }
 
     private static let maximumTries = 8, patienceUs: UInt64 = 3_000_000
+    /// A node responds with 404 until the task has reached it.
+    private static let transientStatuses = [404, 503, 507]
     private static let attempt = #"{"name":"attempt","kind":"attempt","status":"completed","timeout_ms":600000}"#
     /// The function never waits for this call, so the cluster has to cancel it.
     private static let endlessCall =
@@ -63,7 +65,10 @@ final class JournalWorker {
 
     func step() {
         guard let sent = pending, sent.dueAt <= cluster.now else { return }
-        guard sent.tries < Self.maximumTries else { return pending = nil }
+        guard sent.tries < Self.maximumTries else {
+            if workload.isCalm { cluster.fail("without faults, a worker gets a response", "\(run.id): \(sent.action)") }
+            return pending = nil
+        }
         if sent.tries > 0 || !cluster.nodes[node].takesClients || workload.random.oneIn(8) {
             node = cluster.anyNode(&workload.random)?.index ?? node
         }
@@ -106,7 +111,8 @@ final class JournalWorker {
     private func receive(_ response: Response, to sent: Pending, body: String) throws(Violation) {
         let json = response.json
         sent.dueAt = 0
-        guard response.status < 500, response.status != 404 else { return }
+        if !response.isSuccess { try checkRefusal(response, of: sent.action) }
+        guard !Self.transientStatuses.contains(response.status) else { return }
         if workload.isCalm, let first = sent.dropped, first["entries"] != json["entries"] {
             throw Violation("a repeated append gets the same response", "\(run.id): \(first), and then \(json)")
         }
@@ -124,6 +130,7 @@ final class JournalWorker {
             plan(.append(hasCalled ? [Self.attempt] : [Self.attempt, Self.endlessCall]))
         case .append(let entries):
             guard let head = json["head"]?.text, head != line.head else {
+                guard entries.isEmpty else { throw Violation("an append advances the head", "\(run.id): \(json)") }
                 return plan(workload.random.oneIn(2) ? .suspend : .append([]))
             }
             guard !workload.random.oneIn(8) else { return (sent.dropped, pending) = (json, sent) }
@@ -137,6 +144,16 @@ final class JournalWorker {
         case .appendWithoutClaim:
             if workload.isCalm { throw Violation("only the holder of a claim can append", "\(run.id): \(json)") }
         }
+    }
+
+    /// A later request or claim makes up for a wrong refusal, so the function's result would not reveal it.
+    private func checkRefusal(_ response: Response, of action: Action) throws(Violation) {
+        var detail: String { "\(run.id): \(action) got \(response.status) \(response.json)" }
+        guard response.status == 409 || Self.transientStatuses.contains(response.status) else {
+            throw Violation("a worker's request fails only with a conflict or a transient error", detail)
+        }
+        if case .appendWithoutClaim = action, response.json["code"]?.text == "claim_lost" { return }
+        if workload.isCalm { throw Violation("without faults, the holder of a claim is not refused", detail) }
     }
 
     private func extendLine(by page: JSON, after own: [JSON]) throws(Violation) {

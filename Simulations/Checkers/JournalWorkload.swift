@@ -170,6 +170,9 @@ final class JournalWorkload: Workload {
     func noteCommit(_ head: String, of run: FunctionRun, _ position: DurableFunction.Position, floor: Int)
         throws(Violation)
     {
+        if isCalm, run.isRepaired, position.next == .fail {
+            throw Violation("a retry resets the step that has failed", "\(run.id): \(position.name) at \(head)")
+        }
         let mayBranch = splits.mayBranch(run, cluster)
         cluster.statistics.add(.journalCommits)
         if !mayBranch { cluster.statistics.add(.singleLineCommits) }
