@@ -12,6 +12,8 @@ final class FunctionRun {
     /// Whether the client has seen it end. A merge may reopen it.
     var hasEnded = false
     var isRepaired = false, isCancelled = false
+    /// A child whose retention had ended before a retry could continue it.
+    var expiredChild: String?
     /// The results that the called agent has sent, by the input of the call.
     var callResults: [String: [String]] = [:]
     var children: Set<String> = []
@@ -31,6 +33,8 @@ final class FunctionRun {
     /// Whether its cleanup pauses until the client has repaired it. That holds for about half of the cancelled executions.
     var hasBuggyCleanup: Bool { isCancelled && host == .execution && function.operations.count.isMultiple(of: 2) }
     var expectedEnding: String { function.operations.contains(.endlessWait) ? "cancelled" : "completed" }
+
+    func mayEnd(as status: String?) -> Bool { status == expectedEnding || status == "failed" && expiredChild != nil }
 
     private var singleLine: String {
         isStrict
@@ -59,6 +63,7 @@ final class FunctionRun {
         if task["cleanup"]?["status"]?.text == "completed", position.next != .confirmCancellation, !mayHaveLostLine {
             throw Violation("a completed cleanup is in the journal", "\(position.outcomes): \(task)")
         }
+        if expiredChild != nil, task["status"]?.text == "failed", position.next == .fail { return }
         guard expectedEnding == "completed", position.next != .complete || task["result"]?.text != position.text
         else { return }
         throw Violation("a result follows from the outcomes in its journal", "\(position.outcomes): \(task)")

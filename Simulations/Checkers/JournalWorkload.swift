@@ -101,13 +101,13 @@ final class JournalWorkload: Workload {
         let (status, operations) = (response.json["status"]?.text, run.function.operations)
         if isCalm, run.hasEnded { checkCallsHaveEnded(of: run) }
         run.hasEnded =
-            status == run.expectedEnding || response.status == 404 && run.start.map { cluster.survives($0) } != true
+            run.mayEnd(as: status) || response.status == 404 && run.start.map { cluster.survives($0) } != true
         guard response.isSuccess, !run.hasEnded else { return }
         switch status {
         case "failed" where operations.contains(.failingStep),
             "paused" where operations.contains(.buggyStep) || run.hasBuggyCleanup:
             run.isRepaired = true
-            post("\(run.path)/\(status == "failed" ? "retry" : "resume")", "{}")
+            post("\(run.path)/\(status == "failed" ? "retry" : "resume")", "{}") { [self] in noteExpiry(in: run, $0) }
         case "open" where !workers.contains { $0.run === run }: claim(run)
         default: break
         }
@@ -116,6 +116,16 @@ final class JournalWorkload: Workload {
         run.isCancelled = true
         send(run.host == .execution ? .post("/api/executions/\(run.id)/cancel") : .delete("/api/tasks/\(run.id)"), "{}")
         { _ in }
+    }
+
+    /// A failure cancels the open calls, which are deleted a week later. A merge can write to their caller and thus keep
+    /// it longer, but its retry then gets 409 (docs/reference/journal.md).
+    private func noteExpiry(in run: FunctionRun, _ response: Response) {
+        guard response.status == 409, cluster.hasSkippedABackdatedWeek, cluster.jumped.at >= run.startedAt,
+            let message = response.json["message"]?.text,
+            let child = run.children.first(where: { message.hasPrefix("the child execution \($0) was deleted") })
+        else { return }
+        run.expiredChild = child
     }
 
     /// There is one message id for each `receive`, so a function that loses a message never ends.
@@ -231,7 +241,7 @@ final class JournalWorkload: Workload {
         for node in cluster.nodes where node.takesClients {
             for run in runs.reversed() {
                 let shown = try cluster.awaitRead(run.path, at: node)
-                run.hasEnded = shown.status == 404 || shown.json["status"]?.text == run.expectedEnding
+                run.hasEnded = shown.status == 404 || run.mayEnd(as: shown.json["status"]?.text)
                 guard run.hasEnded else { return "\(run.function.operations) after \(run.acknowledged): \(shown.json)" }
             }
             for run in runs {
@@ -252,7 +262,7 @@ final class JournalWorkload: Workload {
             let shown = try cluster.awaitRead(run.path, at: node)
             let mayBeGone = run.start.map { !cluster.survives($0) } ?? true || cluster.hasSkippedABackdatedWeek
             if shown.status == 404, mayBeGone { continue }
-            guard shown.json["status"]?.text == run.expectedEnding else {
+            guard run.mayEnd(as: shown.json["status"]?.text) else {
                 throw Violation("a function completes unless it is cancelled", "\(run.id): \(shown.json)")
             }
             // A hole may have taken a commit from the middle of the line.
