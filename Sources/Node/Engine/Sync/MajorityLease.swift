@@ -163,6 +163,8 @@ extension Engine {
     /// Resumes strict decisions that wait for the lease or for replication. Called for every input while the lease is
     /// in use.
     mutating func advanceLease(at now: Instant) {
+        // Peers can correct the clock backwards. Every new proposal would then seem to be older than the lease.
+        lease.heldSinceMs = min(lease.heldSinceMs, cluster.nowMs(now))
         if !lease.copies.awaited.isEmpty { advanceCopies() }
         guard lease.awaitedSince != nil, grantedMajority(at: now).isHere else { return }
         lease.awaitedSince = nil
