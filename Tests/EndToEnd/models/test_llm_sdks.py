@@ -44,7 +44,7 @@ def kinds(three, gateways, providers):
 def run_client(node, client: str, *models: str, **variables: str):
     environment = clean_environment(OPENAI_BASE_URL=node.url + "/v1", ANTHROPIC_BASE_URL=node.url, OPENAI_API_KEY="hypha:ada",
                                     ANTHROPIC_API_KEY="hypha:ada", OPENAI_AGENTS_DISABLE_TRACING="1", **variables)
-    result = subprocess.run([environments.require("models"), str(PROGRAMS / "llm_clients.py"), client, *models],
+    result = subprocess.run([environments.require("frameworks"), str(PROGRAMS / "llm_clients.py"), client, *models],
                             env=environment, capture_output=True, text=True, timeout=900)
     assert result.returncode == 0, result.stdout[-200:] + result.stderr[-3_000:]
 

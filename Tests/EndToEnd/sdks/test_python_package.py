@@ -75,7 +75,8 @@ def test_ruff_and_mypy_pass(tmp_path):
         for command in (["check"], ["format", "--check"]):
             result = check("ruff", *command, "--no-cache", cwd=folder)
             assert result.returncode == 0, result.stdout
-    output = check("mypy", "--strict", "--python-version", "3.10", PACKAGE / "src", TUTORIAL, "usage.py", cwd=tmp_path).stdout
+    output = check("mypy", "--strict", "--python-version", "3.10", "--python-executable", environments.require("frameworks"),
+                   PACKAGE / "src", TUTORIAL, "usage.py", cwd=tmp_path).stdout
     wrong = {f"usage.py:{number}" for number, line in enumerate(USAGE.splitlines(), 1) if "# wrong" in line}
     assert set(re.findall(r"^(\S+): error", output, re.M)) == wrong, output
     revealed = [text.replace("builtins.", "") for text in re.findall(r'Revealed type is "(.*)"', output)]
@@ -140,7 +141,7 @@ def test_the_tutorial_with_a_langgraph_graph_as_an_agent(make_cluster, tmp_path)
     provider = Provider()
     steps = re.sub(r"@agent\nasync def write.*?\n\n\n", "", (TUTORIAL / "steps.py").read_text(), flags=re.S)
     refunds = (TUTORIAL / "refunds.py").read_text().replace(", write\n", "\nfrom langgraph_writer import write\n")
-    python = environments.require("large/langgraph")
+    python = environments.require("frameworks")
     subprocess.run([*environments.UV, "pip", "install", "--python", python, "--editable", PACKAGE], check=True)
     execution, question = refund(make_cluster(3).start(), tmp_path, provider.url, "m", python, steps=steps, refunds=refunds,
                                  langgraph_writer=(ROOT / "docs/examples/frameworks/langgraph_writer.py").read_text())

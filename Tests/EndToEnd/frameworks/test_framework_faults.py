@@ -1,0 +1,1 @@
+"""The same agent in each framework survives faults on three nodes."""
