@@ -4,7 +4,7 @@ Each of those files runs under `hypha run`, calls the model `m` at OPENAI_BASE_U
 
 - `desk(prompt)` has the tools `lookup`, `refund` and `notify`.
 - `careful_desk(prompt)` is the same, but `notify` needs an approval.
-- `chat(conversation, text, image=None)` has no tools, and does one turn of a stored conversation. The image is a PNG file.
+- `chat(turn)` has no tools, and does one `Turn` of a stored conversation.
 
 The tools append their effects to a ledger in DESK_FOLDER. Files in that folder inject faults into an order.
 """
@@ -12,9 +12,18 @@ The tools append their effects to a ledger in DESK_FOLDER. Files in that folder 
 import os
 import random
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
 INSTRUCTIONS = "You work at a support desk."
+
+
+@dataclass
+class Turn:
+    conversation: str
+    text: str
+    #: A PNG file.
+    image: bytes | None = None
 
 
 def _file(order: str, suffix: str) -> Path:
