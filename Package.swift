@@ -52,7 +52,7 @@ func adapter(_ name: String, _ path: String? = nil, uses others: [Target.Depende
 let consoleModules = [
     "main", "dom", "api", "store", "routes", "format", "ui", "charts", "health", "describe", "overview", "executions",
     "execution", "graph", "tasks", "approvals", "agents", "chats", "events", "signals", "groups", "context", "costs",
-    "usage", "cluster", "blobs", "journal",
+    "usage", "cluster", "blobs", "journal", "steps", "conversation",
 ]
 
 let features: [Target] = [

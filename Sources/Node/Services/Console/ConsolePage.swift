@@ -22,6 +22,8 @@ package enum ConsolePage {
         "graph.js": PackageResources.graph_js,
         "tasks.js": PackageResources.tasks_js,
         "journal.js": PackageResources.journal_js,
+        "steps.js": PackageResources.steps_js,
+        "conversation.js": PackageResources.conversation_js,
         "approvals.js": PackageResources.approvals_js,
         "agents.js": PackageResources.agents_js,
         "chats.js": PackageResources.chats_js,

@@ -121,7 +121,7 @@ function questionForm(question) {
 
 function approvalCard(approval) {
   const id = approval.parent_id ?? approval.execution_id;
-  const [isQuestion, title] = [approval.kind === "question", id ? `${line(approval.workflow, 60)} ${shortId(id)}` : `Task ${shortId(approval.task_id)}`];
+  const [isQuestion, title] = [approval.kind === "question", id ? `${line(approval.name, 60)} ${shortId(id)}` : `Task ${shortId(approval.task_id)}`];
   return h("article.card", { key: keyOf(approval), "aria-label": `${isQuestion ? "Question of" : "Approval for"} ${title}` },
     h("header", {},
       h("h2", {}, id ? executionLink(id, title) : link(["tasks", approval.task_id], title)),

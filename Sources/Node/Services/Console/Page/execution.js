@@ -5,23 +5,27 @@ import { approvalForm, useApprovals, useCards } from "./approvals.js";
 import { h } from "./dom.js";
 import { clock, count, elapsed, line, plural, shortId } from "./format.js";
 import { graph, timeline } from "./graph.js";
-import { SKIP_CLEANUP, cleanupNote, failureDetail, isCleaningUp } from "./journal.js";
+import { SKIP_CLEANUP, cleanupNote, costOf, failureDetail, isCleaningUp, usageFacts, warningList, workBadge } from "./journal.js";
 import { go, href, hrefWith } from "./routes.js";
+import { recordedSteps } from "./steps.js";
 import { use, useGrant, useList, useWorkList, write } from "./store.js";
 import { concurrencyKey, logLines, taskDetail, useTask } from "./tasks.js";
 import {
-  agentLink, badge, button, card, confirm, empty, executionLink, facts, field, filters, heading, invalid, json, jsonField, link, muted, notify, pager, parseField,
-  select, separated, show, table, tabs, when,
+  agentLink, badge, button, card, confirm, conversationLink, empty, executionLink, facts, field, filters, heading, invalid, json, jsonField, link, muted,
+  notify, pager, parseField, select, separated, show, table, tabs, when,
 } from "./ui.js";
 
 /** The most children in the graph, and the most steps whose single attempts the timeline shows. */
 const [MAX_CHILDREN, MAX_RETRIED] = [200, 20];
 
 const isOver = ({ status }) => !["running", "paused"].includes(status);
-const name = (execution) => line(execution.description && (execution.parent_id || execution.parent_task_id) ? execution.description : execution.workflow, 80);
+const name = (execution) => line(execution.description && (execution.parent_id || execution.parent_task_id) ? execution.description : execution.name, 80);
+/** The only step of an execution that is one function, such as the run of an agent or a workflow in code. */
+const soleTask = ({ steps: [step, ...others] }) => (others.length === 0 && step?.kind === "task" && step.elements === undefined ? step : null);
+const isAgentRun = ({ name: title, workflow }) => title !== workflow;
 
 /** The parameters of the address that belong to the selected item. */
-const NO_SELECTION = { step: null, call: null, element: null, steps: null, operation: null };
+const NO_SELECTION = { step: null, call: null, element: null, steps: null, operation: null, call_steps: null, call_operation: null };
 
 /**
  * The step that has failed or paused the execution. Other steps may have failed without ending it. If there is only one step,
@@ -34,10 +38,12 @@ function failedStep({ steps, failure, status }) {
 
 export const executionTable = (executions) =>
   table(executions, ({ id }) => id, {
-    Status: ({ status }) => badge(status),
+    Status: workBadge,
     Execution: (run) => h("a", { href: href(["executions", run.id]) }, name(run), " ", muted(shortId(run.id))),
     "Result.fill.wide": ({ error, failure, details_error, output }) =>
       error || failure || details_error ? h("span.error", {}, line((error ?? failure)?.message ?? details_error)) : output !== null && muted(line(output)),
+    ...(executions.some((run) => run.conversation_id) && { "Conversation.wide": conversationLink }),
+    "Cost.number.wide": costOf,
     "Started.number": ({ started_at }) => when(started_at),
     "Duration.number.wide": (run) => elapsed(run.started_at, run.completed_at),
   });
@@ -75,17 +81,29 @@ function fork(execution, step, { part, operation } = {}) {
   });
 }
 
-function actions(execution) {
-  if (!useGrant(`write task ${execution.workflow}`)) return null;
-  const change = (verb, body) => write("POST", api`/api/executions/${execution.id}/${verb}`, body);
+/** A function that opens the dialog for a retry, if the viewer can retry the execution. */
+function useRetry({ id, status, workflow, parent_id, parent_task_id }) {
   const retry = () =>
     confirm({
       title: "Retry this execution",
       body: h("p", {}, "The execution continues where it has failed, under the same id. Completed steps do not run again."),
       action: "Retry",
-      run: () => change("retry"),
+      run: () => write("POST", api`/api/executions/${id}/retry`),
     });
-  if (isOver(execution)) return execution.status === "failed" && !execution.parent_id && !execution.parent_task_id && button("Retry", retry, "primary");
+  return status === "failed" && !parent_id && !parent_task_id && useGrant(`write task ${workflow}`) && retry;
+}
+
+/** The actions on the recorded steps of a `part`, which is a step or one of its elements. */
+const stepActions = (execution, step, part = step) => ({
+  retry: useRetry(execution),
+  fork: useGrant(`write task ${execution.workflow}`) && ((operation) => fork(execution, step, { part, operation })),
+});
+
+function actions(execution) {
+  if (!useGrant(`write task ${execution.workflow}`)) return null;
+  const change = (verb, body) => write("POST", api`/api/executions/${execution.id}/${verb}`, body);
+  const retry = useRetry(execution);
+  if (isOver(execution)) return retry && button("Retry", retry, "primary");
   if (isCleaningUp(execution)) return button("Skip cleanup", () => confirm({ ...SKIP_CLEANUP, run: () => change("cancel", { force: true }) }), "danger");
   const resumeAfterMismatch = () =>
     confirm({
@@ -166,13 +184,14 @@ function elementPicker(step, element) {
   ];
 }
 
-function stepDetail(execution, step, children, query, everyMs) {
+/** `prefix` is set for the step of a call. See `recordedSteps`. */
+function stepDetail(execution, step, children, query, everyMs, prefix) {
   const isOwn = (part) => part?.split(".")[0] === step.id;
   const element = step.elements && (/^\d+$/.test(query.element) ? query.element : String(step.failed_elements[0] ?? 0));
   const asking = step.kind === "approval" && !isOver(execution) ? (useCards(useApprovals(execution), execution.id).data ?? []) : [];
   const task = step.task_id && step.elements !== 0 && (element ? `${step.task_id}.${element}` : step.task_id);
   const own = step.kind === "workflow" ? children.filter(({ parent_step }) => isOwn(parent_step)) : [];
-  const forkFrom = (operation) => fork(execution, step.id, { part: element ? `${step.id}.${element}` : step.id, operation });
+  const stepOptions = prefix || !soleTask(execution) ? { prefix, ...stepActions(execution, step.id, element ? `${step.id}.${element}` : step.id) } : null;
   return h("div.stack", { key: step.id },
     facts({
       Status: badge(step.status),
@@ -185,7 +204,7 @@ function stepDetail(execution, step, children, query, everyMs) {
     [!task && step.error, step.undo_error && `Its undo has failed: ${step.undo_error}`].map((text) => text && h("p.problem", {}, line(text, 2_000))),
     asking.filter((approval) => approval.kind === "approval" && isOwn(approval.step)).map((approval) => approvalForm(approval)),
     task && element && [elementPicker(step, element), invalid("element", query.element, query.element === element)],
-    task && taskDetail(task, everyMs, useGrant(`write task ${execution.workflow}`) && forkFrom),
+    task && taskDetail(task, everyMs, stepOptions),
     own.length > 0 && executionTable(own),
     !task && Object.hasOwn(execution.step_results, step.id) && json(execution.step_results[step.id], "Output"),
     step.status === "pending" && h("p.muted", {}, "This step has not begun."),
@@ -195,10 +214,10 @@ function stepDetail(execution, step, children, query, everyMs) {
 function itemDetail(execution, { step, call, title }, children, query, everyMs) {
   if (call) {
     const child = use(api`/api/executions/${call.id}`, { everyMs });
-    return card(`Call ${title}`, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs))), executionLink(call.id, "Open as an execution"));
+    return card(`Call ${title}`, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs, "call_"))), executionLink(call.id, "Open as an execution"));
   }
   const onclick = () => fork(execution, step.id);
-  return card(`Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button("Fork from here", onclick));
+  return card(isAgentRun(execution) ? "Attempts" : `Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button("Fork from here", onclick));
 }
 
 function steps(execution, query, everyMs) {
@@ -206,6 +225,11 @@ function steps(execution, query, everyMs) {
   return show(children, (all) => {
     const items = execution.steps.flatMap((step) => [stepItem(step), ...(step.kind === "task" ? callItems(step, all) : [])]);
     const selected = Object.assign(selection(execution, items, query), { isSelected: true });
+    if (soleTask(execution) && (items.length === 1 || isAgentRun(execution))) {
+      // The recorded steps list the calls. One that has not ended may be an approval, whose form belongs on this page.
+      const isShown = selected.call && (query.call || !isOver(selected.call));
+      return [isShown && itemDetail(execution, selected, all, query, everyMs), itemDetail(execution, items[0], all, query, everyMs)];
+    }
     const picture = query.view === "timeline"
       ? timeline(withAttempts(items, everyMs), Date.parse(execution.started_at), Date.parse(execution.completed_at))
       : graph(items);
@@ -217,8 +241,13 @@ function steps(execution, query, everyMs) {
   });
 }
 
+function functionSteps(execution, everyMs) {
+  const step = soleTask(execution);
+  const task = step?.task_id && useTask(step.task_id, everyMs).data;
+  return task && recordedSteps(task, everyMs, { ...stepActions(execution, step.id), isCard: true });
+}
+
 function summary(execution) {
-  const tokens = execution.token_usage?.total_tokens;
   return h("div.card.stack", {},
     facts({
       Id: h("code", {}, line(execution.id, 200)),
@@ -226,8 +255,9 @@ function summary(execution) {
       Duration: elapsed(execution.started_at, execution.completed_at),
       Deadline: !isOver(execution) && when(execution.deadline_at),
       "Started by": line(execution.author, 60),
-      "Concurrency key": concurrencyKey("executions", execution),
-      Tokens: tokens && count(tokens),
+      Conversation: conversationLink(execution),
+      "Concurrency key": execution.concurrency_key !== execution.conversation_id && concurrencyKey("executions", execution),
+      ...usageFacts(execution),
       Retries: execution.retries,
       Parent: execution.parent_id && executionLink(execution.parent_id),
       "Called by task": execution.parent_task_id && link(["tasks", execution.parent_task_id], shortId(execution.parent_task_id)),
@@ -236,6 +266,7 @@ function summary(execution) {
     }),
     execution.error && h("p.problem", {}, line(execution.error.message, 2_000)),
     execution.status === "paused" && execution.failure && failureDetail(execution.failure, "Traceback of the bug"),
+    warningList(execution, soleTask(execution)?.task_id),
     cleanupNote(execution),
     execution.waiting.slice(0, 3).map(({ step, why }) => h("p.note", { key: step }, h("strong", {}, step), `: ${line(why, 400)}`)));
 }
@@ -243,14 +274,15 @@ function summary(execution) {
 export function executionView(id, query) {
   const state = use(api`/api/executions/${id}`, { everyMs: 1_000 });
   const execution = state.data && { ...state.data, text: state.text };
-  const section = [link(["executions"], "Executions"), execution && link(["executions"], line(execution.workflow, 60), { workflow: execution.workflow })];
+  const section = [link(["executions"], "Executions"), execution && link(["executions"], line(execution.name, 60), { [isAgentRun(execution) ? "agent_id" : "workflow"]: execution.name })];
   // The details of a finished execution can still change, for example when a partition heals.
   const everyMs = execution && isOver(execution) ? 10_000 : 1_000;
   const logs = useList(api`/api/logs`.with({ execution_id: id }), { limit: 100, cursor: query.logs, everyMs });
   return [
-    heading(execution ? name(execution) : shortId(id), { section, status: execution && badge(execution.status), actions: execution && actions(execution) }),
+    heading(execution ? name(execution) : shortId(id), { section, status: execution && workBadge(execution), actions: execution && actions(execution) }),
     show(state, () => [
       summary(execution),
+      functionSteps(execution, everyMs),
       steps(execution, query, everyMs),
       card("Input and output", h("div.columns", {}, json(execution.input, "Input of the execution"), (execution.status === "completed" || execution.output !== null) && json(execution.output, "Output of the execution"))),
       card("Logs", [show(logs, (lines) => logLines(lines, true), empty("No agent has logged a line.", "In Python, an agent calls task.log().")), pager(logs, "logs")]),

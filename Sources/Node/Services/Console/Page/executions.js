@@ -13,15 +13,15 @@ export const noExecutions = () =>
 
 export function executionsView({ segments: [id], query }) {
   if (id) return executionView(id, query);
-  const { status, workflow, label, parent_id, concurrency_key, until, cursor } = query;
+  const { status, agent_id, workflow, conversation_id, label, parent_id, concurrency_key, until, cursor } = query;
   const end_at = Number.isNaN(Date.parse(until)) ? until : new Date(until).toISOString();
-  const executions = useWorkList(api`/api/executions`.with({ status, workflow, label, parent_id, concurrency_key, end_at }), { cursor });
-  const isFiltered = status || workflow || label || parent_id || concurrency_key || until || cursor;
+  const executions = useWorkList(api`/api/executions`.with({ status, agent_id, workflow, conversation_id, label, parent_id, concurrency_key, end_at }), { cursor });
+  const isFiltered = status || agent_id || workflow || conversation_id || label || parent_id || concurrency_key || until || cursor;
   return [
     heading("Executions"),
     filters({
-      status: ["Status", STATUSES], workflow: ["Workflow", "its exact name"], label: ["Label", "KEY=VALUE"], until: ["Started before", "2026-01-31 12:00"],
-      concurrency_key: ["Concurrency key", "held or awaited"],
+      status: ["Status", STATUSES], agent_id: ["Agent", "its exact id"], workflow: ["Workflow", "its exact name"], conversation_id: ["Conversation", "its exact id"],
+      label: ["Label", "KEY=VALUE"], until: ["Started before", "2026-01-31 12:00"], concurrency_key: ["Concurrency key", "held or awaited"],
     }),
     h("div.card", {},
       show(executions, executionTable, isFiltered ? empty("No execution matches.", "Change or clear the filters.") : noExecutions()),

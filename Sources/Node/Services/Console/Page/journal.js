@@ -1,19 +1,18 @@
-// The durable side of a task: its recorded steps, its streamed output, a failure and the cleanup.
+// The durable side of a task: its warnings, its streamed output, a failure and the cleanup.
 
 import { api, request } from "./api.js";
 import { h } from "./dom.js";
-import { clock, elapsed, line } from "./format.js";
-import { currentRoute, hrefWith } from "./routes.js";
-import { useList, useResource } from "./store.js";
-import { badge, button, executionLink, facts, json, muted, pager, table } from "./ui.js";
+import { count, dollars, line, plural } from "./format.js";
+import { hrefWith } from "./routes.js";
+import { useResource } from "./store.js";
+import { badge, executionLink, json, link, traceback } from "./ui.js";
 
-const STEPS_PER_PAGE = 50;
 /** The newest chunks of output that are kept, the characters of each, and the pages of events that one refresh reads. */
 const [MAX_CHUNKS, MAX_CHUNK_LENGTH, MAX_EVENT_PAGES] = [500, 4_000, 5];
 
-export const failureDetail = ({ type, message, fields, traceback }, label = "Traceback") => [
+export const failureDetail = ({ type, message, fields, traceback: lines }, label = "Traceback") => [
   h("p.problem", {}, type && !message.startsWith(type) && `${line(type, 100)}: `, line(message, 2_000)),
-  traceback && json(traceback, label),
+  lines && traceback(lines, label),
   fields && Object.keys(fields).length > 0 && json(fields, "Fields of the error"),
 ];
 
@@ -39,48 +38,24 @@ export const SKIP_CLEANUP = {
   kind: "danger",
 };
 
-// Steps
+// Warnings and totals of a task or an execution
 
-const keyOf = ({ name, superseded, recorded_at }) => (superseded ? `${name} ${recorded_at}` : name);
-const statusOf = ({ status, superseded }) => (superseded ? badge("superseded") : badge(status));
+/** Work with warnings is never shown as a plain success. */
+export const workBadge = ({ status, warnings }) =>
+  status === "completed" && warnings ? badge(`completed with ${plural(warnings.length, "warning")}`, "warn") : badge(status);
 
-function stepDetail(step, fork) {
-  return h("section.stack", { key: keyOf(step), "aria-label": `Recorded step ${line(step.name, 80)}` },
-    facts({
-      Name: line(step.name, 1_024),
-      Kind: step.kind,
-      Status: badge(step.status),
-      Started: clock(step.started_at),
-      Arguments: step.preview,
-      Topic: step.topic && line(step.topic),
-      Execution: step.execution_id && executionLink(step.execution_id),
-    }),
-    step.error && failureDetail(step.error, "Traceback of the step"),
-    step.input != null && json(step.input, step.kind === "question" ? "Question" : "Input of the step"),
-    step.value != null && json(step.value, "Value of the step"),
-    fork && !step.superseded && h("div", {}, button("Fork from this step", () => fork(step.name))));
+/** `shownTask` is the id of the task whose steps are in the same view. */
+export function warningList({ warnings }, shownTask) {
+  const source = ({ execution_id, task_id, step }) => {
+    if (execution_id) return executionLink(execution_id, "Open the execution");
+    if (task_id === shownTask) return step && h("a", { href: hrefWith({ operation: step, steps: null }) }, "Show the step");
+    return link(["tasks", task_id], step ? "Show the step" : "Open the task", { operation: step });
+  };
+  return warnings && h("ul.plain.note", { "aria-label": "Warnings" }, warnings.map((warning) => h("li", {}, line(warning.message, 1_200), ". ", source(warning))));
 }
 
-/** A page of a task's journal, and the selected step in detail. `fork` is set if the viewer can fork from a step. */
-export function recordedSteps(task, everyMs, fork) {
-  const { query } = currentRoute();
-  const state = useList(api`/api/tasks/${task.id}/steps`, { limit: STEPS_PER_PAGE, cursor: query.steps, everyMs });
-  if (state.error) return h("p.muted", {}, `The recorded steps cannot be read: ${state.error.message}`);
-  const steps = state.data ?? [];
-  if (steps.length === 0 && !query.steps) return null;
-  const selected = steps.find((step) => keyOf(step) === query.operation);
-  return h("section.stack", { "aria-label": "Recorded steps" },
-    h("h3", {}, "Recorded steps"),
-    selected && stepDetail(selected, fork),
-    table(steps, keyOf, {
-      Status: statusOf,
-      Step: (step) => [h("a", { href: hrefWith({ operation: keyOf(step) }) }, line(step.name, 60)), (step.cleanup || step.shielded) && [" ", muted(step.cleanup ? "cleanup" : "shielded")]],
-      "Outcome.fill.wide": ({ error, value }) => (error ? h("span.error", {}, line(error.message)) : value != null && muted(line(value))),
-      "Duration.number.wide": ({ status, started_at, recorded_at }) => status !== "open" && elapsed(started_at, recorded_at),
-    }),
-    steps.some(({ superseded }) => superseded) && h("p.note", {}, "Superseded steps ran on the losing side of a partition. Their outcomes do not count, but they may have had effects."),
-    pager(state, "steps", ["First steps", "Later steps"]));
-}
+export const costOf = ({ cost }) => cost !== undefined && dollars(cost);
+export const usageFacts = (work) => ({ Tokens: work.token_usage && count(work.token_usage.total_tokens), Cost: costOf(work) });
 
 // Output
 

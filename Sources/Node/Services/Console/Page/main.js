@@ -6,6 +6,7 @@ import { approvalsView, useApprovals } from "./approvals.js";
 import { chatsView } from "./chats.js";
 import { clusterView } from "./cluster.js";
 import { contextView } from "./context.js";
+import { conversationView } from "./conversation.js";
 import { costsView } from "./costs.js";
 import { h, patch } from "./dom.js";
 import { eventsView, traceView } from "./events.js";
@@ -18,13 +19,14 @@ import { currentRoute, href } from "./routes.js";
 import { signalsView } from "./signals.js";
 import { invalidate, signIn, start, useViewer } from "./store.js";
 import { tasksView } from "./tasks.js";
-import { button, code, confirm, empty, field, guarded, heading, link, openDialog, overlays, problem } from "./ui.js";
+import { button, code, confirm, empty, field, guarded, heading, icon, link, openDialog, overlays, problem } from "./ui.js";
 import { usageView } from "./usage.js";
 
 /** Each section has a view, a title in the menu unless it is `under` another, and an icon as an SVG path. */
 const SECTIONS = [
   { name: "", title: "Overview", view: overviewView, icon: "M3 3h7v9H3zM14 3h7v5h-7zM14 12h7v9h-7zM3 16h7v5H3z" },
   { name: "executions", title: "Executions", view: executionsView, icon: "M3 3h7v7H3zM14 14h7v7h-7zM6.5 10v7.5H14" },
+  { name: "conversations", under: "executions", view: conversationView },
   { name: "approvals", title: "Approvals", view: approvalsView, icon: "M4 4h16v16H4zM8 12l3 3 5-6" },
   { name: "tasks", title: "Tasks", view: tasksView, icon: "M3 6h2M9 6h12M3 12h2M9 12h12M3 18h2M9 18h12" },
   { name: "agents", title: "Agents", view: agentsView, icon: "M4 8h16v12H4zM12 8V3M9 13v2M15 13v2" },
@@ -47,7 +49,6 @@ function placeOf({ section, segments }) {
   return href([section, ...segments]);
 }
 
-const icon = (path) => h("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, h("path", { d: path }));
 const tokenField = () => field("Token", h("input", { name: "token", type: "password", required: true, autocomplete: "off", pattern: "\\s*[!-~]+\\s*" }));
 
 function signInView(error) {

@@ -49,13 +49,13 @@ function attention(failedToday) {
       entry(warning.code.replace("_", " "), "warn", href(["cluster", warning.nodes[0]]),
         line([warning.tenant, warning.limit, `at ${warning.nodes.join(", ")}`].filter(Boolean).join(" "), 120), warningText(warning))),
     some(recent, (run) =>
-      entry("failed", "bad", href(["executions", run.id]), `${line(run.workflow, 60)} ${shortId(run.id)}`, line(run.error?.message ?? ""), run.completed_at),
+      entry("failed", "bad", href(["executions", run.id]), `${line(run.name, 60)} ${shortId(run.id)}`, line(run.error?.message ?? ""), run.completed_at),
     recent.length && (failedToday ?? 0), ["executions"], { status: "failed" }),
     some((paused.data ?? []).filter(({ failure }) => failure), (run) =>
-      entry("paused", "bad", href(["executions", run.id]), `${line(run.workflow, 60)} ${shortId(run.id)}`, line(run.failure.message)), 0, ["executions"], { status: "paused" }),
+      entry("paused", "bad", href(["executions", run.id]), `${line(run.name, 60)} ${shortId(run.id)}`, line(run.failure.message)), 0, ["executions"], { status: "paused" }),
     some(approvals, (approval) =>
       entry(approval.kind, "warn", href(approval.execution_id ? ["approvals", approval.execution_id] : ["tasks", approval.task_id]),
-        line(approval.workflow ?? `Task ${shortId(approval.task_id)}`, 60), line(approval.question), approval.asked_at), 0, ["approvals"]),
+        line(approval.name ?? `Task ${shortId(approval.task_id)}`, 60), line(approval.question), approval.asked_at), 0, ["approvals"]),
     some(groups.filter(groupProblem), (group) =>
       entry(backlog(group) ? "backlog" : "queue", "warn", href(["groups", group.group]), line(group.group, 60), groupProblem(group)), 0, ["groups"]),
     some(budgets.filter(budgetState), (budget) =>

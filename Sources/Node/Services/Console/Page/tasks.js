@@ -4,10 +4,12 @@ import { api } from "./api.js";
 import { files } from "./blobs.js";
 import { h } from "./dom.js";
 import { clock, count, dollars, elapsed, line, shortId } from "./format.js";
-import { SKIP_CLEANUP, cleanupNote, isCleaningUp, recordedSteps, streamedOutput } from "./journal.js";
+import { SKIP_CLEANUP, cleanupNote, costOf, isCleaningUp, streamedOutput, usageFacts, warningList, workBadge } from "./journal.js";
+import { recordedSteps } from "./steps.js";
 import { use, useGrant, useList, useWorkList, write } from "./store.js";
 import {
-  agentLink, badge, button, code, confirm, empty, executionLink, facts, field, filters, heading, json, link, muted, pager, separated, show, table, when,
+  agentLink, badge, button, code, confirm, conversationLink, empty, executionLink, facts, field, filters, heading, json, link, muted, pager, separated, show, table,
+  traceback, when,
 } from "./ui.js";
 
 const STATUSES = [["", "Any"], "open", "claimed", "waiting", "completed", "failed", "expired", "cancelled"];
@@ -22,10 +24,11 @@ export const concurrencyKey = (section, { concurrency_key }) => concurrency_key 
 
 export const taskTable = (tasks) =>
   table(tasks, ({ id }) => id, {
-    Status: ({ status }) => badge(status),
+    Status: workBadge,
     "Task.fill": ({ id, description }) => link(["tasks", id], line(description) || shortId(id)),
     "Posted by.wide": ({ created_by }) => agentLink(created_by),
     "Agent.wide": ({ attempts }) => agentLink(attempts.at(-1)?.agent_id),
+    "Cost.number.wide": costOf,
     "Posted.number": ({ created_at }) => when(created_at),
   });
 
@@ -51,14 +54,14 @@ function attemptDetail(task, attempt, logs, isNewest) {
   const own = logs.filter((one) => one.attempt === attempt.attempt && one.agent_id === attempt.agent_id);
   // The SDKs log the traceback of an exception as the attempt's last error.
   const logged = attempt.error && own.find(({ level, message }) => level === "error" && message.includes("\n"));
-  const traceback = (attempt.error && isNewest && task.failure?.traceback) || logged?.message;
+  const stack = (attempt.error && isNewest && task.failure?.traceback) || logged?.message;
   const others = own.filter((one) => one !== logged);
   return h("details.attempt", { key: attempt.started_at, open: isNewest },
     h("summary", {}, h("strong", {}, `Attempt ${attempt.attempt}`), " ", badge(status), " ",
       muted(separated([line(attempt.agent_id, 60), clock(attempt.started_at), elapsed(attempt.started_at, attempt.ended_at), attempt.cost && dollars(attempt.cost)]))),
     h("div.stack", {},
       attempt.error && h(status === "cancelled" ? "p.note" : "p.problem", {}, line(attempt.error, 2_000)),
-      traceback && json(traceback, "Traceback"),
+      stack && traceback(stack, "Traceback"),
       status === "completed" && json(task.result, "Output"),
       status === "completed" && task.result_parts?.length > 0 && json(task.result_parts, "Parts of the output"),
       others.length > 0 && h("div.value", {}, h("h3", {}, "Logs"), logLines(others)),
@@ -78,8 +81,8 @@ function question(task) {
     useGrant(`write task ${task.workflow ?? task.id}`) && button("Answer", answer), files(task.question, json));
 }
 
-/** The input of a task and its attempts, the newest first. See `recordedSteps` for `fork`. */
-export function taskDetail(id, everyMs, fork) {
+/** The input of a task and its attempts, the newest first. `stepOptions` are those of `recordedSteps`, or null to omit the steps. */
+export function taskDetail(id, everyMs, stepOptions) {
   return show(useTask(id, everyMs), (task) => {
     // The lines of a posted task have no index. New ones are on the first page, and a full search is rarely repeated.
     const search = task.execution_id ? { everyMs: Math.max(everyMs, 2_000) } : isOpen(task) ? { maxPages: 1 } : { everyMs: 300_000 };
@@ -90,7 +93,7 @@ export function taskDetail(id, everyMs, fork) {
       task.waiting_for && task.waiting_for !== task.reason && h("p.note", {}, "The task waits: ", line(task.waiting_for, 2_000)),
       hasOwnReason && h(isOpen(task) ? "p.note" : "p.problem", {}, isOpen(task) && "The task waits: ", line(task.reason, 2_000)),
       task.attempts.slice(-MAX_ATTEMPTS).reverse().map((attempt, at) => attemptDetail(task, attempt, logs.data ?? [], at === 0)),
-      recordedSteps(task, everyMs, fork),
+      stepOptions && recordedSteps(task, everyMs, stepOptions),
       streamedOutput(task, everyMs),
       logs.error && h("p.muted", {}, `The logs cannot be read: ${logs.error.message}`),
       logs.data?.length === MAX_LINES && h("p.muted", {}, `Only the newest ${MAX_LINES} log lines are shown here.`),
@@ -102,15 +105,21 @@ export function taskDetail(id, everyMs, fork) {
   });
 }
 
+/** A function that opens the dialog for a retry, if the viewer can retry the task. */
+function useRetry({ id, status, execution_id }) {
+  const retry = () =>
+    confirm({ title: "Retry this task", body: h("p", {}, "The task continues under the same id. Its recorded steps do not run again."), action: "Retry", run: () => write("POST", api`/api/tasks/${id}/retry`) });
+  return status === "failed" && !execution_id && useGrant(`write task ${id}`) && retry;
+}
+
 function actions(task) {
   const { id } = task;
   if (!useGrant(`write task ${task.workflow ?? id}`)) return null;
-  const retry = () =>
-    confirm({ title: "Retry this task", body: h("p", {}, "The task continues under the same id. Its recorded steps do not run again."), action: "Retry", run: () => write("POST", api`/api/tasks/${id}/retry`) });
+  const retry = useRetry(task);
   const skipCleanup = () => confirm({ ...SKIP_CLEANUP, run: () => write("DELETE", api`/api/tasks/${id}`.with({ force: true })) });
   const cancel = () =>
     confirm({ title: "Cancel this task", body: h("p", {}, "Its agent is told to stop."), action: "Cancel the task", kind: "danger", run: () => write("DELETE", api`/api/tasks/${id}`) });
-  if (!isOpen(task)) return task.status === "failed" && !task.execution_id && button("Retry", retry, "primary");
+  if (!isOpen(task)) return retry && button("Retry", retry, "primary");
   return isCleaningUp(task) ? button("Skip cleanup", skipCleanup, "danger") : button("Cancel", cancel, "danger");
 }
 
@@ -119,11 +128,11 @@ function taskView(id) {
   return [
     heading(line(task?.description || shortId(id), 120), {
       section: [link(["tasks"], "Tasks")],
-      status: task && badge(task.status),
+      status: task && workBadge(task),
       actions: task && actions(task),
     }),
-    h("div.card.stack", {},
-      task && facts({
+    task && h("div.card.stack", { key: "summary" },
+      facts({
         Id: code(line(id, 200)),
         Posted: clock(task.created_at),
         "Posted by": agentLink(task.created_by),
@@ -131,22 +140,29 @@ function taskView(id) {
         Skills: line(task.skills_required.join(", ")),
         "Concurrency key": concurrencyKey("tasks", task),
         Deadline: when(task.deadline_at),
+        Conversation: conversationLink(task),
+        ...usageFacts(task),
         Retries: task.retries,
       }),
-      task && cleanupNote(task),
-      taskDetail(id, 1_000)),
+      warningList(task, id),
+      cleanupNote(task)),
+    task && recordedSteps(task, 1_000, { retry: useRetry(task), isCard: true }),
+    h("div.card.stack", {}, taskDetail(id, 1_000, null)),
   ];
 }
 
-export function tasksView({ segments: [id], query: { status, agent_id, skill, concurrency_key, cursor } }) {
+export function tasksView({ segments: [id], query: { status, agent_id, skill, conversation_id, concurrency_key, cursor } }) {
   if (id) return taskView(id);
-  const tasks = useWorkList(api`/api/tasks`.with({ status, agent_id, skill, concurrency_key }), { cursor });
-  const none = status || agent_id || skill || concurrency_key || cursor
+  const tasks = useWorkList(api`/api/tasks`.with({ status, agent_id, skill, conversation_id, concurrency_key }), { cursor });
+  const none = status || agent_id || skill || conversation_id || concurrency_key || cursor
     ? empty("No task matches.", "Change or clear the filters.")
     : empty("No task has been posted.", ["An agent posts one with ", code("POST /api/tasks"), ". The steps of workflows are under Executions. To see samples, run:"], "hypha demo");
   return [
     heading("Tasks"),
-    filters({ status: ["Status", STATUSES], agent_id: ["Agent", "its exact id"], skill: ["Skill", "its exact name"], concurrency_key: ["Concurrency key", "held or awaited"] }),
+    filters({
+      status: ["Status", STATUSES], agent_id: ["Agent", "its exact id"], skill: ["Skill", "its exact name"], conversation_id: ["Conversation", "its exact id"],
+      concurrency_key: ["Concurrency key", "held or awaited"],
+    }),
     h("div.card", {}, show(tasks, taskTable, none), pager(tasks)),
   ];
 }

@@ -15,6 +15,8 @@ const [MAX_ENTRIES, MAX_DEPTH, MAX_TEXT] = [100, 3, 1_000];
 export const link = (segments, text, query) => h("a", { href: href(segments, query) }, text);
 export const agentLink = (id) => (id ? link(["agents", id], line(id, 60)) : null);
 export const executionLink = (id, text = shortId(id), query = {}) => link(["executions", id], text, query);
+export const conversationLink = ({ conversation_id: id }) => id && link(["conversations", id], line(id, 60));
+export const icon = (path) => h("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" }, h("path", { d: path }));
 export const code = (text) => h("code", {}, text);
 export const muted = (...content) => h("span.muted", {}, content);
 export const when = (time) => time && h("time", { datetime: time, title: new Date(time).toLocaleString() }, relative(time));
@@ -26,7 +28,7 @@ const TONES = new Map(
   Object.entries({
     good: ["completed", "online", "alive", "approved", "answered"],
     bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent", "unknown", "undo failed"],
-    warn: ["waiting", "paused", "suspect", "open", "nearly used up"],
+    warn: ["waiting", "paused", "suspect", "open", "nearly used up", "retrying", "abandoned", "unfinished"],
     info: ["running", "claimed", "undoing"],
   }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
 );
@@ -138,6 +140,13 @@ export function json(value, label, length = MAX_SHOWN) {
     text.length > length && button("Download the whole value", () => download(value)),
     files(value, json));
 }
+
+/** The end of a traceback, scrolled to its last lines, which name the error and the code that has raised it. */
+export const traceback = (text, label) =>
+  h("div.value", { key: label },
+    h("h3", {}, label),
+    h("pre.tail", { tabindex: 0, role: "group", "aria-label": label }, h("span", {}, text.length > MAX_SHOWN && "…", text.slice(-MAX_SHOWN))),
+    text.length > MAX_SHOWN && button("Download the whole traceback", () => download(text)));
 
 /** Saves a whole JSON value or text as a file. */
 export const download = (value) => save(typeof value === "string" ? value : JSON.stringify(value), "value.txt");
