@@ -27,9 +27,10 @@ class Agent(Definition[In, Out]):
         durable: bool = False,
         version: str | None = None,
         cleanup_timeout: Duration | None = None,
+        record_prompts: bool = False,
     ) -> None:
         super().__init__("agent_id", function, name, concurrency, version, cleanup_timeout)
-        self.is_durable = durable
+        self.is_durable, self.records_prompts = durable, record_prompts
         if isinstance(capabilities, str):
             raise TypeError(f"capabilities: expected a list, such as [{capabilities!r}]")
         if cluster_concurrency is not None and not 1 <= cluster_concurrency <= 100_000:
@@ -69,6 +70,7 @@ def agent(
     durable: bool = ...,
     version: str = ...,
     cleanup_timeout: Duration = ...,
+    record_prompts: bool = ...,
 ) -> _Decorator: ...
 def agent(function: Any = None, /, **options: Any) -> Any:
     """Turns a plain or async function into an agent.
@@ -86,6 +88,7 @@ def agent(function: Any = None, /, **options: Any) -> Any:
             then waits without a worker, and `task.chat` is a step.
         version: Identifies the code; by default a digest of the application's source files.
         cleanup_timeout: How long its operations may continue after a cancellation; 5 minutes by default.
+        record_prompts: Stores the prompts of its model steps in the journal, and shows them with their responses.
     """
     if function is None:
         return lambda function: Agent(function, **options)

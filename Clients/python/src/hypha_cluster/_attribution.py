@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import importlib
+import inspect
 import logging
 import os
 import re
@@ -56,9 +57,7 @@ class TaskStream:
 
 def _credential(given: str | None, url: str, transport: Transport) -> str | None:
     """The credential for a request whose key has `given`. The agent's own is sent only to its nodes and its gateway."""
-    nodes = transport.nodes
-    servers = [*nodes.urls, *([nodes.gateway] if nodes.gateway else [])]
-    if not any(url.startswith(f"{server.rstrip('/')}/v1/") for server in servers):
+    if not transport.nodes.serves_models(url):
         return given
     # Only this process's own credential is replaced, so a forged header cannot use the agent's.
     token = os.environ.get("HYPHA_TOKEN")
@@ -86,13 +85,27 @@ def _move_to_current_node(request: Any, nodes: Nodes) -> None:
         request.headers["Host"] = request.url.netloc.decode()
 
 
+def _note_gateway(response: Any, task: BaseTask) -> Any:
+    """Tells the running step that its model call is counted already. The header identifies a gateway behind a proxy."""
+    if (scope := current_scope.get(None)) is not None:
+        nodes = task._attempt.transport.nodes
+        scope.frame.gateway_calls += "Hypha-Route" in response.headers or nodes.serves_models(str(response.url))
+    return response
+
+
+async def _note_gateway_later(response: Any, task: BaseTask) -> Any:
+    return _note_gateway(await response, task)
+
+
 def _with_task_key(send: Any) -> Any:
     # For an async client, `send` returns the coroutine.
     @functools.wraps(send)
     def wrapper(client: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        if (task := current_task()) is not None:
-            _attribute(request, task)
-        return send(client, request, *args, **kwargs)
+        if (task := current_task()) is None:
+            return send(client, request, *args, **kwargs)
+        _attribute(request, task)
+        response = send(client, request, *args, **kwargs)
+        return (_note_gateway_later if inspect.isawaitable(response) else _note_gateway)(response, task)
 
     return wrapper
 
@@ -115,7 +128,7 @@ def _with_current_task(submit: Any) -> Any:
                 current.reset(task_token)
 
         future = submit(executor, bound)
-        watch_future(future, scope)
+        watch_future(future, scope, trail)
         return future
 
     return wrapper

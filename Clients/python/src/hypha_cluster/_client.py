@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Literal
 
@@ -26,6 +27,17 @@ from .models import (
     Signal,
     Speaker,
 )
+
+#: Conversations share this many namespaces, because a cluster limits both namespaces and their keys.
+_CONVERSATION_NAMESPACES = 1024
+
+
+def conversation_place(id: str) -> tuple[str, str]:
+    """The namespace of a conversation's history, and the prefix of its keys."""
+    if not isinstance(id, str) or not 1 <= len(id.encode()) <= 256:
+        raise ValueError(f"the id of a conversation must be a text of 1 to 256 bytes, not {id!r}")
+    escaped = id.replace("%", "%25").replace("/", "%2F")
+    return f"conversations.{zlib.crc32(id.encode()) % _CONVERSATION_NAMESPACES}", f"{escaped}/"
 
 
 class AsyncClient(WorkClient, ScheduleClient):
@@ -327,6 +339,11 @@ class AsyncClient(WorkClient, ScheduleClient):
             raise ValueError("prefix must not be empty; omit it to delete all keys")
         path = f"/api/context/{segment(namespace)}"
         return int((await self.request("DELETE", path, params={"prefix": prefix}, idempotent=False))["deleted"])
+
+    async def delete_conversation(self, id: str) -> None:
+        """Deletes the history that an agent framework has stored for a thread or session. Its executions stay."""
+        namespace, prefix = conversation_place(id)
+        await self.clear_context(namespace=namespace, prefix=prefix)
 
     async def list_context(
         self,

@@ -147,6 +147,7 @@ class Definition(Target[In, Out]):
         self.cleanup_timeout_ms = time_limit_ms(_CLEANUP_TIMEOUT if cleanup_timeout is None else cleanup_timeout)
         #: Whether it may be evicted and replayed, and so waits without a worker.
         self.is_durable = False
+        self.records_prompts = False
         #: The undecorated function, for unit tests.
         self.function = function
         self.concurrency = concurrency

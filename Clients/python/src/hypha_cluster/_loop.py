@@ -32,6 +32,10 @@ def submit(coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
     return contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, io_loop())
 
 
+async def on_io_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+    return await asyncio.wrap_future(submit(coroutine))
+
+
 def block(coroutine: Coroutine[Any, Any, T], check: Callable[[], None] = lambda: None) -> T:
     """Runs a coroutine on the I/O loop and waits for it. An interruption, or an exception from `check`, cancels it."""
     future = submit(coroutine)

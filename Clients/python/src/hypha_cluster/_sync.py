@@ -115,6 +115,7 @@ class Client:
     set_context = _blocking(AsyncClient.set_context)
     delete_context = _blocking(AsyncClient.delete_context)
     clear_context = _blocking(AsyncClient.clear_context)
+    delete_conversation = _blocking(AsyncClient.delete_conversation)
     list_context = _iterating(AsyncClient.list_context)
     post_task = _blocking(AsyncClient.post_task)
     task = _blocking(AsyncClient.task)

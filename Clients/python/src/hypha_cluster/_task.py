@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextvars
 import functools
 import hmac
@@ -23,8 +22,9 @@ from ._durable.arguments import canonical, digest
 from ._durable.checkpoints import continue_at_checkpoint, note_checkpoint
 from ._durable.operation import Operation
 from ._durable.scope import Key, current_step, is_replaying
+from ._durable.spans import describe_span, record_prompt
 from ._durable.steps import step
-from ._loop import block, submit
+from ._loop import block, on_io_loop
 from ._sync import Client
 from ._transport import BodyReader, unreachable
 from ._values import OMIT_UNSET, Duration, encode, present, to_plain
@@ -64,8 +64,9 @@ def models_only(token: str | None) -> str | None:
     return parts[1] + mac.hex()
 
 
-async def _on_io_loop(coroutine: Coroutine[Any, Any, T]) -> T:
-    return await asyncio.wrap_future(submit(coroutine))
+def _messages(prompt: Prompt, system: str | None) -> list[Mapping[str, Any]]:
+    messages: Sequence[Mapping[str, Any]] = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+    return [{"role": "system", "content": system}, *messages] if system else list(messages)
 
 
 class BaseTask:
@@ -175,9 +176,7 @@ class BaseTask:
     async def _call_model(
         self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], read: BodyReader
     ) -> httpx.Response:
-        messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
-        messages = [{"role": "system", "content": system}, *messages] if system else messages
-        body = encode({"model": model, "messages": messages} | parameters)
+        body = encode({"model": model, "messages": _messages(prompt, system)} | parameters)
         transport = self._attempt.transport
 
         async def send(server: str) -> httpx.Response:
@@ -213,10 +212,24 @@ class BaseTask:
     def _chat_step(
         self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], name: str, key: Key | None
     ) -> Operation[str]:
-        async def chat(prompt: Prompt) -> str:
-            return await _on_io_loop(self._chat(prompt, model, system, parameters))
+        async def chat() -> str:
+            completion = await on_io_loop(self._completion(prompt, model, system, parameters))
+            text: str = completion["choices"][0]["message"]["content"]
+            usage = completion.get("usage") or {}
+            describe_span(
+                operation._request,
+                model=completion.get("model"),
+                prompt_tokens=usage.get("prompt_tokens"),
+                completion_tokens=usage.get("completion_tokens"),
+                cached_tokens=(usage.get("prompt_tokens_details") or {}).get("cached_tokens"),
+            )
+            if operation._scope.engine.settings.records_prompts:
+                record_prompt(operation._request, _messages(prompt, system), text)
+            return text
 
-        return step(chat, prompt, name=name, key=key, compare=False)
+        operation: Operation[str] = step(chat, name=name, key=key, compare=False)
+        describe_span(operation._request, type="model", name=name, model=model)
+        return operation
 
     async def _stream_chat(
         self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], on_text: Callable[[str], None]
@@ -279,7 +292,7 @@ class AsyncTask(BaseTask):
 
     async def checkpoint(self, value: Any) -> None:
         """Saves progress. The next attempt finds it in `last_checkpoint`."""
-        await _on_io_loop(self._checkpoint(value))
+        await on_io_loop(self._checkpoint(value))
 
     def ask(self, question: Any, **options: Unpack[_AskOptions]) -> Operation[Any]:
         """Asks the task's poster or another person, and returns the answer. The question is a text or an object.
@@ -304,7 +317,7 @@ class AsyncTask(BaseTask):
         """
         if self._is_durable:
             return self._chat_step(prompt, model, system, parameters, name, key)
-        return _on_io_loop(self._chat(prompt, model, system, parameters))
+        return on_io_loop(self._chat(prompt, model, system, parameters))
 
     async def model_options(self) -> dict[str, Any]:
         """The `base_url` and `api_key` with which any client for OpenAI's API makes model calls for this task."""

@@ -144,6 +144,10 @@ class Nodes:
         with self._lock:
             return (node, digest) in self._blobs
 
+    def serves_models(self, url: str) -> bool:
+        """Whether a URL is that of the model gateway, at a node or on its own."""
+        return any(url.startswith(f"{server.rstrip('/')}/v1/") for server in (*self.urls, self.gateway) if server)
+
     def note_blob(self, node: str, digest: str) -> None:
         with self._lock:
             self._blobs[node, digest] = None

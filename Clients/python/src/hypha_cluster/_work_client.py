@@ -48,6 +48,10 @@ def _message(data: Any, topic: str | None, id: str | None) -> dict[str, Any]:
     return {"data": plain, "id": id or random_id()} | present(topic=topic)
 
 
+def _turn(conversation: str | None, concurrency_key: str | None) -> dict[str, Any]:
+    return {"conversation_id": conversation, "concurrency_key": conversation if concurrency_key is None else concurrency_key}
+
+
 class WorkClient(BaseClient):
     # Tasks
 
@@ -85,10 +89,12 @@ class WorkClient(BaseClient):
         priority: int | None = None,
         strict: bool | None = None,
         concurrency_key: str | None = None,
+        conversation: str | None = None,
     ) -> TaskInfo:
         """Posts a task for one agent, or for any with a capability. Without `input`, the agent receives `description`.
 
-        Tasks and executions with the same `concurrency_key` run one at a time, in order.
+        Tasks and executions with the same `concurrency_key` run one at a time, in order. A `conversation` groups them
+        as its turns, and is their key by default.
         """
         if input is None and len(description.encode()) > LARGE_BYTES:
             input, description = description, truncate(description, 1000)
@@ -106,7 +112,7 @@ class WorkClient(BaseClient):
             deadline_at=_instant(deadline),
             priority=priority,
             strict=strict,
-            concurrency_key=concurrency_key,
+            **_turn(conversation, concurrency_key),
         )
         response = await self._transport.send("POST", "/api/tasks", task, strict=bool(strict))
         return TaskInfo.model_validate(await self._transport.load(response))
@@ -116,11 +122,16 @@ class WorkClient(BaseClient):
         return TaskInfo.model_validate(await self._transport.json("GET", f"/api/tasks/{segment(id)}"))
 
     async def tasks(
-        self, *, status: TaskStatus | None = None, agent: str | None = None, concurrency_key: str | None = None
+        self,
+        *,
+        status: TaskStatus | None = None,
+        agent: str | None = None,
+        concurrency_key: str | None = None,
+        conversation: str | None = None,
     ) -> AsyncIterator[TaskInfo]:
         """Yields the posted tasks, newest first. With a `concurrency_key`, only those that hold it or wait for it."""
         async for task in self._transport.pages(
-            "/api/tasks", status=status, agent_id=agent, concurrency_key=concurrency_key
+            "/api/tasks", status=status, agent_id=agent, concurrency_key=concurrency_key, conversation_id=conversation
         ):
             yield TaskInfo.model_validate(task)
 
@@ -204,15 +215,17 @@ class WorkClient(BaseClient):
         labels: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
         concurrency_key: str | None = None,
+        conversation: str | None = None,
     ) -> Execution:
         """Starts a workflow or an agent. A string names a stored workflow.
 
         Starting the same `id` again returns the existing execution. After `timeout`, the execution fails.
-        Tasks and executions with the same `concurrency_key` run one at a time, in order.
+        Tasks and executions with the same `concurrency_key` run one at a time, in order. A `conversation` groups them
+        as its turns, and is their key by default.
         """
         target = Target("workflow", target) if isinstance(target, str) else target
         body = {"id": id or random_id(), "input": await convert(target._encode_input, input)} | present(
-            labels=labels, timeout_ms=milliseconds(timeout), concurrency_key=concurrency_key
+            labels=labels, timeout_ms=milliseconds(timeout), **_turn(conversation, concurrency_key)
         )
         # With its definition in the request, an execution can start before its worker has.
         stored = target._stored_workflow() if isinstance(target, Definition) else None
@@ -234,9 +247,12 @@ class WorkClient(BaseClient):
         labels: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
         concurrency_key: str | None = None,
+        conversation: str | None = None,
     ) -> Out:
         """Like `start`, and then waits for the output. Raises `ExecutionFailed`."""
-        execution = await self.start(target, input, id=id, labels=labels, timeout=timeout, concurrency_key=concurrency_key)
+        execution = await self.start(
+            target, input, id=id, labels=labels, timeout=timeout, concurrency_key=concurrency_key, conversation=conversation
+        )
         output: Out = await self.result(execution.id)
         return output if isinstance(target, str) else await convert(target._output, output)
 
@@ -278,10 +294,13 @@ class WorkClient(BaseClient):
         status: ExecutionStatus | None = None,
         label: str | None = None,
         parent: str | None = None,
+        agent: str | None = None,
         concurrency_key: str | None = None,
+        conversation: str | None = None,
     ) -> AsyncIterator[Execution]:
         """Yields executions, newest first. `label` is `KEY` or `KEY=VALUE`. With `parent`, these are its calls."""
         query = {"workflow": workflow, "status": status, "label": label, "parent_id": parent}
+        query |= {"agent_id": agent, "conversation_id": conversation}
         async for execution in self._transport.pages("/api/executions", concurrency_key=concurrency_key, **query):
             yield Execution.model_validate(execution)
 

@@ -33,9 +33,10 @@ class Workflow(Definition[In, Out]):
         strict: bool = False,
         version: str | None = None,
         cleanup_timeout: Duration | None = None,
+        record_prompts: bool = False,
     ) -> None:
         super().__init__("workflow", function, name, concurrency, version, cleanup_timeout)
-        self.is_durable, self._is_strict = True, strict
+        self.is_durable, self._is_strict, self.records_prompts = True, strict, record_prompts
 
     def _stored_workflow(self) -> dict[str, Any]:
         # An exception of the function fails or pauses it, so further attempts follow only from failures of the cluster.
@@ -72,7 +73,13 @@ def workflow(
 def workflow(function: Callable[[In], Out] | Callable[[In, Task], Out], /) -> Workflow[In, Out]: ...
 @overload
 def workflow(
-    *, name: str = ..., concurrency: int = ..., strict: bool = ..., version: str = ..., cleanup_timeout: Duration = ...
+    *,
+    name: str = ...,
+    concurrency: int = ...,
+    strict: bool = ...,
+    version: str = ...,
+    cleanup_timeout: Duration = ...,
+    record_prompts: bool = ...,
 ) -> _Decorator: ...
 def workflow(function: Any = None, /, **options: Any) -> Any:
     """Turns a plain or async function into a workflow: a durable agent without a time limit, which pauses on a bug.
@@ -87,6 +94,7 @@ def workflow(function: Any = None, /, **options: Any) -> Any:
         strict: During a partition, the function and the agents that it calls run only on the side with a majority.
         version: Identifies the code; by default a digest of the application's source files.
         cleanup_timeout: How long its operations may continue after a cancellation; 5 minutes by default.
+        record_prompts: Stores the prompts of its model steps in the journal, and shows them with their responses.
     """
     if function is None:
         return lambda function: Workflow(function, **options)

@@ -117,6 +117,8 @@ class Engine:
         self.turns: dict[str, int | None] = {}
         #: The tasks that an eviction cancels.
         self.tasks: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
+        #: These do not prevent a suspension.
+        self.framework_timers: weakref.WeakSet[asyncio.TimerHandle] = weakref.WeakSet()
         #: Wakes the code that ends the run.
         self.signal = Signal()
         self.activity = Activity(self.lock, None)

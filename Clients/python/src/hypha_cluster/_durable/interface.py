@@ -84,6 +84,7 @@ class Settings:
     encode_input: Callable[[Any], Any] = to_faithful_plain
     #: That of the function, which tells its own variables from those around it.
     code: CodeType | None = None
+    records_prompts: bool = False
 
 
 @dataclass(frozen=True)

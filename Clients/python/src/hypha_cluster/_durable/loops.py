@@ -16,6 +16,7 @@ from .objects import PACKAGE
 from .owners import Trail
 from .scope import Names, Scope, current_scope, escape
 from .signals import current_owner, schedule
+from .stacks import is_called_by_framework
 from .timers import Timer
 
 
@@ -57,8 +58,18 @@ def _call_at(
     scope = current_scope.get(None) if context is None else context.get(current_scope)
     is_internal = str(getattr(callback, "__module__", "")).startswith(PACKAGE)
     if scope is None or scope.frame.step is not None or scope.engine.ending is not None or is_internal:
-        return type(loop).call_at(loop, when, callback, *arguments, context=context)
-    caller = sys._getframe(1)
+        handle = type(loop).call_at(loop, when, callback, *arguments, context=context)
+    else:
+        handle = _recorded_timer(scope, loop, when, callback, arguments, context)
+    if scope is not None and not is_internal and is_called_by_framework():
+        scope.engine.framework_timers.add(handle)
+    return handle
+
+
+def _recorded_timer(
+    scope: Scope, loop: asyncio.BaseEventLoop, when: float, callback: Any, arguments: tuple[Any, ...], context: Any
+) -> asyncio.TimerHandle:
+    caller = sys._getframe(2)
     while caller.f_back and caller.f_globals.get("__name__", "").startswith(("asyncio.", "anyio.", "contextlib")):
         caller = caller.f_back
     timer = Timer(loop, functools.partial(_fire, loop, callback, *arguments), context or contextvars.copy_context())

@@ -49,7 +49,7 @@ def _module_variables(kind: type) -> dict[str, Any]:
     return getattr(sys.modules.get(kind.__module__), "__dict__", {})
 
 
-def _is_of_library(kind: type) -> bool:
+def is_of_library(kind: type) -> bool:
     path = _module_variables(kind).get("__file__")
     return is_installed(path) if path else kind.__module__.partition(".")[0] in sys.stdlib_module_names
 
@@ -131,7 +131,7 @@ class Holdings:
         if inspect.isfunction(value):
             return closure_of(value)
         is_data = kind is SimpleNamespace or fields_of(value) is not None
-        if not is_data and _is_of_library(kind) and kind.__module__.partition(".")[0] not in self._packages:
+        if not is_data and is_of_library(kind) and kind.__module__.partition(".")[0] not in self._packages:
             return _unsaved_state(value)
         if _is_among(value, _module_variables(kind)):
             return {}
@@ -243,7 +243,7 @@ def _given(value: Any, attributes: dict[str, Any]) -> set[str]:
         return {it.name for it in dataclasses.fields(kind) if it.init and it.default_factory is dataclasses.MISSING}
     parameters = _parameters(value.__class__)
     named = {name for name in attributes if name.lstrip("_") in parameters}
-    if _is_of_library(kind) or _is_among(value, _module_variables(kind)):
+    if is_of_library(kind) or _is_among(value, _module_variables(kind)):
         return {name for name in named if is_label(name, attributes[name])}
     stored = {name.lstrip("_") for name in _all_attributes(value)}
     if all(name in stored or is_setting(name) for name, is_required in parameters.items() if is_required):

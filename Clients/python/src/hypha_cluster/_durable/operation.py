@@ -20,6 +20,8 @@ def note_reaction(scope: Scope, name: str, has_effect: bool) -> Reaction:
     """Attributes an operation that is created now to the exceptions that may be its reason."""
     trail = scope.engine.owners.trail()
     reaction = Reaction(name, has_effect, scope.names.path, trail.identity)
+    if scope.is_managed:
+        return reaction
     # The function may have kept a failure, to raise it after its cleanup.
     errors = [*trail.known_failures(), scope.handled_exception(trail), trail.handled if trail.place is scope.frame else None]
     with scope.engine.lock:
@@ -38,6 +40,8 @@ def noting_cleanup(scope: Scope) -> Scope:
             frame.interrupted.clear()
             frame.cancelled_steps.clear()
             frame.has_cleaned_up_interruption = False
+        return scope
+    if scope.is_managed:
         return scope
     chain = list(causes(error, frame.outer_exception))
     if trail.handled is not None and trail.place is frame:
@@ -73,6 +77,11 @@ class Operation(Coroutine[Any, Any, T_co]):
         self._value: tuple[T_co] | None = None
         self._error: BaseException | None = None
         scope.unawaited[self._name] = request.description
+
+    def _pin(self, scope: Scope, reaction: Reaction | None) -> None:
+        """Makes it a part of an agent's run, which counts as cleanup only as a whole. A framework may drop it unstarted."""
+        self._scope, self._reaction, self._request.is_managed = scope, reaction or self._reaction, True
+        self._claim()
 
     def result(self) -> T_co:
         """Runs the operation, blocks until it has ended, and returns its value."""
@@ -122,6 +131,8 @@ class Operation(Coroutine[Any, Any, T_co]):
         """An operation may start in another scope than it was created in, for example as an argument of `race`."""
         created, scope = self._scope, current_scope.get(self._scope)
         if scope is created or scope.engine is not created.engine:
+            return created
+        if self._request.is_managed:
             return created
         return scope._replace(
             shielded_regions=max(scope.shielded_regions, created.shielded_regions),

@@ -6,17 +6,15 @@ In doubt, code counts as running. asyncio has no public API for the state of a t
 
 from __future__ import annotations
 
-import asyncio
 import concurrent.futures
-import gc
 import threading
 import weakref
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Protocol
 
 from .signals import current_owner, is_parked
+from .stacks import idles_in_framework, task_stack
 
 
 class Place(Protocol):
@@ -38,6 +36,10 @@ class Trail:
     failed_tasks: list[Any] = field(default_factory=list)
     #: If it closes a generator, the progress of the frame when that was dropped.
     dropped_at: int | None = None
+    #: If a framework has created it, the id of the task or thread for which it works.
+    principal: int | None = None
+    #: For work in a pool, the thread that has begun it.
+    thread: weakref.ref[Any] | None = None
     identity: object = field(default_factory=object)
 
     def known_failures(self) -> list[BaseException]:
@@ -71,7 +73,7 @@ class Owners:
     def inherit(self, trail: Trail) -> None:
         """The calling thread of a pool begins other work."""
         with self._lock:
-            self._trails[current_owner()] = trail
+            self._trails[current_owner()], trail.thread = trail, weakref.ref(current_owner())
 
     def remove(self, owner: object) -> None:
         with self._lock:
@@ -99,6 +101,19 @@ class Owners:
             others = ((it, place) for it, place in self._places.items() if it is not caller and not place.is_over)
             return [place for it, place in others if self._is_running(it)]
 
+    def needs_worker(self) -> bool:
+        """Whether any code is running, other than a framework that waits for its own tasks or connections."""
+        with self._lock:
+            owners = [it for it, place in self._places.items() if not place.is_over and self._is_running(it)]
+            return not all(map(self._is_idle_helper, owners))
+
+    def _is_idle_helper(self, owner: Any) -> bool:
+        if isinstance(owner, concurrent.futures.Future):
+            if (trail := self._trails[owner]).principal is None or trail.thread is None:
+                return False
+            owner = trail.thread()
+        return is_parked(owner) or idles_in_framework(owner)
+
     def _is_running(self, owner: Any) -> bool:
         if is_parked(owner):
             return False
@@ -109,7 +124,7 @@ class Owners:
         if owner.done():
             return False
         waiter = getattr(owner, "_fut_waiter", None)
-        return waiter is None or waiter.done() or not (self._is_own(waiter) or any(map(self._joins, _stack(owner))))
+        return waiter is None or waiter.done() or not (self._is_own(waiter) or any(map(self._joins, task_stack(owner))))
 
     def _is_own(self, future: Any) -> bool:
         """Whether it depends only on tasks of this run. The future of `asyncio.gather` has children."""
@@ -125,12 +140,3 @@ class Owners:
             case ("asyncio.tasks", "_wait_for_one") | ("asyncio.taskgroups", "__aexit__"):
                 return True
         return False
-
-
-def _stack(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    awaited: Any = task.get_coro()
-    while (frame := getattr(awaited, "cr_frame", None)) is not None:
-        yield frame
-        awaited = awaited.cr_await
-        if type(awaited).__name__ == "coroutine_wrapper":
-            awaited = gc.get_referents(awaited)[0]

@@ -56,6 +56,10 @@ class Request:
     #: The full name of a step's function, unless the step has a name of its own.
     function: str | None = None
     has_effect: bool = True
+    #: An integration has created it for a framework.
+    is_managed: bool = False
+    #: Metadata for people, which is not compared.
+    annotations: dict[str, Any] = field(default_factory=dict)
 
 
 class Pending:
@@ -269,32 +273,39 @@ class Pending:
             # Another branch may still find a mismatch.
             await self.engine.sequencer.turn(history.inherited, self._owner, self.signal, self.wait)
             self.engine.sequencer.release(self._owner)
-            await self._await_other_tasks(lambda: self._obstacle(certain=False))
+            await self.await_other_tasks(lambda: self._obstacle(certain=False))
             self.require_in_order(certain=False)
             await self.require_wanted()
         if history.keyed and self.record is None and self.name not in history.reset:
             await self._require_new_key()
         history.unreplayed.clear()
 
-    async def _await_other_tasks(self, obstacle: Callable[[], object]) -> None:
+    async def await_other_tasks(self, obstacle: Callable[[], object]) -> None:
         patience = Patience(self.engine.running_code)
         while obstacle() is not None and not patience.is_over:
             await patience.spend(self.wait)
 
     async def _require_new_key(self) -> None:
         """Keeps a random key from repeating an operation."""
-        await self._await_other_tasks(self._twin)
+        await self.await_other_tasks(self._twin)
         await self.require_wanted()
         if (twin := self._twin()) is not None:
             self.engine.changed_key(self.name, twin)
-        if self.engine.settings.is_durable and (pattern := without_keys(self.name)) in self.engine.history.keyed:
-            self.engine.new_keys.setdefault(pattern, self.name)
+        if self.engine.settings.is_durable and self._namesakes():
+            self.engine.new_keys.setdefault(without_keys(self.name), self.name)
+
+    def _namesakes(self) -> list[Record]:
+        """The unreached records that differ from it only in keys. A framework's own keys come from recorded responses."""
+        trusted = self.scope.names.run_path if self.request.is_managed else None
+        with self.engine.lock:
+            records = self.engine.history.keyed.get(without_keys(self.name), {})
+            return [it for name, it in records.items() if trusted is None or not name.startswith(trusted)]
 
     def _twin(self) -> Record | None:
         """An unreached record that differs from this operation only in a key, or in one that looks random."""
         request = self.request
         with self.engine.lock:
-            for record in self.engine.history.keyed.get(without_keys(self.name), {}).values():
+            for record in self._namesakes():
                 has_same_variables = record.metadata.get("captured", {}).items() <= request.captured.items()
                 if record.entry.get("arguments") == request.arguments and has_same_variables:
                     return record
@@ -341,6 +352,7 @@ class Pending:
     def entry(self, status: str, metadata: dict[str, Any] | None = None, **fields: Any) -> Entry:
         request = self.request
         compared = present(captured=request.captured or None, function=request.function, checkpoint=self._checkpoint)
+        marks = present(used_key=self.has_used_key or None, optional=self.scope.names.is_optional or None)
         return present(
             name=self.name,
             kind=request.kind,
@@ -348,15 +360,15 @@ class Pending:
             arguments=request.arguments,
             preview=request.preview,
             input=request.input if status != "abandoned" else None,
-            metadata=(metadata or {}) | compared | present(used_key=self.has_used_key or None) or None,
+            metadata=(metadata or {}) | compared | marks | request.annotations or None,
             cleanup=self.scope.is_cleanup or None,
             shielded=self.scope.is_shielded or None,
             **fields,
         )
 
-    async def write(self, entry: Entry) -> None:
+    async def write(self, entry: Entry, seal: Callable[[Entry], None] | None = None) -> None:
         """If the entry is refused, this records a failure in its place, so that a replay takes the same path."""
-        if (refusal := await self.try_write(entry)) is not None:
+        if (refusal := await self.try_write(entry, seal)) is not None:
             await self.refuse(f"the cluster refused a {self.request.kind}: {refusal}")
 
     async def refuse(self, reason: str) -> None:
@@ -367,11 +379,13 @@ class Pending:
         if await self.try_write(self.entry("failed", {"refused": True}, error=error)):
             raise self._refused(error)
 
-    async def try_write(self, entry: Entry) -> Exception | None:
-        """Returns the cluster's refusal, if any."""
+    async def try_write(self, entry: Entry, seal: Callable[[Entry], None] | None = None) -> Exception | None:
+        """Returns the cluster's refusal, if any. `seal` may change the entry, and no other one can overtake it then."""
         with self.engine.lock:
             if self._is_abandoned:
                 self.interrupt()
+            if seal is not None:
+                seal(entry)
             write = self._last_write = self.engine.writer.prepare(entry, self.signal)
         self.engine.writer.start()
         while not write.is_done and not self._is_abandoned:

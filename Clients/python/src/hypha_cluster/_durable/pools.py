@@ -15,8 +15,8 @@ from .owners import Trail
 from .scope import Scope, current_scope
 
 
-def watch_future(future: concurrent.futures.Future[Any], scope: Scope) -> None:
-    scope.engine.owners.add(future, scope.frame)
+def watch_future(future: concurrent.futures.Future[Any], scope: Scope, trail: Trail) -> None:
+    scope.engine.owners.add(future, scope.frame, trail)
     if type(future) is concurrent.futures.Future:
         future.__class__, future._waiters = _Future, _Waiters()
         vars(future)["_submitter"] = scope.engine.owners.trail()

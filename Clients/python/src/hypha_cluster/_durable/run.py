@@ -100,13 +100,17 @@ class Run:
             return self._engine.writer.is_suspended
 
     def _has_running_code(self) -> bool:
-        return bool(self._engine.owners.running())
+        return self._engine.owners.needs_worker()
 
     def _has_timer(self) -> bool:
         """The cluster would not wake the function for `asyncio.sleep` or `asyncio.timeout`. asyncio has no API for this."""
         for loop in {task.get_loop() for task in self._engine.tasks}:
             for timer in list(getattr(loop, "_scheduled", ())):
-                scope = None if timer.cancelled() else timer._context.get(current_scope)
+                scope = (
+                    None
+                    if timer.cancelled() or timer in self._engine.framework_timers
+                    else timer._context.get(current_scope)
+                )
                 if scope is not None and scope.engine is self._engine and not scope.frame.is_over:
                     return True
         return False

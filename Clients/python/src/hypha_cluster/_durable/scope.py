@@ -19,11 +19,12 @@ from ..errors import Cancelled
 from .activity import Activity, State
 from .engine import Engine, Region
 from .failures import Origin, causes, origin_of, release_variables
-from .history import has_key
+from .history import Record, has_key
 from .interface import Entry
 from .owners import Trail
 from .sequencer import SLICE
 from .signals import Signal, current_owner, settle
+from .stacks import is_called_by_framework
 
 Key = str | int | UUID
 
@@ -48,6 +49,9 @@ def escape(text: str) -> str:
 class Names:
     """Counts the operations of one sequential piece of code."""
 
+    #: The first task or thread that creates an operation without a key becomes its owner.
+    is_vacant = False
+
     def __init__(self, path: str, parent: Names | None, is_foreign: bool) -> None:
         #: Empty, or ending in a slash.
         self.path = path
@@ -59,6 +63,12 @@ class Names:
         self.key_owners: dict[str, object] = {}
         #: The number of operations that it has tried after its eviction.
         self.refusals = 0
+        #: The path of the innermost run of a framework's agent around it.
+        self.run_path: str | None = parent.run_path if parent else None
+        #: A replay may skip its operations.
+        self.is_optional: bool = parent.is_optional if parent else False
+        #: By label, the recorded runs of agents that have not begun again.
+        self.markers: dict[str, list[Record]] = {}
 
     def count(self, label: str) -> str:
         """Returns the next full name with this label."""
@@ -101,6 +111,8 @@ class Frame:
     progress = 0
     #: Grows whenever its own code continues, and so may change what its running steps watch.
     resumptions = 0
+    #: The number of its requests to the model gateway.
+    gateway_calls = 0
 
     def __init__(self, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal) -> None:
         #: The step's name and the number of the try.
@@ -193,6 +205,8 @@ class Scope(NamedTuple):
     #: How many of those lie outside of the innermost shield.
     shielded_regions: int = 0
     is_cleanup: bool = False
+    #: An integration is creating an operation. Its name is deterministic, and the framework's exceptions are not its cause.
+    is_managed: bool = False
 
     @property
     def is_shielded(self) -> bool:
@@ -222,7 +236,10 @@ class Scope(NamedTuple):
     def inheritance(self) -> Trail:
         """The trail for a task or thread that the calling code starts."""
         trail = self.engine.owners.trail()
-        return Trail(self.handled_exception(trail), self.frame, list(trail.known_failures()), dropped_at=trail.dropped_at)
+        new = Trail(self.handled_exception(trail), self.frame, list(trail.known_failures()), dropped_at=trail.dropped_at)
+        if is_called_by_framework():
+            new.principal = id(self.names.owner) if current_owner() is self.names.owner else trail.principal
+        return new
 
     def next_name(self, name: str, key: Key | None) -> str:
         if not isinstance(name, str) or not name:
@@ -231,7 +248,7 @@ class Scope(NamedTuple):
             raise TypeError(f"key: expected a text, a whole number or a UUID, found {type(key).__name__}")
         label = escape(name) if key is None else f"{escape(name)}:{escape(str(key))}"
         with self.engine.lock:
-            if self.engine.ending is None and not self.is_detached:
+            if self.engine.ending is None and not self.is_detached and not self.is_managed:
                 self._check_owner(label)
             full = self.names.count(label)
             self.engine.history.reach(self.names.path, full)
@@ -242,6 +259,8 @@ class Scope(NamedTuple):
         owner = current_owner()
         if self.frame.is_over and self.frame.step is not None:
             self.engine.stop(f"{label} comes from a task that has outlived the step {self.frame.step[0]}; await that task")
+        if not has_key(label) and self.names.is_vacant:
+            self.names.owner, self.names.is_vacant = owner, False
         if not has_key(label) and owner is not self.names.owner:
             self.engine.stop(
                 f"{label} runs in a concurrent task or thread, where a replay could give it another operation's outcome; "

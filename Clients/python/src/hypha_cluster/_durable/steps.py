@@ -37,7 +37,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-_ONE_TRY = Retry(1)
+ONE_TRY = Retry(1)
 #: The most bytes of names that the record of a failed step lists for Retry. Its metadata has at most 4 KiB.
 _MAX_CAUSE_BYTES = 1500
 
@@ -51,12 +51,12 @@ def _whole_second(unix_time: int) -> str:
     return datetime.fromtimestamp(unix_time, timezone.utc).isoformat()[:-6]
 
 
-def _timestamp(unix_time: float) -> str:
+def timestamp(unix_time: float) -> str:
     second, millisecond = divmod(int(unix_time * 1000), 1000)
     return f"{_whole_second(second)}.{millisecond:03}Z"
 
 
-class _Step:
+class Step:
     def __init__(self, pending: Pending, invocation: Invocation, retry: Retry | None, timeout: Duration | None) -> None:
         self._pending, self._engine, self._invocation = pending, pending.engine, invocation
         self._retry, self._timeout = retry, timeout
@@ -101,30 +101,35 @@ class _Step:
         return self._entry if self._entry is not None and self._entry["status"] == "completed" else None
 
     async def _run_tries(self) -> Any:
-        pending, hooks = self._pending, self._engine.hooks
+        pending = self._pending
         record = await pending.find()
         while record is None or record.status == "open":
             if record is not None:
                 pending.has_used_key |= record.metadata.get("used_key", False)
                 await self._back_off(record)
             if not await self._begin():
-                await pending.refuse("the journal is full, so the step has not run; restart the function, or split its work")
                 break
             self._job = self._entry = None
             entry = self._entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
-            if hooks is not None:
-                hooks.before_record(pending.name)
-            await self._record(entry)
+            await self._end(entry)
             record = pending.record
-            if hooks is not None and entry["status"] != "open":
-                hooks.after_step(pending.name)
         return await self._result(await pending.deliver())
+
+    async def _end(self, entry: Entry) -> None:
+        if (hooks := self._engine.hooks) is not None:
+            hooks.before_record(self._pending.name)
+        await self._record(entry)
+        if hooks is not None and entry["status"] != "open":
+            hooks.after_step(self._pending.name)
+
+    def _seal(self, entry: Entry) -> None:
+        """Lets a subclass complete an outcome at the moment when that takes its place in the journal."""
 
     async def _record(self, entry: Entry) -> None:
         pending = self._pending
         if entry["status"] != "completed":
-            await pending.write(entry)
-        elif (refusal := await pending.try_write(entry)) is not None:
+            await pending.write(entry, self._seal)
+        elif (refusal := await pending.try_write(entry, self._seal)) is not None:
             pending.request.input = None
             error = {"code": "limit", "message": truncate(self._lost_result(refusal), 1000)}
             if await pending.try_write(pending.entry("failed", {"has_run": True}, error=error)):
@@ -140,7 +145,7 @@ class _Step:
         await self._pending.require_running()
 
     async def _begin(self) -> bool:
-        """False if the journal might have no room for the result."""
+        """Records a refusal and returns false if the journal might have no room for the result."""
         pending = self._pending
         # A step with recorded operations inside it is entered even after a cancellation, because it may have cleanup to do.
         has_begun = pending.name in self._engine.history.parents
@@ -153,14 +158,19 @@ class _Step:
         if not has_begun:
             await pending.require_wanted()
             if self._engine.writer.is_nearly_full and not pending.must_finish:
+                await pending.refuse("the journal is full, so the step has not run; restart the function, or split its work")
                 return False
         if self._engine.hooks is not None:
             self._engine.hooks.before_step(pending.name)
+        await self._announce()
+        return True
+
+    async def _announce(self) -> None:
+        pending = self._pending
         if self._key_use.is_expected() and self._engine.ending is None:
             # After a refusal, reading the key tries again and fails the step.
             await pending.try_write(self._key_use.entry())
         await pending.require_running()
-        return True
 
     async def _back_off(self, record: Record) -> None:
         """The delay is a recorded sleep, so it survives a crash and needs no worker."""
@@ -185,7 +195,7 @@ class _Step:
         regions = (*outer.regions, frame.region)
         scope = Scope(self._engine, names, frame, pending.activity, {}, regions, outer.shielded_regions, outer.is_cleanup)
         pending.activity.on_change = self._activity_changed
-        started_at = _timestamp(self._engine.settings.clock())
+        started_at = timestamp(self._engine.settings.clock())
         engine, history = self._engine, self._engine.history
         watch = Watch(self._invocation, outer)
         is_known = pending.name in history.reset or pending.name in history.parents
@@ -290,9 +300,11 @@ class _Step:
             return self._pending.entry("failed", error=failures.describe(problem, "bug"))
         return self._pending.entry("completed", metadata, value=plain)
 
+    def _policy(self, error: Exception) -> Retry:
+        return self._retry or (Retry() if isinstance(error, RetryAfter) else ONE_TRY)
+
     async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:
-        frame = scope.frame
-        policy = self._retry or (Retry() if isinstance(error, RetryAfter) else _ONE_TRY)
+        frame, policy = scope.frame, self._policy(error)
         cleaned_up, code = frame.has_cleaned_up(error), "failed"
         if isinstance(error, _Timeout):
             error, code = TimeoutError(*error.args), "timeout"
@@ -387,9 +399,7 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
     request = Request("step", f"step({name})", arguments, preview, captured, invocation.stored_arguments())
     request.function = None if options.get("name") else functions.full_name(function)
     request.has_effect = function not in (_now, _uuid, _random)
-    return Operation(
-        request, name, options.get("key"), lambda it: _Step(it, invocation, retry, options.get("timeout")).run()
-    )
+    return Operation(request, name, options.get("key"), lambda it: Step(it, invocation, retry, options.get("timeout")).run())
 
 
 def idempotency_key() -> str:
@@ -401,8 +411,12 @@ def idempotency_key() -> str:
     if scope.frame.step is None:
         raise RuntimeError("idempotency_key() identifies a step; call it inside the step's function")
     scope.frame.on_key_use(scope.frame)
+    return unique_name(scope, scope.frame.step[0])
+
+
+def unique_name(scope: Scope, name: str) -> str:
     restart = scope.engine.history.restart
-    return f"{scope.engine.settings.id}/{restart['value'] if restart else 0}/{scope.frame.step[0]}"
+    return f"{scope.engine.settings.id}/{restart['value'] if restart else 0}/{name}"
 
 
 def _now() -> datetime:

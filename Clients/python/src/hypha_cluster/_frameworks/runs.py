@@ -1,0 +1,246 @@
+"""One run of a framework's agent inside a function. It names the run's operations, in whichever task they begin.
+
+A run is a scope such as `agent:support#2`, with a marker of that name. Concurrent runs may begin in another order in a
+replay, so each looks for the marker with the digest of its input. A sequential run whose input has changed takes the next
+marker instead, which makes a reworded prompt a safe deployment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import itertools
+import threading
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, TypeVar
+
+from .._durable import stacks, waits
+from .._durable.arguments import canonical, digest, preview
+from .._durable.history import Record
+from .._durable.loops import watch_loop
+from .._durable.operation import Operation, note_reaction, noting_cleanup
+from .._durable.pending import Pending, Request
+from .._durable.retry import Retry
+from .._durable.scope import Key, Names, Scope, current_scope, entering, escape
+from .._durable.signals import current_owner, running_loop
+from .._durable.spans import SpanType, describe_span
+from .._durable.steps import unique_name
+from .._loop import block
+from .._task import BaseTask, current_task
+from .._values import Duration, present
+from ..errors import ClusterUnreachable, Unavailable
+from .conversations import ConversationBusy, ConversationLog
+from .state import State
+from .steps import FrameworkStep, OpenStep, Predicate, Span, Work
+
+T = TypeVar("T")
+
+#: A turn waits for another one for about 16 hours.
+_TURN_RETRY = Retry(attempts=1000, first=0.2, factor=1.5, most=60)
+
+
+def _is_sequential(scope: Scope) -> bool:
+    """Whether the caller is the scope's own code, or a task that a framework has created for that."""
+    owner, owners = current_owner(), scope.engine.owners
+    if owner is scope.names.owner or owners.trail().principal == id(scope.names.owner):
+        return True
+    if owner in owners:
+        return False
+    # It runs in a worker thread of anyio, or on a new event loop as in `run_sync`.
+    tasks = asyncio.all_tasks() if running_loop() else ()
+    own = [it for it in tasks if not stacks.is_framework(itertools.islice(stacks.task_stack(it), 1))]
+    return len(own) <= 1 and (scope.names.is_vacant or scope.names.owner is threading.current_thread())
+
+
+def _unclaimed(scope: Scope, label: str) -> list[Record]:
+    """The markers of earlier runs that the function has not begun again."""
+    names, records = scope.names, scope.engine.history.records
+    if label not in names.markers:
+        found = names.markers[label] = []
+        while (record := records.get(f"{names.path}{label}#{len(found) + 1}")) is not None:
+            found.append(record)
+        names.counts[label] = len(found)
+    if any(it.may_skip for it in scope.frame.outwards()):
+        return [it for it in names.markers[label] if it.metadata.get("checkpoint") == scope.engine.checkpoint()]
+    return names.markers[label]
+
+
+class AgentRun:
+    """Any task or thread may use it. Concurrent operations with one name need different keys."""
+
+    @staticmethod
+    def begin(agent: str, identity: object = None, *, resumes: bool = False) -> AgentRun | None:
+        """Returns None outside a task.
+
+        Args:
+            identity: The run's input, which tells it from concurrent runs of the same agent.
+            resumes: The framework continues at a checkpoint, so a replay may skip any operation.
+        """
+        task, scope = current_task(), current_scope.get(None)
+        return None if task is None or scope is None else AgentRun(task, scope, agent, identity, resumes)
+
+    def __init__(self, task: BaseTask, scope: Scope, agent: str, identity: object, resumes: bool) -> None:
+        self._task, self._outer, self.agent = task, scope, agent
+        self._label = f"agent:{escape(agent)}"
+        self._steps: set[FrameworkStep] = set()
+        self._states: dict[int, State] = {}
+        facts = {"identity": digest(canonical(identity, False)), "sequential": _is_sequential(scope)}
+        with scope.engine.lock:
+            marker = self._claim_marker(facts)
+            self._is_new = marker is None
+            self.name = self._add_marker(facts) if marker is None else marker.name
+            scope.engine.history.reach(scope.names.path, self.name)
+        self.id = unique_name(scope, self.name)
+        names = Names(f"{self.name}/", scope.names, True)
+        names.run_path, names.is_optional = names.path, names.is_optional or resumes
+        self._reaction = note_reaction(scope, self.name, has_effect=True)
+        self._scope = noting_cleanup(scope)._replace(names=names)
+        if running_loop() is not None:
+            watch_loop()
+
+    # Finding the run in the journal
+
+    def _claim_marker(self, facts: dict[str, Any]) -> Record | None:
+        markers = _unclaimed(self._outer, self._label)
+        same = (it for it in markers if it.metadata["identity"] == facts["identity"])
+        in_order = (it for it in markers if it.metadata["sequential"] and facts["sequential"])
+        if (marker := next(itertools.chain(same, in_order), None)) is not None:
+            self._outer.names.markers[self._label].remove(marker)
+        return marker
+
+    def _add_marker(self, facts: dict[str, Any]) -> str:
+        engine, name = self._outer.engine, self._outer.names.count(self._label)
+        request = Request("marker", name)
+        describe_span(request, type="internal", agent=self.agent)
+        metadata = facts | request.annotations | present(optional=True, checkpoint=engine.checkpoint())
+        if engine.ending is None:
+            engine.writer.defer({"name": name, "kind": "marker", "status": "completed", "metadata": metadata})
+        return name
+
+    async def _require_no_twin(self, pending: Pending) -> None:
+        """A new run must not repeat the work of a recorded one whose input has changed."""
+        engine = pending.engine
+
+        def twin() -> Record | None:
+            with engine.lock:
+                markers = (it for it in _unclaimed(self._outer, self._label) if it.name in engine.history.parents)
+                return next(itertools.filterfalse(engine.history.may_skip, markers), None)
+
+        await pending.await_other_tasks(twin)
+        if (record := twin()) is not None:
+            engine.stop(
+                f"{self.name} has another input than {record.name}, which the function has not begun again. Concurrent "
+                "runs are recognized by their input, so keep that the same, or give each a `with branch(key)`",
+                record.name,
+                "mismatch",
+            )
+        self._is_new = False
+
+    # Operations
+
+    def _place(self) -> Scope:
+        """The innermost scope of this run around the caller."""
+        scope = current_scope.get(self._scope)
+        is_inside = scope.engine is self._scope.engine and scope.names.path.startswith(self._scope.names.path)
+        return scope if is_inside and not scope.frame.is_over else self._scope
+
+    def _create(self, create: Callable[[], Operation[T]]) -> Operation[T]:
+        scope = self._place()
+        with entering(scope._replace(is_managed=True)):
+            operation = create()
+        operation._pin(scope, self._reaction if scope.frame is self._scope.frame else None)
+        return operation
+
+    def _operation(
+        self, span: dict[str, Any], key: Key | None, arguments: Any, perform: Callable[[Pending], Awaitable[T]]
+    ) -> Operation[T]:
+        async def checked(pending: Pending) -> T:
+            if self._is_new and self._outer.frame.step is None:
+                await self._require_no_twin(pending)
+            return await perform(pending)
+
+        name = span["name"]
+        request = Request("step", f"step({name})")
+        if arguments is not None and span["type"] != "model":
+            request.preview = preview(name, [canonical(arguments, False)])
+        describe_span(request, **{"agent": self.agent} | span)
+        return self._create(lambda: Operation(request, name, key, checked))
+
+    def step(
+        self,
+        type: SpanType,
+        name: str,
+        body: Callable[[Span], Any],
+        *,
+        key: Key | None = None,
+        agent: str | None = None,
+        to: str | None = None,
+        model: str | None = None,
+        arguments: Any = None,
+        state: Any = None,
+        retry: Retry | None = None,
+        is_handled: Predicate | None = None,
+        is_pause: Predicate | None = None,
+    ) -> Operation[Any]:
+        """Records the plain value that a plain or async function returns. Raises `StepFailed`.
+
+        Args:
+            arguments: For the preview.
+            state: An object whose changes a replay restores.
+            retry: `Retry()` by default.
+            is_handled: True for an exception that the framework handles, and that therefore gets no further try.
+            is_pause: True for an exception that passes through unchanged. The next step of this name continues this one.
+        """
+        watched = None if state is None else self._states.setdefault(id(state), State(state))
+        work = Work(self._task, body, inspect.iscoroutinefunction(body), watched, retry, is_handled, is_pause)
+        span = present(type=type, name=name, agent=agent, to=to, model=model)
+        return self._operation(span, key, arguments, lambda it: FrameworkStep(it, work, self._steps).run())
+
+    def open_step(
+        self, type: SpanType, name: str, *, key: Key | None = None, agent: str | None = None, model: str | None = None
+    ) -> Operation[OpenStep]:
+        span = present(type=type, name=name, agent=agent, model=model)
+        return self._operation(span, key, None, lambda it: OpenStep(it, self._task).begin())
+
+    def approve(
+        self,
+        tool: str,
+        arguments: Any,
+        *,
+        key: Key | None = None,
+        agent: str | None = None,
+        by: Sequence[str] | None = None,
+        timeout: Duration | None = None,
+    ) -> Operation[waits.Decision]:
+        question = {"agent": agent or self.agent, "tool": tool, "arguments": arguments}
+        return self._create(lambda: waits.approve(question, by=by, timeout=timeout, key=key))
+
+    def ask(
+        self, content: Any, *, key: Key | None = None, name: str = "interrupt", timeout: Duration | None = None
+    ) -> Operation[Any]:
+        return self._create(lambda: waits.ask(content, timeout=timeout, name=name, key=key, compare=False))
+
+    @contextlib.contextmanager
+    def scope(self, name: str, key: Key | None = None) -> Iterator[None]:
+        """Gives code of the application that runs outside steps a scope, so that its operations need no keys."""
+        outer = self._place()
+        names = Names(f"{outer._replace(is_managed=True).next_name(name, key)}/", outer.names, True)
+        names.is_vacant = True
+        with entering(outer._replace(names=names)):
+            yield
+
+    def begin_turn(self, log: ConversationLog) -> Operation[int]:
+        """Waits until no other task has a turn in the conversation, and returns the log's length at that time."""
+
+        async def acquire(_: Span) -> int:
+            return await log.begin_turn()
+
+        log.run_id = self.id
+        return self.step(
+            "internal",
+            "turn",
+            acquire if running_loop() else lambda span: block(acquire(span)),
+            retry=_TURN_RETRY,
+            is_handled=lambda error: not isinstance(error, ConversationBusy | ClusterUnreachable | Unavailable),
+        )

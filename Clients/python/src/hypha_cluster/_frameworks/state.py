@@ -1,0 +1,180 @@
+"""Records the changes that tools make to the context object of their run, and repeats them in a replay.
+
+A *change* assigns or deletes a part, or replaces the end of a list. Parallel tools share one baseline, which each outcome
+advances. So the changes apply in the order of the journal, whichever tool has made them.
+
+As for other steps, global objects, clients, objects of libraries and `__transient__` attributes count as external services.
+"""
+
+from __future__ import annotations
+
+import collections
+import copy
+import enum
+import functools
+import inspect
+import sys
+from collections.abc import Iterator
+from types import ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+import pydantic
+
+from .._durable import objects, results
+from .._values import substitute
+from .._version import is_installed
+
+Change = dict[str, Any]
+#: These are compared with a copy, and refilled as a whole.
+_BAGS = (set, collections.deque, bytearray)
+
+
+class _Node(NamedTuple):
+    value: Any
+    #: By key, index or attribute; None for a value that is not opened.
+    parts: dict[Any, _Node] | None = None
+    content: Any = None
+
+
+@functools.lru_cache(maxsize=1)
+def _application_modules(_module_count: int) -> list[dict[str, Any]]:
+    modules = (vars(it) for it in list(sys.modules.values()) if type(it) is ModuleType)
+    return [it for it in modules if it.get("__file__") and not is_installed(it["__file__"])]
+
+
+def _parts(value: Any, package: str) -> dict[Any, Any] | None:
+    kind = type(value)
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, list | tuple):
+        return dict(enumerate(value))
+    if objects.is_opaque(value) or isinstance(value, enum.Enum) or inspect.isroutine(value):
+        return None
+    is_own = not objects.is_of_library(kind) or kind.__module__.partition(".")[0] == package
+    if kind is not SimpleNamespace and not (is_own or results.fields_of(value) is not None):
+        return None
+    attributes = objects.attributes_of(value).items()
+    return {name: it for name, it in attributes if not isinstance(getattr(kind, name, None), functools.cached_property)}
+
+
+def _snapshot(root: Any) -> _Node:
+    skipped = {id(it) for module in _application_modules(len(sys.modules)) for it in list(module.values())}
+    # The application may itself be installed.
+    package = "" if isinstance(root, (SimpleNamespace, *objects.COLLECTIONS)) else type(root).__module__.partition(".")[0]
+    nodes: dict[int, _Node] = {}
+    unopened: list[tuple[dict[Any, _Node], dict[Any, Any]]] = []
+
+    def node(value: Any) -> _Node:
+        if type(value) in results.SCALARS or id(value) in skipped or _is_service(value, root):
+            return _Node(value)
+        if isinstance(value, _BAGS):
+            return _Node(value, content=copy.copy(value))
+        if id(value) not in nodes:
+            if (parts := _parts(value, package)) is None:
+                return _Node(value)
+            nodes[id(value)] = _Node(value, children := dict[Any, _Node]())
+            unopened.append((children, parts))
+        return nodes[id(value)]
+
+    top = node(root)
+    for children, parts in unopened:
+        children.update({key: node(it) for key, it in parts.items()})
+    return top
+
+
+def _is_service(value: Any, root: Any = None) -> bool:
+    return objects.is_client(value) and (value is not root or objects.is_of_library(type(value)))
+
+
+def _is_same(old: Any, new: Any) -> bool:
+    return old is new or (type(old) is type(new) and type(old) in results.SCALARS and old == new)
+
+
+def _differences(before: _Node, after: _Node) -> Iterator[tuple[str, list[Any], Any]]:
+    """Yields an action, a path and a value."""
+    queue, seen = [(before, after, list[Any]())], set()
+    for old, new, path in queue:
+        if id(new.value) in seen:
+            continue
+        seen.add(id(new.value))
+        if old.content != new.content:
+            yield "fill", path, list(new.value)
+        if old.parts is None or new.parts is None:
+            continue
+        kept = [key for key, it in new.parts.items() if key in old.parts and _is_same(old.parts[key].value, it.value)]
+        if isinstance(new.value, list):
+            kept = [index for count, index in enumerate(kept) if count == index]
+            if len(kept) < max(len(old.parts), len(new.parts)):
+                yield "splice", [*path, len(kept)], [it.value for it in new.parts.values()][len(kept) :]
+        else:
+            yield from (("delete", [*path, key], None) for key in old.parts if key not in new.parts)
+            unchanged = set(kept)
+            for key, it in new.parts.items():
+                if key not in unchanged and not _is_service(it.value):
+                    yield "set", [*path, key], it.value
+        queue += [(old.parts[key], new.parts[key], [*path, key]) for key in kept]
+
+
+class State:
+    """The context object of a run. Its user holds the run's lock."""
+
+    def __init__(self, root: Any) -> None:
+        self.root = root
+        self._steps: set[object] = set()
+        self._baseline = _Node(root)
+
+    def watch(self, step: object) -> None:
+        if not self._steps:
+            self._baseline = _snapshot(self.root)
+        self._steps.add(step)
+
+    def unwatch(self, step: object) -> None:
+        self._steps.discard(step)
+
+    def changes(self, *, advance: bool) -> list[Change]:
+        present = _snapshot(self.root)
+        found = [self._encode(*it) for it in _differences(self._baseline, present)]
+        self._baseline = present if advance else self._baseline
+        return found
+
+    def _encode(self, action: str, path: list[Any], value: Any) -> Change:
+        place = ".".join(map(str, [type(self.root).__name__, *(path[:-1] if action == "splice" else path)]))
+        try:
+            plain, metadata = results.encode([path, value], Any)
+            results.decode(substitute(plain, lambda it: it), metadata, Any)
+        except Exception:
+            return {"place": place, "action": "lost"}
+        return {"place": place, "action": action, "data": plain} | metadata
+
+    def restore(self, change: Change) -> bool:
+        """False if the change has no JSON form, or does not fit the object."""
+        try:
+            self._apply(change["action"], *results.decode(change["data"], change, Any))
+        except (LookupError, AttributeError, TypeError, ValueError):
+            return False
+        return True
+
+    def _apply(self, action: str, path: list[Any], value: Any) -> None:
+        target = self.root
+        for key in path if action == "fill" else path[:-1]:
+            target = target[key] if isinstance(target, dict | list | tuple) else getattr(target, key)
+        if action == "fill":
+            target.clear()
+            (target.update if isinstance(target, set) else target.extend)(value)
+        elif action == "splice":
+            target[path[-1] :] = value
+        elif action == "delete":
+            (target if isinstance(target, dict) else vars(target)).pop(path[-1], None)
+        elif isinstance(target, dict):
+            target[path[-1]] = value
+        else:
+            _assign(target, path[-1], value)
+
+
+def _assign(target: Any, name: str, value: Any) -> None:
+    """Validators and setters have run already."""
+    if isinstance(target, pydantic.BaseModel):
+        if name not in type(target).model_fields:
+            return setattr(target, name, value)
+        target.model_fields_set.add(name)
+    return object.__setattr__(target, name, value)

@@ -1,0 +1,348 @@
+"""The layer that the integrations of agent frameworks share. The folder `frameworks` tests it with the real ones."""
+
+import asyncio
+import base64
+import contextlib
+import dataclasses
+import random
+import threading
+import uuid
+
+import httpx
+import pydantic
+import pytest
+from hypha_cluster import Retry, Task, agent, idempotency_key, receive, step, workflow
+from hypha_cluster._durable.interface import Failed
+from hypha_cluster._frameworks import AgentRun, ConversationLog, block, conversations, pack, requires, runs, unpack
+from hypha_cluster.testing import LocalCluster, eventually
+
+from support.durable_engine import Execution, do, fail
+
+IMAGE = random.Random(1).randbytes(6000)
+TWICE = Retry(2, first=0)
+
+
+@pytest.fixture
+def execution(monkeypatch):
+    monkeypatch.setattr(runs, "current_task", object)
+    return Execution()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(tmp_path_factory.mktemp("shared"), size=1) as cluster:
+        yield cluster
+
+
+def tool(run, name, function=lambda: None, **options):
+    return run.step("tool", name, lambda span: function(), **options)
+
+
+async def in_task(function):
+    async def call():
+        return await function()
+
+    return await asyncio.create_task(call())
+
+
+def test_steps_need_no_keys_in_the_tasks_and_threads_of_a_framework(execution):
+    async def body(span):
+        return await asyncio.to_thread(lambda: [idempotency_key(), do("inner", 1).result()])
+
+    async def function():
+        run = AgentRun.begin("a")
+        return [await in_task(lambda: run.step("tool", "pay", body)) for _ in range(2)]
+
+    assert execution.replayed(function) == [[f"task/0/agent:a#1/pay#{count}", 1] for count in (1, 2)]
+
+
+def test_concurrent_runs_keep_their_outcomes_in_any_order(execution):
+    async def serve(customer):
+        return customer, await tool(AgentRun.begin("a", customer), "pay", lambda: customer)
+
+    async def function():
+        return dict(await asyncio.gather(*map(serve, customers)))
+
+    customers = ["ann", "bob"]
+    execution.value(function)
+    customers = ["cy", "bob", "ann"]
+    assert execution.value(function) == {it: it for it in customers} and len(execution.begun) == 3
+    customers = ["ann", "bob", "cy, reworded"]
+    assert "recognized by their input" in execution.bug(function) and len(execution.begun) == 3
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_a_sequential_run_may_change_its_input(execution, is_plain):
+    async def function():
+        return [await tool(AgentRun.begin("a", str(uuid.uuid4())), "pay", random.random) for _ in range(2)]
+
+    execution.replayed((lambda: asyncio.run(function())) if is_plain else function)
+
+
+def test_a_random_name_of_an_agent_is_a_mismatch(execution):
+    async def function():
+        await tool(AgentRun.begin(uuid.uuid4().hex), "pay")
+
+    execution.value(function)
+    assert "has taken the place of" in execution.bug(function) and len(execution.begun) == 1
+
+
+def test_the_id_of_a_tool_call_is_no_random_key(execution):
+    async def function():
+        run = AgentRun.begin("a")
+        for id in ids:
+            await tool(run, "pay", key=id)
+
+    ids = ["call_0123abcd"]
+    execution.value(function)
+    del execution.entries[-1]
+    ids = ["call_4567abcd", *ids]
+    execution.value(function)
+    metadata = execution.latest()["agent:a#1/pay:call_0123abcd#1"]["metadata"]
+    assert (metadata["runs"], metadata["interrupted"]) == (2, 1)
+
+
+def test_a_resumed_run_may_skip_operations(execution):
+    async def function():
+        run = AgentRun.begin("a", resumes=True)
+        return [await tool(run, name) for name in names]
+
+    names = ["first"]
+    execution.value(function)
+    names = ["second"]
+    execution.value(function, version="2")
+
+
+def test_one_retry_continues_all_failed_tools_and_keeps_their_siblings(execution):
+    paid, has_failed = [], threading.Event()
+
+    async def pay(span):
+        await asyncio.to_thread(lambda: has_failed.wait(10) and not threading.Event().wait(0.1) and paid.append(1))
+
+    def notify():
+        has_failed.set()
+        return is_fixed or fail()
+
+    async def function():
+        run = AgentRun.begin("a")
+        operations = [run.step("tool", "pay", pay), *(tool(run, "notify", notify, key=it, retry=TWICE) for it in "ab")]
+        tasks = list(map(asyncio.create_task, operations))
+        try:
+            await asyncio.gather(*tasks)
+        except Exception as error:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            raise RuntimeError("a tool has failed") from error
+        finally:
+            await tool(run, "save")
+
+    is_fixed = False
+    execution.retry(execution.run(function))
+    is_fixed = True
+    execution.value(function)
+    metadata = execution.latest()["agent:a#1/notify:a#1"]["metadata"]
+    assert paid == [1] and metadata["runs"] == 3 and "interrupted" not in metadata
+
+
+def test_a_run_in_the_handler_of_the_application_is_cleanup(execution):
+    async def function():
+        try:
+            await step(fail)
+        finally:
+            await tool(AgentRun.begin("undo"), "refund")
+
+    assert execution.run(function).cleaned_up
+
+
+@pytest.mark.parametrize("status, options, tries", [(429, {}, 2), (400, {}, 1), (500, {"is_handled": bool}, 1)])
+def test_only_a_transient_error_of_a_model_is_tried_again(execution, status, options, tries):
+    def body(span):
+        raise type("Refusal", (Exception,), {"status_code": status})
+
+    assert isinstance(execution.run(lambda: AgentRun.begin("a").step("model", "m", body, retry=TWICE, **options).result()), Failed)
+    assert len(execution.begun) == tries
+
+
+def test_a_paused_step_continues_with_its_inner_outcomes(execution):
+    calls = []
+
+    async def function():
+        run, answers = AgentRun.begin("a"), []
+
+        async def node(span):
+            half = await run.open_step("model", "m")
+            if not half.is_replayed:
+                calls.append(1)
+                await half.finish("reply")
+            return [half.value, answers[0]]
+
+        with contextlib.suppress(IndexError):
+            return await run.step("node", "n", node, is_pause=lambda error: True)
+        answers.append("yes")
+        return await run.step("node", "n", node)
+
+    assert execution.replayed(function) == ["reply", "yes"] and calls == [1]
+    assert "interrupted" not in execution.latest()["agent:a#1/n#1"]["metadata"]
+
+
+class Seat(pydantic.BaseModel):
+    number: int = 0
+
+
+LEDGER = []
+
+
+@dataclasses.dataclass
+class Context:
+    seat: Seat
+    notes: list
+    tags: set
+    extra: dict
+    ledger: list
+
+
+def test_a_replay_restores_the_changes_of_tools_to_their_context(execution):
+    async def function():
+        notes = ["old"]
+        run, context = AgentRun.begin("a"), Context(Seat(), notes, set(), {"gone": 1}, LEDGER)
+
+        async def change(span):
+            context.notes.append(Seat(number=len(notes)))
+            await asyncio.sleep(0.01)
+            context.seat.number += 1
+            context.tags.add(context.seat.number)
+            context.extra.pop("gone", None)
+            context.extra.setdefault(1, []).append(IMAGE)
+            context.ledger.append(1)
+
+        await asyncio.gather(*(run.step("tool", "t", change, key=it, state=context) for it in range(3)))
+        with contextlib.suppress(ConnectionError):
+            await tool(run, "u", lambda: notes.append("failed") or fail(), state=context, is_handled=bool)
+        return context.seat, notes, context.tags, context.extra
+
+    first = execution.value(function)
+    LEDGER.clear()
+    assert execution.value(function) == first and first[0].number == 3 and len(first[1]) == 5 and not LEDGER
+
+
+def test_a_change_that_cannot_be_restored_stops_the_replay(execution):
+    async def function():
+        context = {}
+        await tool(AgentRun.begin("a"), "t", lambda: context.update(user=object()), state=context)
+
+    execution.value(function)
+    assert "`dict.user`, which a replay cannot restore" in execution.bug(function)
+    execution.accept()
+    execution.value(function)
+
+
+FRAMEWORK = """
+import asyncio
+
+async def events(wait):
+    queue = asyncio.Queue()
+    tasks = [asyncio.create_task(wait), asyncio.create_task(keep_alive())]
+    yield await queue.get()
+
+async def keep_alive():
+    await asyncio.sleep(1000)
+"""
+
+
+@pytest.mark.parametrize("path, is_suspended", [("/site-packages/agents/run.py", True), ("/desk/agents.py", False)])
+def test_only_the_idle_tasks_and_timers_of_a_framework_allow_a_suspension(execution, path, is_suspended):
+    exec(compile(FRAMEWORK, path, "exec"), module := {"__name__": "agents"})
+    verdicts = []
+
+    async def function():
+        async for _ in module["events"](receive()):
+            pass
+
+    execution.run(function, when_waiting=lambda run: (verdicts.append(run.suspend()), run.evict()))
+    assert verdicts == [is_suspended]
+
+
+def test_base64_becomes_bytes_and_returns_unchanged():
+    text = base64.b64encode(IMAGE).decode()
+    images = [text, f"data:image/png;base64,{text}", base64.urlsafe_b64encode(IMAGE).decode()]
+    others = [text + "AB==", text + "-_-_", "é" * 5000, "AAAA", {"$base64": "a"}]
+    assert [it["$base64"] for it in pack(images)] == [IMAGE] * 3 and pack(others) == others
+    assert unpack(pack(images + others)) == images + others
+
+
+def test_a_missing_framework_names_its_extra():
+    with pytest.raises(ImportError, match=r"pip install 'hypha-cluster\[pydantic-ai\]'"), requires("pydantic-ai"):
+        __import__("no_such_framework")
+
+
+def test_a_log_is_appended_once_and_its_cache_notices_a_deletion(cluster):
+    log, other = ConversationLog("a", cluster.client), ConversationLog("a/log", cluster.client)
+    values = [*range(6), base64.b64encode(IMAGE).decode(), "a b" * 100_000]
+    block(other.append("other"))
+    assert [block(log.append(it, str(id))) for id, it in [*enumerate(values), (0, "again")]] == [*range(1, 9), 1]
+    assert block(log.read()) == values and block(log.read(2)) == [0, 1]
+    stale = dict(conversations._cache)
+    block(log.replace(["summary"]))
+    assert block(log.read()) == ["summary"] and len(list(cluster.client.list_context(namespace=log.namespace))) == 1
+    cluster.client.delete_conversation("a")
+    block(log.append("new", "0"))
+    conversations._cache.update(stale)
+    assert block(log.read()) == ["new"] and block(other.read()) == ["other"]
+
+
+@pytest.mark.parametrize("conversation", [None, "queued"])
+def test_turns_do_not_interleave(cluster, conversation):
+    @workflow(name=f"turn-{conversation}")
+    async def turn(number: int, task):
+        run, log = AgentRun.begin("a"), ConversationLog(task.conversation_id or "locked")
+        history = await log.read(await run.begin_turn(log))
+        if number < 2:
+            await run.approve("pay", {})
+        await tool(run, "save", lambda: log.append(number, idempotency_key()))
+        await log.end_turn()
+        return history
+
+    cluster.serve(turn)
+    client = cluster.client
+    cancelled = client.start(turn, 0, conversation=conversation)
+    cluster.wait_for_approval(cancelled.id)
+    client.cancel(cancelled.id)
+    approval = cluster.wait_for_approval(client.start(turn, 1, conversation=conversation).id)
+    last = client.start(turn, 2, conversation=conversation)
+    if conversation:
+        assert len(list(client.executions(conversation=conversation))) == 3 and last.concurrency_key == conversation
+    else:
+        eventually(lambda: any(it.error and "unfinished turn" in it.error.message for it in client.steps(last.id)), "it waits")
+    client.approve(approval)
+    assert client.result(last.id, timeout=30) == [1]
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_model_steps_are_counted_once_and_store_prompts_only_on_request(cluster, is_recorded):
+    prompt = [{"role": "user", "content": "a secret"}]
+
+    @agent(name=f"chat-{is_recorded}", durable=True, record_prompts=is_recorded)
+    def chat(_, task: Task):
+        def through_gateway(span):
+            options = task.model_options()
+            usage = httpx.post(f"{options['base_url']}/chat/completions", json={"model": "m", "messages": prompt},
+                               headers={"Authorization": f"Bearer {options['api_key']}"}, trust_env=False).json()["usage"]
+            span.usage("m", usage["prompt_tokens"], usage["completion_tokens"])
+            span.record(prompt, "hello")
+
+        run = AgentRun.begin("a", prompt)
+        run.step("model", "direct", lambda span: span.usage("m", 1000, 1), arguments=prompt).result()
+        run.step("model", "gateway", through_gateway).result()
+        task.chat(prompt)
+
+    cluster.stub_model("hello")
+    cluster.serve(chat)
+    cluster.crash(after="gateway")
+    client = cluster.client
+    client.execute(chat, None, id=chat.name)
+    steps = list(client.paginate(f"/api/tasks/{chat.name}:run/steps"))
+    spans = [it["metadata"]["span"] for it in steps if it["kind"] == "step"]
+    assert str(steps).count("a secret") == 2 * is_recorded and [it.get("direct") for it in spans] == [True, None, None]
+    total = sum(it["prompt_tokens"] for it in spans)
+    eventually(lambda: (it := client.execution(chat.name).token_usage) and it.prompt_tokens == total, "all calls are counted")
