@@ -84,6 +84,7 @@ nav:
       - Workers and models:
           - guides/python.md
           - guides/run.md
+          - guides/workers.md
           - guides/models.md
       - Other languages and protocols:
           - guides/javascript.md

@@ -112,6 +112,13 @@ def test_systemd_accepts_the_unit_and_rates_it_as_sandboxed(installed, tmp_path)
     assert float(exposure[1]) <= 1.5
 
 
+def test_systemd_accepts_the_unit_for_workers(tmp_path):
+    unit = tmp_path / "hypha-run.service"
+    unit.write_text((ROOT / "Packaging" / unit.name).read_text().replace("/opt/hypha/bin/hypha", hypha_binary()))
+    checked = run("systemd-analyze", "verify", "--man=no", unit)
+    assert checked.returncode == 0 and "hypha" not in checked.stderr, checked.stderr
+
+
 @pytest.mark.soak
 def test_the_packaged_config_file_is_valid(installed):
     text = (installed / "etc/hypha/hypha.conf").read_text()
