@@ -98,6 +98,7 @@ def test_one_side_of_a_partition_wins_and_a_strict_journal_has_one_side(hosts, m
             return [(found["name"], found.get("value"), "superseded" in found) for found in holder.steps()] == expected
 
         poll(has_merged, 60, "the longer line wins")
+        assert [found["code"] for found in holder.view().get("warnings", [])] == ([] if holder is strict else ["double_execution"])
 
     def conflicts():
         reports = [event["data"] for event in cluster[1].get("/api/events/topic/hypha.cluster").json() if event["type"] == "cluster.healed"]
@@ -138,6 +139,7 @@ def test_the_steps_of_a_result_outrank_a_restart_on_another_side(world):
     world.heal()
     settle(nodes)
     assert [(found["name"], "superseded" in found) for found in rival.steps()] == [("pay", False), ("ship", False), ("again", True)]
+    assert [found["code"] for found in call(cyd, "GET", f"/api/executions/{holder.execution}")["warnings"]] == ["double_execution"]
     page = call(cyd, "GET", f"/api/tasks/{holder.id}/journal")
     assert [entry["name"] for entry in page["entries"]] == ["pay", "ship"] and page["partial"]
     child = f"/api/executions/{page['entries'][1]['execution_id']}"

@@ -191,6 +191,17 @@ class Cleanup(_Model):
     error: Failure | None = None
 
 
+class WorkWarning(_Model):
+    """A sign that work may have had an effect that its result does not show, such as a second payment."""
+
+    #: `repeated_step`, `repeated_attempt`, `abandoned_step`, `double_execution` or `child`.
+    code: str
+    message: str
+    task_id: str | None = None
+    step: str | None = None
+    execution_id: str | None = None
+
+
 class Step(_Model):
     """An operation in the journal of a task."""
 
@@ -208,6 +219,15 @@ class Step(_Model):
     recorded_at: datetime
     #: It ran on the losing side of a partition.
     superseded: bool = False
+    #: The run of the function that has recorded it; 0 if a fork has copied it.
+    run: int = 1
+    #: A later run has begun, which reuses its outcome.
+    replayed: bool = False
+    tries: int = 1
+    token_usage: TokenUsage | None = None
+    #: In dollars.
+    cost: float | None = None
+    warning: WorkWarning | None = None
 
 
 class TaskInfo(_Model):
@@ -226,6 +246,11 @@ class TaskInfo(_Model):
     #: The question that its agent waits on.
     question: Any
     attempts: list[Attempt]
+    conversation_id: str | None = None
+    token_usage: TokenUsage | None = None
+    #: In dollars, with that of its descendants.
+    cost: float | None = None
+    warnings: list[WorkWarning] = Field(default_factory=list)
     concurrency_key: str | None = None
     #: The task or execution that holds the key for which it waits.
     key_holder_id: str | None = None
@@ -244,10 +269,12 @@ class Wait(_Model):
 
 
 class Execution(_Model):
-    """One run of a workflow. In a list it lacks `input`, `waiting` and `token_usage`."""
+    """One run of a workflow. In a list it lacks `input` and `waiting`."""
 
     id: str
     workflow: str
+    #: For a run or a call of one agent, that agent. Otherwise the workflow.
+    name: str = ""
     status: ExecutionStatus
     input: Any = None
     output: Any
@@ -261,7 +288,11 @@ class Execution(_Model):
     labels: dict[str, str] = Field(default_factory=dict)
     started_at: datetime
     completed_at: datetime | None
+    conversation_id: str | None = None
     token_usage: TokenUsage | None = None
+    #: In dollars, with that of its descendants.
+    cost: float | None = None
+    warnings: list[WorkWarning] = Field(default_factory=list)
     waiting: list[Wait] = Field(default_factory=list)
 
     @property

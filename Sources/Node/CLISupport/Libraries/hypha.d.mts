@@ -116,7 +116,7 @@ export class Client {
   start(
     workflow: string,
     input?: unknown,
-    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number; concurrencyKey?: string },
+    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number; concurrencyKey?: string; conversationId?: string },
   ): Promise<Execution>;
   /** Waits for the output of an execution. Rejects with `ExecutionFailed`, or with a `TimeoutError` while the execution continues. */
   result<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<Out>;
@@ -361,6 +361,10 @@ export interface TaskInfo<Out = unknown> {
   result: Out | null;
   result_parts?: Part[];
   concurrency_key?: string;
+  conversation_id?: string;
+  /** In dollars, with that of its descendants. */
+  cost?: number;
+  warnings?: WorkWarning[];
   /** Why its last attempt has failed. */
   reason: string | null;
   failure?: Failure;
@@ -373,15 +377,30 @@ export interface TaskInfo<Out = unknown> {
 export interface Execution {
   id: string;
   workflow: string;
+  /** For a run of one agent, that agent. Otherwise the workflow. */
+  name: string;
   status: "running" | "paused" | "completed" | "failed" | "cancelled";
   /** It may hold references to moved values, which `result` loads. */
   output: unknown;
   concurrency_key?: string;
+  conversation_id?: string;
+  /** In dollars, with that of its descendants. */
+  cost?: number;
+  warnings?: WorkWarning[];
   error: { message: string } | null;
   /** Why it has failed, was cancelled, or has paused on a bug. */
   failure?: Failure;
   started_at: string;
   completed_at: string | null;
+}
+
+/** A sign that work may have had an effect that its result does not show, such as a second payment. */
+export interface WorkWarning {
+  code: "repeated_step" | "repeated_attempt" | "abandoned_step" | "double_execution" | "child";
+  message: string;
+  task_id?: string;
+  step?: string;
+  execution_id?: string;
 }
 
 export interface Failure {

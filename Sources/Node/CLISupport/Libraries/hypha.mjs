@@ -776,8 +776,9 @@ export class Client {
     }
   }
 
-  async start(workflow, input, { id = newId(), labels, timeoutMs, concurrencyKey } = {}) {
-    const body = { id, input: await this.store(input), labels, timeout_ms: timeoutMs, concurrency_key: concurrencyKey };
+  async start(workflow, input, { id = newId(), labels, timeoutMs, concurrencyKey, conversationId } = {}) {
+    const settings = { timeout_ms: timeoutMs, concurrency_key: concurrencyKey, conversation_id: conversationId };
+    const body = { id, input: await this.store(input), labels, ...settings };
     return this.#transport.post(`/api/workflows/${segment(workflow)}/execute`, body, { params: { wait_ms: 0 } });
   }
 

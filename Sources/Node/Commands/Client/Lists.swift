@@ -23,8 +23,10 @@ extension ClientOptions {
     /// - Parameters:
     ///   - noun: the singular name of an item, for the line below the table: `task`.
     ///   - limit: the maximum number of items.
+    ///   - row: prepares an item for the table.
     func list(
-        _ path: Client.Path, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false, _ columns: Columns
+        _ path: Client.Path, _ noun: String, limit: Int = 1_000_000, isOldestFirst: Bool = false,
+        row: (JSONValue) -> JSONValue = { $0 }, _ columns: Columns
     ) async throws {
         let (items, hasMore) = try await client.items(path, limit: limit, isOldestFirst: isOldestFirst)
         if json {
@@ -33,7 +35,8 @@ extension ClientOptions {
             printOutput("no \(noun)s\n")
         } else {
             let more = hasMore ? "; use --limit COUNT to see more" : ""
-            printOutput(tableText(items, columns) + "\(items.count) \(noun)\(items.count == 1 ? "" : "s")\(more)\n")
+            let table = tableText(items.map(row), columns)
+            printOutput(table + "\(items.count) \(noun)\(items.count == 1 ? "" : "s")\(more)\n")
         }
     }
 

@@ -10,13 +10,16 @@ struct TasksCommand: AsyncCommand {
     var skill: String?
     var description: String?
     var key: String?
+    var conversation: String?
+    var showsSteps = false
+    var showsPrompts = false
     var limit = 100
 
     static let page = HelpPage(
         name: "tasks", summary: "List tasks, newest first, show one, or post one.",
         modes: [
-            "[--status] [--skill] [--agent] [--concurrency-key] [--limit]", "TASK",
-            "--post --agent [--skill] [--concurrency-key]",
+            "[--status] [--skill] [--agent] [--conversation] [--concurrency-key] [--limit]", "TASK",
+            "TASK --steps [--prompts]", "--post --agent [--skill] [--concurrency-key]",
         ],
         examples: [
             ("tasks --status claimed", "list the tasks in progress"),
@@ -32,11 +35,15 @@ struct TasksCommand: AsyncCommand {
             .value(
                 "concurrency-key", "KEY", \.key, "Only tasks queued on this key; with --post, the task's key",
                 variable: false, Read.text),
+            .value("conversation", "ID", \.conversation, "Only this conversation's turns", variable: false, Read.text),
+            .toggle("steps", \.showsSteps, "Show the task's recorded steps", variable: false),
+            .toggle("prompts", \.showsPrompts, "Also show the recorded prompts and responses", variable: false),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
+        if showsSteps { return try await showSteps() }
         if !task.isEmpty { return try await options.show("/api/tasks/\(task)") }
         if let description {
             let skills = JSONValue.texts(skill.map { [$0] } ?? [])
@@ -47,14 +54,21 @@ struct TasksCommand: AsyncCommand {
             return try await options.post("/api/tasks", body)
         }
         let path = Client.Path("/api/tasks").query([
-            "status": status, "skill": skill, "agent_id": agent, "concurrency_key": key,
+            "status": status, "skill": skill, "agent_id": agent, "conversation_id": conversation,
+            "concurrency_key": key,
         ])
         try await options.list(
-            path, "task", limit: limit,
+            path, "task", limit: limit, row: workRow,
             [
                 "TASK": "id", "STATUS": "status", "FROM": "created_by", "ASSIGNED TO": "assigned_to",
-                "UPDATED": "updated_at",
-                "DESCRIPTION": "description",
+                "UPDATED": "updated_at", "USD": "cost", "DESCRIPTION": "description",
             ])
+    }
+
+    private func showSteps() async throws {
+        let text = try await options.stepsText(of: task, showsPrompts: showsPrompts)
+        guard !options.json else { return printOutput(text) }
+        let totals = totalsLines(of: try await options.client.request(.get, "/api/tasks/\(task)"))
+        printOutput((text.isEmpty ? "no recorded steps\n" : text) + totals.map { printable($0) + "\n" }.joined())
     }
 }

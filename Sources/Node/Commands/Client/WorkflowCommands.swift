@@ -84,6 +84,8 @@ struct ExecutionCommand: AsyncCommand {
     var workflow: String?
     var worker: String?
     var status: String?
+    var conversation: String?
+    var showsPrompts = false
     var step = ""
     var rejects = false
     var agent: String?
@@ -92,7 +94,8 @@ struct ExecutionCommand: AsyncCommand {
     static let page = HelpPage(
         name: "execution", summary: "List workflow executions, newest first, or show or approve one.",
         modes: [
-            "[--workflow] [--by] [--status] [--limit]", "EXECUTION", "EXECUTION --approve [--reject] [--agent]",
+            "[--workflow] [--by] [--conversation] [--status] [--limit]", "EXECUTION [--prompts]",
+            "EXECUTION --approve [--reject] [--agent]",
         ],
         examples: [
             ("execution --status running", "list running executions"),
@@ -105,6 +108,8 @@ struct ExecutionCommand: AsyncCommand {
             .value("workflow", "NAME", \.workflow, "Only executions of this workflow", variable: false, Read.text),
             .value("by", "AGENT", \.worker, "Only executions with a step of this agent", variable: false, Read.text),
             .value("status", "STATUS", \.status, "Only executions with this status", variable: false, Read.text),
+            .value("conversation", "ID", \.conversation, "Only this conversation's turns", variable: false, Read.text),
+            .toggle("prompts", \.showsPrompts, "Also show the recorded prompts and responses", variable: false),
             .value("approve", "STEP", \.step, "Approve this step", variable: false, Read.text),
             .toggle("reject", \.rejects, "With --approve: reject the step instead", variable: false),
             .value("agent", "NAME", \.agent, "The agent that approves or rejects", Read.text),
@@ -113,15 +118,18 @@ struct ExecutionCommand: AsyncCommand {
     }
 
     func execute() async throws {
+        guard !showsPrompts || !options.json else {
+            throw Problem("--prompts excludes --json; use hypha tasks TASK --steps --json")
+        }
         guard !id.isEmpty else {
             let path = Client.Path("/api/executions").query([
-                "workflow": workflow, "agent_id": worker, "status": status,
+                "workflow": workflow, "agent_id": worker, "conversation_id": conversation, "status": status,
             ])
             return try await options.list(
-                path, "execution", limit: limit,
+                path, "execution", limit: limit, row: workRow,
                 [
-                    "EXECUTION": "id", "WORKFLOW": "workflow", "STATUS": "status", "STARTED": "started_at",
-                    "MS": "duration_ms", "ERROR": "error.message",
+                    "EXECUTION": "id", "NAME": "name", "STATUS": "status", "STARTED": "started_at",
+                    "MS": "duration_ms", "USD": "cost", "ERROR": "error.message",
                 ])
         }
         let (client, path) = (options.client, "/api/executions/\(id)" as Client.Path)
@@ -132,19 +140,13 @@ struct ExecutionCommand: AsyncCommand {
         let run = try await client.request(.get, path)
         await Self.show(run, options)
         guard !options.json else { return }
-        for step in run["steps"]?.elements ?? [] where step["started_at"]?.string != nil && step["elements"] == nil {
-            if let task = step["task_id"]?.string { printOutput(try await Self.operations(of: task, client)) }
+        for step in run["steps"]?.elements ?? [] where step["agent_id"]?.string != nil && step["elements"] == nil {
+            guard let task = step["task_id"]?.string else { continue }
+            // A fork has no task for a result that it has copied.
+            guard step["started_at"]?.string != nil || step["status"]?.string != "completed" else { continue }
+            let text = try await options.stepsText(of: task, showsPrompts: showsPrompts)
+            if !text.isEmpty { printOutput("\n\(printable(task))\n" + text) }
         }
-    }
-
-    /// A table of the operations in a task's journal; empty if there are none.
-    private static func operations(of task: String, _ client: Client) async throws -> String {
-        let all = try await client.items("/api/tasks/\(task)/steps").items.filter { $0["superseded"] != .bool(true) }
-        guard !all.isEmpty else { return "" }
-        let columns: Columns = [
-            "OPERATION": "name", "KIND": "kind", "STATUS": "status", "ARGUMENTS": "preview", "ERROR": "error.message",
-        ]
-        return "\n\(printable(task))\n" + tableText(all, columns)
     }
 
     /// The exception that has failed or paused an execution, with its traceback.
@@ -188,10 +190,11 @@ struct ExecutionCommand: AsyncCommand {
             table.add([cell(step["id"]), cell(step["status"]), cell(step["agent_id"]), taken, bar])
         }
         let why = run["waiting"]?.elements ?? []
-        let lines = why.map { "\($0["step"]?.plain ?? ""): \($0["why"]?.plain ?? "")" } + failure(of: run)
+        let waits = why.map { "\($0["step"]?.plain ?? ""): \($0["why"]?.plain ?? "")" }
+        let lines = totalsLines(of: run) + waits + failure(of: run)
         let end = run["error"]?["message"]?.string ?? (run["output"] ?? .null).plain
         return printable(
-            "\(run["workflow"]?.plain ?? "") \(run["id"]?.plain ?? "") is \(run["status"]?.plain ?? "")")
+            "\(run["name"]?.plain ?? "") \(run["id"]?.plain ?? "") is \(cell(workRow(run)["status"]))")
             + "\n" + table.text + lines.map { printable($0) + "\n" }.joined()
             + (run["completed_at"]?.string == nil ? "" : printable(end) + "\n")
     }

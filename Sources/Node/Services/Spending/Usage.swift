@@ -13,6 +13,15 @@ package struct ReportedCall: Equatable, JSONRecord {
 
     package init() {}
 
+    /// The call that an object describes among other fields; nil if it has no valid token counts.
+    package init?(within object: JSONValue) {
+        func count(_ key: String) -> Int? { object[key]?.wholeNumber.flatMap { TokenUsage.range ~= $0 ? $0 : nil } }
+        guard let prompt = count("prompt_tokens") else { return nil }
+        tokens = TokenUsage(promptTokens: prompt, completionTokens: count("completion_tokens") ?? 0)
+        (tokens.cachedTokens, tokens.cacheWriteTokens) = (count("cached_tokens") ?? 0, count("cache_write_tokens") ?? 0)
+        if let name = object["model"]?.string, (1...Name.maximumBytes).contains(name.utf8.count) { model = Name(name) }
+    }
+
     /// The call with its cost at the current price.
     package func priced(_ tx: borrowing Transaction) throws(NodeError) -> Usage {
         Usage(model: model, tokens, price: try Price.of(model, tx))
@@ -61,6 +70,11 @@ package struct Usage: Equatable, JSONRecord {
         if let cost = b.cost { sum.cost = (a.cost ?? 0) + cost }
         return sum
     }
+}
+
+extension [Usage] {
+    /// Nil for no calls.
+    package var total: Usage? { first.map { dropFirst().reduce($0, +) } }
 }
 
 /// The sum of the tokens of model calls, as responses show it.

@@ -58,6 +58,7 @@ struct TaskDecider: Sendable {
     static let maximumLosses = 10
     static let executionWasCancelled = "its execution was cancelled", timedOut = "timeout"
     private static let deadlineHasPassed = "its deadline has passed"
+    static func leaseHasEnded(of agent: Name) -> String { "the lease of \(agent.shown) has ended" }
 
     var state: TaskState
     let cluster: ClusterView
@@ -489,7 +490,7 @@ struct TaskDecider: Sendable {
             } else if claimed.hasHeartbeats || state.cancellation != nil {
                 lose(claimed, "\(claimed.agent.shown) has stopped sending heartbeats", into: &effects)
             } else {
-                end(claimed, "the lease of \(claimed.agent.shown) has ended", code: .timeout, into: &effects)
+                end(claimed, Self.leaseHasEnded(of: claimed.agent), code: .timeout, into: &effects)
             }
             // With `retry_ms` 0 the pause ends at the same moment, for which no second timer is set.
             if state.status == .waiting, state.dueMs == moment { reopen("its pause is over", into: &effects) }

@@ -155,10 +155,18 @@ package struct TaskRecord: Equatable, Sendable {
         !returned.isEmpty && claim.seat.flatMap { returned["\($0.node)/\(claim.node)"] } == claim.firstToken
     }
 
+    var hasEndedAttempts: Bool { !endedAttempts.isEmpty }
+
     package var hasUsage: Bool { !usage.isEmpty }
 
+    /// All model calls, in a fixed order. A suspended task may have some although it has no `attempts`.
+    package var modelCalls: [Usage] { usage.sorted { $0.key < $1.key }.flatMap(\.value) }
+
     /// Whether the claim with this first token has model calls. An attempt also shows those of suspended claims.
-    func hasUsage(under token: FencingToken) -> Bool { usage.keys.contains { $0.hasPrefix("\(token.rawValue)/") } }
+    /// The direct calls of steps are left out, because no report repeats them.
+    func hasUsage(under token: FencingToken) -> Bool {
+        usage.keys.contains { $0.hasPrefix("\(token.rawValue)/") && !$0.hasSuffix(TaskField.directSuffix) }
+    }
 
     /// The model calls of the finished attempts, and of the children that restarts have deleted.
     package var finishedUsage: [(agent: Name, usage: Usage, atMs: UInt64)] {

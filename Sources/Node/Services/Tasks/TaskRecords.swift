@@ -25,6 +25,8 @@ enum TaskField {
     /// The model calls that gateways or agents have reported, by `<first token of the attempt>/<log>[/<move>]`.
     /// See also `InheritedUsage`.
     static let usage = Table(.task, "usage", [Usage].jsonType)
+    /// Ends the keys in `usage` of the calls that steps of the journal have reported.
+    static let directSuffix = "/direct"
     /// The result that each node has accepted, by `<node>[/<log>]`.
     static let results = Table(.task, "done", TaskResult.jsonType)
     /// By `JournalCommit.ID`.

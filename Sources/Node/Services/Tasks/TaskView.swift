@@ -17,6 +17,7 @@ package struct TaskView: JSONView {
     private let attempts: [Attempt]
     private var status: TaskState.Status
     private var detailsError: String?
+    private var totals = WorkTotals()
 
     private struct Attempt: JSONView {
         let attempt: TaskAttempt, cost: Double?
@@ -54,7 +55,7 @@ package struct TaskView: JSONView {
         .computed("execution_id", \.state.offer?.execution, .optional(.anyName), "For a step.").omittingNull,
         .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
         .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
-        .computed("attempts", \.attempts, .list(of: .record)),
+        .computed("attempts", \.attempts, .list(of: .record)), .inline(computed: \.totals),
         .computed("retries", \.state.record.round, .count, "How often it was retried on request.").omitting(json: "0"),
         .computed(
             "attempt", { $0.result?.attempt ?? $0.state.attempts }, .integer, "The last attempt; 0 before the first."),
@@ -96,6 +97,14 @@ package struct TaskView: JSONView {
 
     private var reason: String? {
         state.status == .cancelled && state.record.failure == nil ? "its execution no longer needs it" : ending?.reason
+    }
+
+    /// Only reads have totals, because a worker's reports would get slower with each of its calls.
+    func withTotals(_ source: (any WorkSource)?, _ tx: borrowing Transaction) -> TaskView {
+        var view = self
+        view.totals = WorkTotals(usage: state.record.modelCalls.total, warnings: state.record.warnings(of: state.id))
+        if let source { view.totals.add(source.totals(ofCallsOf: state.id, tx)) }
+        return view
     }
 
     /// Shows the summary of a task whose details cannot be read.

@@ -27,7 +27,7 @@ extension Tasks {
     mutating func show(_ query: Read, _ tx: borrowing Transaction) throws(NodeError) -> Response<TaskView> {
         try check([.read], query.task, tx)
         let state = try state(of: query.task, tx)
-        let view = view(of: state, tx)
+        let view = view(of: state, tx).withTotals(source, tx)
         guard query.waitMs > 0, !state.needsAttention(at: tx.nowMs) else { return .ok(view) }
         return .wait(for: Self.attention(query.task), ms: query.waitMs, else: .ok(view))
     }

@@ -78,30 +78,53 @@ extension Tasks {
         var (isFirst, workflow) = (false, Name?.none)
         if let worker, try MovedDetails(of: worker.address.document, tx) != nil {
             workflow = worker.workflow
-            try Self.record(call.usage, at: worker.address, worker.token, &tx)
+            try Self.record([call.usage], at: worker.address, worker.token, &tx)
         } else if let task = call.task, let state = try find(task, tx),
             worker == nil || worker?.incarnation == state.incarnation
         {
             (isFirst, workflow) = (state.offer?.isWithoutUsage ?? false, state.offer?.listedWorkflow)
             let token = worker?.token ?? state.result?.token ?? state.highest?.firstToken ?? .lowest
-            try Self.record(call.usage, at: state.address, token, &tx)
+            try Self.record([call.usage], at: state.address, token, &tx)
         }
         try Spending.count([call.usage], by: call.agent ?? "", in: workflow, isFirst: isFirst, &tx)
     }
 
-    /// Adds a call to this node's list for an attempt. After a move it begins a new list, which would otherwise replace
+    /// Counts the calls of a commit's steps that have bypassed the gateway, so that a crash of the worker loses none.
+    /// `state` is from before the commit, which stands even if they cannot be counted.
+    static func countDirectCalls(
+        in entries: [JournalEntry], of state: TaskState, under claim: TaskClaim, _ tx: inout Transaction
+    ) {
+        let calls = entries.compactMap { entry -> ReportedCall? in
+            guard let span = entry.span, span["direct"] == .bool(true), entry.status == .completed || entry.isFailedTry,
+                state.record.line.operations[entry.name]?.entry.status ?? .open == .open
+            else { return nil }
+            return ReportedCall(within: span)
+        }
+        guard !calls.isEmpty else { return }
+        do throws(NodeError) {
+            let usage = try calls.map { (call) throws(NodeError) in try call.priced(tx) }
+            try record(usage, at: state.address, claim.firstToken, isDirect: true, &tx)
+            let isFirst = state.offer?.isWithoutUsage ?? false
+            try Spending.count(usage, by: claim.agent, in: state.offer?.listedWorkflow, isFirst: isFirst, &tx)
+        } catch {
+            tx.report(error, while: "counting the model calls of task \(state.id.shown)")
+        }
+    }
+
+    /// Adds calls to this node's list for an attempt. After a move it begins a new list, which would otherwise replace
     /// the one on the disk.
     static func record(
-        _ usage: Usage, at address: TaskAddress, _ token: FencingToken, replacing source: String? = nil,
-        _ tx: inout Transaction
+        _ added: [Usage], at address: TaskAddress, _ token: FencingToken, replacing source: String? = nil,
+        isDirect: Bool = false, _ tx: inout Transaction
     ) throws(NodeError) {
-        let suffix = try MovedDetails(of: address.document, tx).map { "/\($0.lastWrite)" } ?? ""
+        var suffix = try MovedDetails(of: address.document, tx).map { "/\($0.lastWrite)" } ?? ""
+        if isDirect { suffix += TaskField.directSuffix }
         let field = Stored(address.kind, address.prefix + usageField(token, tx).name + suffix, [Usage].jsonType)
         var calls = try field.value(of: address.key, tx) ?? []
+        let room = max(0, ReportedCall.maximumCount - calls.count)
+        calls += added.prefix(room)
         // Beyond the limit, a call is added to an earlier one, so that the totals stay right.
-        if calls.count < ReportedCall.maximumCount {
-            calls.append(usage)
-        } else {
+        for usage in added.dropFirst(room) {
             let at = calls.lastIndex { $0.model == usage.model } ?? calls.count - 1
             calls[at] = calls[at] + usage
         }

@@ -109,7 +109,9 @@ package struct Tasks: Service {
         let stoppedAt = tasks.count < found.count ? tasks.last.flatMap { all[$0]?.created } : nil
         return try query.page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
             task -> TaskView? in
-            do throws(NodeError) { return try TaskCache.read(task, tx).map { TaskView($0, tx) } } catch {
+            do throws(NodeError) {
+                return try TaskCache.read(task, tx).map { TaskView($0, tx).withTotals(source, tx) }
+            } catch {
                 guard error.code == .unavailable, error != .blobIsSlow, let entry = all[task] else { throw error }
                 return TaskView(task, entry, withoutDetails: error, tx)
             }

@@ -76,6 +76,12 @@ package protocol WorkSource: Sendable {
     /// Refuses to retry a posted task if any of its descendants cannot be retried.
     func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
 
+    /// The totals of a child and its descendants. It reads none of them.
+    func totals(ofChild child: Name, _ tx: borrowing Transaction) -> WorkTotals
+
+    /// The same for all children of a task.
+    func totals(ofCallsOf task: Name, _ tx: borrowing Transaction) -> WorkTotals
+
     /// Whether any child of a posted task is still kept.
     func hasChildren(_ task: Name) -> Bool
 

@@ -261,6 +261,12 @@ struct Execution: Sendable {
 
     // MARK: - The whole execution
 
+    /// The agent of its only step.
+    var soleAgent: Name? { workflow.steps.count == 1 ? workflow.steps[0].agentName : nil }
+
+    /// Its name for people. A run of one agent has no workflow of its own, and a call has that of its caller.
+    var title: Name { (terms.workflow == Workflows.unnamed || terms.call != nil ? soleAgent : nil) ?? terms.workflow }
+
     /// The first request to cancel it. The state `failed` means that its deadline has passed instead.
     var cancellation: ExecutionWish? { wishes.values.filter(\.state.isFinal).min { $0.stamp < $1.stamp } }
 
@@ -423,8 +429,6 @@ struct Execution: Sendable {
 
     /// The model calls of all attempts at a part.
     func usage(_ part: String) -> [Usage] { hasUsage ? task(part)?.attempts.flatMap(\.usage) ?? [] : [] }
-
-    var usages: [Usage] { hasUsage ? tasks.keys.sorted().flatMap(usage) : [] }
 
     /// The agent that has done a part, or held it last.
     func agent(_ part: String) -> Name? { result(part)?.agent ?? task(part)?.decision?.agent }

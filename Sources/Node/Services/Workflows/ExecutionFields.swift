@@ -95,6 +95,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var timeoutMs: UInt64?
     var labels: [String: String] = [:]
     var concurrencyKey: Name?
+    var conversation: Name?
     /// The span of the caller, or of the parent's step.
     var trace: TraceContext?
     /// The execution from which it was forked.
@@ -163,6 +164,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .record), .flag("posted", \.isForPostedTask),
         .field("priority", \.priority, .integer(-100...100)).omitting(json: "0"),
         .field("labels", \.labels, .labels).omitting(json: "{}"), .concurrencyKey(\.concurrencyKey),
+        .ifSet("conversation_id", \.conversation, .anyName),
     ]
 }
 

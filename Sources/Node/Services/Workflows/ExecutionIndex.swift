@@ -76,6 +76,7 @@ struct ExecutionIndex: Sendable {
         let createdMs: UInt64, endMs: UInt64
         fileprivate let profile: Box<ExecutionSummary.Profile>
         private let child: Box<ExecutionSummary.Child>?
+        private let boxedConversation: Box<Name>?
         let labels: [String: String]
         let outcomes: [(key: Name, value: Outcomes)]
         /// The size of its document in memory.
@@ -93,6 +94,7 @@ struct ExecutionIndex: Sendable {
             (isAwaited, isResumable) = (activity.isAwaited, activity.isResumable)
             (createdMs, endMs, status, hasUsage) = (summary.createdMs, summary.endMs, summary.status, summary.hasUsage)
             (labels, outcomes, child) = (summary.labels, summary.outcomes, summary.child.map(Box.init))
+            boxedConversation = summary.conversation.map(Box.init)
         }
 
         var workflow: Name { profile.value.workflow }
@@ -104,6 +106,8 @@ struct ExecutionIndex: Sendable {
         var isOrphan: Bool { child?.value.isOrphan == true }
         var isForPostedTask: Bool { child?.value.isForPostedTask == true }
         var usage: Usage? { child?.value.usage }
+        var hasWarnings: Bool { child?.value.hasWarnings == true }
+        var conversation: Name? { boxedConversation?.value }
 
         /// Whether it must be kept, and counts toward the limits for running executions.
         var isInUse: Bool { !status.isFinal || isAwaited }

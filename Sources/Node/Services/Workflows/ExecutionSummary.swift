@@ -42,10 +42,12 @@ struct ExecutionSummary: JSONRecord {
         var isForPostedTask = false
         /// For a call or a finished child: the sum of its model calls, if there are any.
         var usage: Usage?
+        /// False while it runs.
+        var hasWarnings = false
 
         static let fields: [JSONField<Self>] = [
             .inline(\.parent), .ifSet("ending", \.ending, .record), .flag("orphan", \.isOrphan),
-            .ifSet("usage", \.usage, .record), .flag("posted", \.isForPostedTask),
+            .ifSet("usage", \.usage, .record), .flag("posted", \.isForPostedTask), .flag("warnings", \.hasWarnings),
         ]
     }
 
@@ -54,6 +56,7 @@ struct ExecutionSummary: JSONRecord {
     /// In milliseconds since the Unix epoch. `endMs` is 0 while it runs.
     var createdMs: UInt64 = 0, endMs: UInt64 = 0
     var labels: [String: String] = [:]
+    var conversation: Name?
     var child: Child?
     /// By agent. Empty while it runs, because counting after every change would be quadratic in the number of parts.
     var outcomes: [(key: Name, value: Outcomes)] = []
@@ -67,6 +70,7 @@ struct ExecutionSummary: JSONRecord {
         .field("labels", \.labels, .labels).omitting(json: "{}"), .ifSet("child", \.child, .record),
         .field("outcomes", \.outcomes, .entries(of: .record)).omitting(json: "{}"), .flag("usage", \.hasUsage),
         .field("progress", \.progress, .choice).omitting(json: #""begun""#),
+        .ifSet("conversation", \.conversation, .anyName),
     ]
 
     init() {}
@@ -80,13 +84,13 @@ struct ExecutionSummary: JSONRecord {
             tokens: Set(([terms.author] + terms.definers).compactMap(\.token)).sorted(),
             namedAgents: execution.workflow.agents.sorted(), depth: terms.depth)
         (status, createdMs, endMs) = (execution.status, execution.createdMs, execution.end?.atMs ?? 0)
-        (labels, hasUsage) = (terms.labels, execution.hasUsage)
+        (labels, conversation, hasUsage) = (terms.labels, terms.conversation, execution.hasUsage)
         if status.isFinal { outcomes = execution.outcomes.sorted { $0.key < $1.key } }
         guard let parent = execution.parent else { return }
-        let usages = terms.call == nil && !status.isFinal ? [] : execution.usages
         child = Child(
             parent: parent, ending: execution.ending, isOrphan: execution.isOrphan,
             isForPostedTask: terms.isForPostedTask,
-            usage: usages.first.map { usages.dropFirst().reduce($0, +) })
+            usage: terms.call == nil && !status.isFinal ? nil : execution.totalUsage,
+            hasWarnings: status.isFinal && !execution.warnings.isEmpty)
     }
 }

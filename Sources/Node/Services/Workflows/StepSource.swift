@@ -171,6 +171,7 @@ struct StepSource: WorkSource {
         if !part.isUndo, let context = execution.workflow.steps[part.step].context {
             input = try TaskInput(json: execution.render(context, for: part, tx.meter))
         }
+        input.conversation = input.conversation ?? execution.terms.conversation
         input.value = try execution.input(part, tx.meter)
         input.trace = execution.trace(of: part)
         return input
@@ -263,6 +264,16 @@ struct StepSource: WorkSource {
 
     func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
         try workflows.service.checkDescendants(toRetry: state, tx)
+    }
+
+    func totals(ofChild child: Name, _ tx: borrowing Transaction) -> WorkTotals {
+        workflows.service.index.totals(of: workflows.service.index.family(of: child), tx.meter)
+    }
+
+    func totals(ofCallsOf task: Name, _ tx: borrowing Transaction) -> WorkTotals {
+        let calls = workflows.service.index.calls[ExecutionIndex.parentKey(ofCaller: task)] ?? [:]
+        let members = calls.filter { $0.value.task == task }.keys.flatMap { workflows.service.index.family(of: $0) }
+        return workflows.service.index.totals(of: members, tx.meter)
     }
 
     func hasChildren(_ task: Name) -> Bool {

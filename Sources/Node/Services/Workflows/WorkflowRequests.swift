@@ -55,7 +55,7 @@ extension Workflows {
         var input = JSONValue.null
         var timeoutMs: UInt64?
         var labels: [String: String] = [:]
-        var concurrencyKey: Name?
+        var concurrencyKey: Name?, conversation: Name?
         var waitMs = 60_000
         var trace: TraceContext?
 
@@ -66,6 +66,8 @@ extension Workflows {
                 "timeout_ms", \.timeoutMs, .integer(1...366 * 86_400_000),
                 "The execution is undone and fails unless it has ended after this time."),
             .field("labels", \.labels, .labels, "Your own fields, by which lists can be filtered."),
+            .ifSet(
+                "conversation_id", \.conversation, .name, "Groups the turns of a conversation. Its steps receive it."),
             .concurrencyKey(\.concurrencyKey), .traceparent(\.trace),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
@@ -109,7 +111,7 @@ extension Workflows {
         var workflow: Name?, parent: Name?
         var status: Execution.Status?
         var label: LabelFilter?
-        var concurrencyKey: Name?
+        var concurrencyKey: Name?, conversation: Name?
         var sinceMs: UInt64?, untilMs: UInt64?
         package var page = Page<HybridTimestamp>()
 
@@ -125,6 +127,7 @@ extension Workflows {
                 "Only the children of this execution. Without it or `agent_id`, the list of executions omits calls."),
             .ifSet("label", \.label, .record, "Only executions with this label: `KEY` or `KEY=VALUE`."),
             .ifSet("concurrency_key", \.concurrencyKey, .anyName, "Only executions that hold this key or wait for it."),
+            .ifSet("conversation_id", \.conversation, .anyName, "Only executions of this conversation."),
             .ifSet("start_at", \.sinceMs, .time, "Only executions that started at or after this time."),
             .ifSet("end_at", \.untilMs, .time, "Only executions that started at or before this time."),
             .inline(\.page),
@@ -132,6 +135,7 @@ extension Workflows {
 
         func matches(_ id: Name, _ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
             if let concurrencyKey, Permits.key(of: .execution(id), tx) != concurrencyKey { return false }
+            if let conversation, conversation != entry.conversation { return false }
             guard status ?? entry.status == entry.status, workflow ?? entry.workflow == entry.workflow,
                 parent == nil || parent == entry.parent?.id, entry.createdMs >= sinceMs ?? 0,
                 entry.createdMs <= untilMs ?? .max, agent.map(entry.mayInvolve) ?? true

@@ -52,6 +52,7 @@ extension Workflows {
             .computed("execution_id", \.execution?.id, .optional(.anyName), "Null for a posted task."),
             .computed("parent_id", \.execution?.parent?.execution, .optional(.anyName)).omittingNull,
             .computed("workflow", \.execution?.terms.workflow, .optional(.anyName)),
+            .computed("name", \.execution?.title, .optional(.anyName), "The `name` of the execution.").omittingNull,
             .computed("approvals", \.pending, .list(of: .record), "The first 100."),
         ]
     }
@@ -110,6 +111,7 @@ extension Workflows.ExecutionQuery {
     fileprivate func matches(posted task: AskingTask, _ tx: borrowing Transaction) -> Bool {
         guard workflow == nil, parent == nil, label == nil, status ?? .running == .running else { return false }
         if let concurrencyKey, Permits.key(of: .task(task.id), tx) != concurrencyKey { return false }
+        if let conversation, conversation != task.conversation { return false }
         if let agent, agent != task.agent { return false }
         let createdMs = tx.wallMs(of: task.created)
         return createdMs >= sinceMs ?? 0 && createdMs <= untilMs ?? .max

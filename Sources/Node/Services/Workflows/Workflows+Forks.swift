@@ -62,8 +62,8 @@ extension Workflows {
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
-            labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, trace: request.trace, forkOf: id,
-            forkDigest: request.digest)
+            labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, conversation: old.terms.conversation,
+            trace: request.trace, forkOf: id, forkDigest: request.digest)
         try mandate(of: terms, tx).check(old.workflow, tx)
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]

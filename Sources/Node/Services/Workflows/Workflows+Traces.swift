@@ -94,7 +94,7 @@ extension Workflows {
         let (terms, end) = (execution.terms, execution.end)
         var events = [
             TracedEvent(
-                kind: "workflow", id: execution.id.text, type: terms.workflow.text, agent: terms.by.text,
+                kind: "workflow", id: execution.id.text, type: execution.title.text, agent: terms.by.text,
                 atMs: execution.createdMs, endMs: end?.atMs, parents: parents, payload: terms.input,
                 output: end == nil ? .null : execution.output, error: execution.error)
         ]
@@ -139,7 +139,9 @@ extension Workflows {
 
 extension TracedEvent {
     fileprivate init(_ operation: JournalLine.Operation, of task: String, agent: Name, callerEndMs: UInt64?) {
-        let entry = operation.entry
+        var entry = operation.entry
+        // Traces are exported to a collector, where the task's grants do not apply.
+        if entry.mayHoldPrompt { (entry.input, entry.value) = (nil, nil) }
         self.init(
             kind: entry.kind.rawValue, id: "\(task)/\(entry.name)", type: entry.name.text, agent: agent.text,
             atMs: min(entry.startedMs ?? .max, operation.begunMs),

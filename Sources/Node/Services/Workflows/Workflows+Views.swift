@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import Kit
-import Spending
 import Tasks
 
 /// An execution as clients see it.
@@ -12,38 +11,41 @@ package struct ExecutionView: JSONView {
     private struct Head {
         let id: Name, workflow: Name, author: Name, status: Execution.Status
         let createdMs: UInt64, endMs: UInt64?
-        let labels: [String: String], parent: ExecutionIndex.ParentLink?
+        let labels: [String: String], conversation: Name?, parent: ExecutionIndex.ParentLink?
     }
 
     private let head: Head
     /// Nil in a list if no reachable node has its details.
     private let execution: Execution?
     private var detailsError: String?
-    /// Lists leave out the input, the steps and the usage.
+    /// Lists leave out the input and the steps.
     fileprivate var isFull = false
     fileprivate var waiting: [Waiting]?, keyHolder: Name?
-    /// The model calls of the children that its agents have started.
-    fileprivate var usageOfCalls: [Usage] = []
+    fileprivate var totals = WorkTotals()
 
     fileprivate init(execution: Execution) {
         self.execution = execution
         head = Head(
             id: execution.id, workflow: execution.terms.workflow, author: execution.terms.author.name,
             status: execution.status, createdMs: execution.createdMs, endMs: execution.end?.atMs,
-            labels: execution.terms.labels, parent: execution.parent)
+            labels: execution.terms.labels, conversation: execution.terms.conversation, parent: execution.parent)
     }
 
     init(_ id: Name, _ entry: ExecutionIndex.Entry, withoutDetails error: NodeError) {
         (execution, detailsError) = (nil, error.message)
         head = Head(
             id: id, workflow: entry.workflow, author: entry.author, status: entry.status, createdMs: entry.createdMs,
-            endMs: entry.status.isFinal ? entry.endMs : nil, labels: entry.labels, parent: entry.parent)
+            endMs: entry.status.isFinal ? entry.endMs : nil, labels: entry.labels, conversation: entry.conversation,
+            parent: entry.parent)
     }
 
     package static let schemaName: String? = "Execution"
     package static let fields: [JSONField<Self>] = [
         .computed("id", \.head.id, .anyName),
         .computed("workflow", \.head.workflow, .anyName),
+        .computed(
+            "name", { $0.execution?.title ?? $0.head.workflow }, .anyName,
+            "For a run or a call of one agent, that agent. Otherwise the workflow."),
         .computed("description", \.description, .optional(.text), "For a call, its name in the journal.").omittingNull,
         .computed("status", \.head.status, .choice), .computed("started_at", \.head.createdMs, .time),
         .computed("completed_at", \.head.endMs, .optional(.time)),
@@ -57,7 +59,9 @@ package struct ExecutionView: JSONView {
             "failure", \.failure, .optional(.record),
             "Why it has failed, was cancelled, or has paused on a bug. Lists omit `traceback` and `fields`."
         ).omittingNull,
-        .computed("agent_id", \.agent, .optional(.anyName), "The agent, if there is only one step.").omittingNull,
+        .computed("agent_id", \.execution?.soleAgent, .optional(.anyName), "The agent, if there is only one step.")
+            .omittingNull,
+        .computed("conversation_id", \.head.conversation, .optional(.anyName)).omittingNull,
         .computed("labels", \.head.labels, .labels).omitting(json: "{}"),
         .computed(
             "deadline_at", \.execution?.expiresMs,
@@ -82,7 +86,7 @@ package struct ExecutionView: JSONView {
             "The step of the parent that started it."
         )
         .omittingNull,
-        .computed("token_usage", \.usage, .optional(.record)).omittingNull,
+        .inline(computed: \.totals),
         .computed("input", \.input, .optional(.json)),
         .computed("step_results", \.results, .optional(.entries(of: .json))).omittingNull,
         .computed("steps", \.steps, .optional(.list(of: .record))).omittingNull,
@@ -108,16 +112,6 @@ package struct ExecutionView: JSONView {
         guard var failure = execution?.failure else { return nil }
         if !isFull { (failure.traceback, failure.details) = (nil, nil) }
         return failure
-    }
-
-    private var agent: Name? {
-        execution?.workflow.steps.count == 1 ? execution?.workflow.steps[0].agentName : nil
-    }
-
-    private var usage: TokenCounts? {
-        guard isFull, let execution else { return nil }
-        let usages = execution.usages + usageOfCalls
-        return usages.isEmpty ? nil : TokenCounts(usages)
     }
 
     private var results: [(key: Name, value: JSONValue)]? {
@@ -214,10 +208,10 @@ extension Workflows {
     func view(of execution: Execution, _ tx: borrowing Transaction, isShort: Bool = false) -> ExecutionView {
         tx.meter.charge(steps: isShort ? 50 : 50 + execution.weight)
         var view = ExecutionView(execution: execution)
+        view.totals = index.totals(of: execution, tx.meter)
         guard !isShort else { return view }
         (view.isFull, view.waiting) = (true, waiting(execution, tx))
         view.keyHolder = Permits.holder(ofKeyAwaitedBy: .execution(execution.id), tx)
-        view.usageOfCalls = index.calls[execution.id]?.keys.compactMap { index.all[$0]?.usage } ?? []
         return view
     }
 

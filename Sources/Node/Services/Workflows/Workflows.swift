@@ -308,11 +308,12 @@ package struct Workflows: Service {
             guard let known = try find(id, for: tx.caller, tx), known.terms.workflow == name,
                 known.terms.input.means(request.input), known.terms.timeoutMs == request.timeoutMs,
                 known.terms.labels == request.labels, known.terms.concurrencyKey == request.concurrencyKey,
+                known.terms.conversation == request.conversation,
                 brought == nil || known.terms.version == brought?.version
             else {
                 throw .conflict(
-                    "execution \(id.shown) already exists with a different workflow, input, labels, timeout_ms "
-                        + "or concurrency_key; choose another id")
+                    "execution \(id.shown) already exists with a different workflow, input, labels, timeout_ms, "
+                        + "conversation_id or concurrency_key; choose another id")
             }
             return try wait(for: id, ms: request.waitMs, tx)
         }
@@ -324,7 +325,7 @@ package struct Workflows: Service {
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
             definers: [isOwn ? author : try Self.definer(of: name, tx)], definition: definition?.json,
             timeoutMs: request.timeoutMs, labels: request.labels, concurrencyKey: request.concurrencyKey,
-            trace: request.trace)
+            conversation: request.conversation, trace: request.trace)
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)

@@ -133,6 +133,9 @@ class Writer:
     def _enqueue_deferred(self) -> None:
         for entry in self._deferred if self._has_begun else [self._attempt, *self._deferred]:
             self._enqueue(entry, None)
+        if not self._has_begun:
+            # Under this name, the node does not take a later `attempt` entry for a replay.
+            self._attempt = self._attempt | {"name": "continued"}
         self._has_begun, self._deferred = True, []
 
     def start(self) -> None:

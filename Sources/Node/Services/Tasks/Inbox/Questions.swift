@@ -94,10 +94,11 @@ package struct AskingTask: Sendable {
     package let createdBy: Name
     /// The agent that held it last.
     package let agent: Name?
+    package let conversation: Name?
 
     init?(_ state: TaskState, at nowMs: UInt64) {
         guard !state.pendingQuestions(at: nowMs).isEmpty else { return nil }
         (id, execution, created) = (state.id, state.offer?.owner, state.created)
-        (createdBy, agent) = (state.terms.createdBy, state.last)
+        (createdBy, agent, conversation) = (state.terms.createdBy, state.last, state.terms.input.conversation)
     }
 }

@@ -22,7 +22,7 @@ package struct InheritedUsage {
     package func add(_ usage: Usage, of child: Name, created: HybridTimestamp, _ tx: inout Transaction)
         throws(NodeError)
     {
-        guard !tx.cluster.isOnlyMember else { return try Tasks.record(usage, at: address, .lowest, &tx) }
+        guard !tx.cluster.isOnlyMember else { return try Tasks.record([usage], at: address, .lowest, &tx) }
         let field = Stored(address.kind, prefix + "\(child).\(created.time)", [Usage].jsonType)
         try tx.put(address.document, [field.set([usage])], for: Owner(tx.documents.owner(of: address.document)))
     }
@@ -38,7 +38,7 @@ package struct InheritedUsage {
             guard isSettled && mayMove || at >= Self.maximumFields,
                 let usage = try [Usage].jsonType.read(stored: field.value, at: field.name).first
             else { continue }
-            try Tasks.record(usage, at: address, .lowest, replacing: field.name, &tx)
+            try Tasks.record([usage], at: address, .lowest, replacing: field.name, &tx)
         }
     }
 }

@@ -11,6 +11,8 @@ package struct JournalLine: Equatable, Sendable {
         /// When its first and its latest status were recorded, in milliseconds since the Unix epoch.
         package let begunMs: UInt64
         package fileprivate(set) var recordedMs: UInt64
+        /// The value of `RunHistory.runs` when its latest status was recorded.
+        fileprivate(set) var run = 0
 
         /// When a sleep ends or a wait times out, in milliseconds since the Unix epoch.
         package var dueMs: UInt64? { entry.timeoutMs.map { begunMs + $0 } }
@@ -36,6 +38,7 @@ package struct JournalLine: Equatable, Sendable {
     /// The latest entry of the kind `attempt`, or a restart, which carries its settings.
     package private(set) var attempt: JournalEntry?
     package private(set) var entryCount = 0, byteCount = 0, weight = 0
+    private(set) var history = RunHistory()
     /// The token of the latest commit that has ended an operation or restarted the function.
     private(set) var progressToken: FencingToken?
     /// The restart on another side of a partition that has deleted this line's beginning. It lists the messages and
@@ -91,6 +94,8 @@ package struct JournalLine: Equatable, Sendable {
         if commits.count == 1 { consumed = Set(retainedMessages.map(\.key)) }
         (byteCount, weight) = (byteCount + commit.byteCount, weight + commit.weight)
         for entry in commit.entries {
+            // No claim has the lowest token, so only a fork writes with it.
+            history.add(entry, after: operations[entry.name]?.entry.status, isCopy: commit.token == .lowest)
             if entry.kind.isOperation { apply(entry, atMs: commit.atMs) }
             if entry.kind == .attempt || entry.kind == .restart { attempt = entry }
             if entry.kind == .restart || entry.kind.isOperation && entry.status != .open {
@@ -114,6 +119,7 @@ package struct JournalLine: Equatable, Sendable {
             return
         }
         var operation = known ?? Operation(entry: entry, position: entryCount, begunMs: atMs, recordedMs: atMs)
+        if entry.status != known?.entry.status || entry.status == .open { operation.run = history.runs }
         if entry.status != operation.entry.status { operation.recordedMs = atMs }
         operation.entry.update(with: entry)
         consumed.formUnion(operation.entry.consumed)

@@ -125,6 +125,7 @@ extension Tasks {
         try Self.write([.set(field: field, value: value)], in: state, &tx)
         if commit.restarts != nil { try Self.deleteJournal(of: state, before: draft.entries[0], &tx) }
         if draft.isRestart { Self.warnOfSkippedEvents(after: draft.entries[0], of: state, under: claim, &tx) }
+        Self.countDirectCalls(in: draft.entries, of: state, under: claim, &tx)
         journalCounters.commits += 1
         journalCounters.entries += draft.entries.count
         return commit

@@ -123,22 +123,6 @@ extension Tasks {
         static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.page)]
     }
 
-    private struct StepView: JSONView {
-        let operation: JournalLine.Operation, isSuperseded: Bool
-
-        static let schemaName: String? = "TaskStep"
-        static let fields: [JSONField<Self>] = [
-            .inline(computed: { (step: Self) -> JournalEntry in
-                var entry = step.operation.entry
-                entry.startedMs = entry.startedMs ?? step.operation.begunMs
-                return entry
-            }),
-            .computed("recorded_at", \.operation.recordedMs, .time, "When it got its status."),
-            .computed("superseded", \.isSuperseded, .bool, "It ran on the losing side of a partition.")
-                .omitting(json: "false"),
-        ]
-    }
-
     /// An agent that has had a task may read its journal with the grant `work task` alone.
     private mutating func readable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState {
         if (try? check([.work], task, tx)) == nil { try check([.read], task, tx) }
@@ -163,16 +147,9 @@ extension Tasks {
         return .ok(page)
     }
 
-    private mutating func steps(_ query: StepQuery, _ tx: borrowing Transaction) throws -> Response<[StepView]> {
-        let record = try readable(query.target.task, tx).record
-        let line = record.line, superseded = record.journal.operations(supersededBy: line)
-        let names = line.operations.map { ($0.value.position, $0.key) }.sorted { $0.0 < $1.0 }
-        let meter = tx.meter
-        meter.charge(steps: 4 * names.count)
-        return try query.page.response(ranking: Array(0..<names.count + superseded.count), meter) { at -> StepView? in
-            let operation = at < names.count ? line.operations[names[at].1] : superseded[at - names.count]
-            meter.charge(steps: 30 + (operation?.entry.value?.valueCount ?? 0))
-            return operation.map { StepView(operation: $0, isSuperseded: at >= names.count) }
-        }
+    private mutating func steps(_ query: StepQuery, _ tx: borrowing Transaction) throws -> Response<[JournalSteps.Item]>
+    {
+        let (steps, source) = (JournalSteps(of: try readable(query.target.task, tx), tx.meter), source)
+        return try query.page.response(ranking: Array(0..<steps.count), tx.meter) { try steps.item(at: $0, source, tx) }
     }
 }
