@@ -140,6 +140,7 @@ nav:
           - reference/journal.md
           - reference/python.md
           - reference/durable-functions.md
+          - reference/frameworks.md
           - reference/runner.md
           - reference/models.md
       - Nodes:

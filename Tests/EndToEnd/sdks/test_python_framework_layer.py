@@ -11,10 +11,10 @@ import uuid
 import httpx
 import pydantic
 import pytest
-from hypha_cluster import Retry, Task, agent, idempotency_key, receive, step, workflow
+from hypha_cluster import Client, NonRetryableError, Retry, Task, agent, errors, idempotency_key, receive, step, workflow
 from hypha_cluster._durable.interface import Failed
 from hypha_cluster._frameworks import AgentRun, ConversationLog, block, conversations, pack, requires, runs, unpack
-from hypha_cluster.testing import LocalCluster, eventually
+from hypha_cluster.testing import LocalCluster, eventually, serving
 
 from support.durable_engine import Execution, do, fail
 
@@ -346,3 +346,17 @@ def test_model_steps_are_counted_once_and_store_prompts_only_on_request(cluster,
     assert str(steps).count("a secret") == 2 * is_recorded and [it.get("direct") for it in spans] == [True, None, None]
     total = sum(it["prompt_tokens"] for it in spans)
     eventually(lambda: (it := client.execution(chat.name).token_usage) and it.prompt_tokens == total, "all calls are counted")
+
+
+def test_a_conversation_names_its_grants_and_continues_after_a_failed_turn(cluster):
+    @agent
+    async def guarded(text: str):
+        await AgentRun.begin("a").begin_turn(ConversationLog("guarded"))
+        raise NonRetryableError(text)
+
+    grants = ["act agent guarded", "work task >"]
+    for number, text in enumerate(["add them to the setting `can`", "the first turn", "the second turn"]):
+        more = ["read context conversations.>", "write context conversations.>"] if number else []
+        token = cluster.client.request("POST", "/api/access/tokens", {"subject": "guarded", "grants": grants + more})["token"]
+        with Client(cluster.urls, token=token) as client, serving(guarded, client=client), pytest.raises(errors.ExecutionFailed, match=text):
+            cluster.client.execute(guarded, text if number else "granted", concurrency_key="guarded", timeout=30)

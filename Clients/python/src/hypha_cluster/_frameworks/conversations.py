@@ -10,7 +10,8 @@ import collections
 import contextlib
 import functools
 import os
-from typing import Any, NamedTuple
+from collections.abc import Coroutine
+from typing import Any, NamedTuple, TypeVar
 
 from .._base_client import random_id
 from .._client import AsyncClient, conversation_place
@@ -20,9 +21,11 @@ from .._loop import on_io_loop
 from .._sync import Client
 from .._task import current_task
 from .._values import present, segment, weight
-from ..errors import Forbidden, HyphaError, NotFound, PreconditionFailed
+from ..errors import Forbidden, HyphaError, NonRetryableError, NotFound, PreconditionFailed
 from ..models import ContextEntry, TaskInfo
 from .media import pack, unpack
+
+T = TypeVar("T")
 
 #: The limits of a process's cache. It always keeps the latest conversation.
 _MAX_CACHED, _MAX_CACHED_BYTES = 1000, 128 << 20
@@ -83,19 +86,28 @@ class ConversationLog:
 
     async def read(self, length: int | None = None) -> list[Any]:
         """The values that it had at this length. They are shared with other readers."""
-        entries = [] if self._is_offline or length == 0 else await on_io_loop(self._fetch())
+        entries = [] if self._is_offline or length == 0 else await self._access(self._fetch())
         return [value for it in entries if length is None or it.number < length for value in it.values]
 
     async def append(self, value: Any, id: str | None = None) -> int:
         """Adds an entry unless one has this id, and returns the length that includes it."""
-        return await on_io_loop(self._append({"values": [pack(value)]}, id or random_id()))
+        return await self._access(self._append({"values": [pack(value)]}, id or random_id()))
 
     async def replace(self, values: list[Any], id: str | None = None) -> int:
         """Atomically replaces all values, and frees the space of the old ones."""
-        return await on_io_loop(self._replace(pack(values), id or random_id()))
+        return await self._access(self._replace(pack(values), id or random_id()))
 
     async def delete(self) -> None:
-        await on_io_loop(self._client.delete_conversation(self.id))
+        await self._access(self._client.delete_conversation(self.id))
+
+    async def _access(self, requests: Coroutine[Any, Any, T]) -> T:
+        try:
+            return await on_io_loop(requests)
+        except Forbidden as error:
+            raise NonRetryableError(
+                f"the conversation {self.id} needs the grants `read context conversations.>` and `write context "
+                f"conversations.>`; under `hypha run`, add them to the setting `can`, and retry ({error.message})"
+            ) from error
 
     async def _fetch(self) -> list[_Entry]:
         """Reads backwards until it meets a cached entry."""
@@ -154,16 +166,17 @@ class ConversationLog:
 
     async def begin_turn(self) -> int:
         """Returns the length. Raises `ConversationBusy`."""
-        return await on_io_loop(self._begin_turn())
+        return await self._access(self._begin_turn())
 
     async def end_turn(self) -> None:
         """Lets other tasks continue the conversation before this one has ended."""
         if self._task is not None and not self._is_offline and not is_replaying():
-            await on_io_loop(self._end_turn())
+            await self._access(self._end_turn())
 
     def _holder(self) -> dict[str, Any]:
         assert self._task is not None
-        return {"task": self._task.id, "incarnation": self._task._attempt.assignment.get("incarnation")}
+        fields = ("incarnation", "execution_id", "concurrency_key")
+        return {"task": self._task.id} | {name: self._task._attempt.assignment.get(name) for name in fields}
 
     async def _turn(self) -> ContextEntry | None:
         return await self._client.get_context(f"{self.prefix}turn", namespace=self.namespace)
@@ -194,6 +207,16 @@ class ConversationLog:
     async def _has_ended(self, holder: dict[str, Any]) -> bool:
         try:
             task = (await self._client._transport.send("GET", f"/api/tasks/{segment(holder['task'])}")).json()
-        except (NotFound, Forbidden) as error:
-            return isinstance(error, NotFound)
+        except NotFound:
+            return True
+        except Forbidden as error:
+            # Work frees its key only when it ends, but the calls of one execution share theirs.
+            own = self._holder()
+            is_other_work = own["execution_id"] is None or own["execution_id"] != holder["execution_id"]
+            if is_other_work and own["concurrency_key"] is not None and own["concurrency_key"] == holder["concurrency_key"]:
+                return True
+            raise ConversationBusy(
+                f"the task {holder['task']} has begun a turn in the conversation {self.id}. If it has failed, retry it, "
+                f"or let this agent see that with the grant `read task` ({error.message})"
+            ) from None
         return task.get("incarnation") != holder["incarnation"] or TaskInfo.model_validate(task).has_ended
