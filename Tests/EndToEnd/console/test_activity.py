@@ -33,7 +33,7 @@ def test_every_node_counts_executions_attempts_and_costs(make_cluster):
     run("running")
 
     counts = {"running": 1, "paused": 0, "completed": 1, "failed": 0, "cancelled": 1}
-    steps = [{"execution_id": "running", "workflow": "w", "step": "s"}]
+    steps = [{"execution_id": "running", "workflow": "w", "name": "w", "step": "s"}]
     for node in cluster:
         poll(lambda: call(node, "GET", "/api/activity")["totals"] == counts, 30, f"{node.name} has counted them")
         intervals = call(node, "GET", "/api/activity?range=day")["intervals"]

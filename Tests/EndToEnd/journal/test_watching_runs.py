@@ -183,6 +183,7 @@ def test_lists_and_prompts_keep_their_content_and_their_grants_on_the_disk(secur
     [turn] = operator.ok("GET", "/api/executions?agent_id=bob&conversation_id=a")
     assert (turn["id"], turn["name"], turn["conversation_id"], turn["cost"], len(turn["warnings"])) == ("a", "bob", "a", 2, 1)
     assert operator.ok("GET", "/api/tasks/a:answer/steps")[0]["input"] == RECORDING
+    assert {event["data"]["name"] for event in operator.events("hypha.executions.agents.a")} == {"bob"}
     for stranger in strangers:
         assert [stranger.get(f"/api/tasks/a:answer/{route}").status_code for route in ("steps", "journal")] == [403, 403]
     for format in "tree", "otlp":

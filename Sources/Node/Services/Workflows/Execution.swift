@@ -261,11 +261,7 @@ struct Execution: Sendable {
 
     // MARK: - The whole execution
 
-    /// The agent of its only step.
-    var soleAgent: Name? { workflow.steps.count == 1 ? workflow.steps[0].agentName : nil }
-
-    /// Its name for people. A run of one agent has no workflow of its own, and a call has that of its caller.
-    var title: Name { (terms.workflow == Workflows.unnamed || terms.call != nil ? soleAgent : nil) ?? terms.workflow }
+    var title: Name { terms.title(workflow) }
 
     /// The first request to cancel it. The state `failed` means that its deadline has passed instead.
     var cancellation: ExecutionWish? { wishes.values.filter(\.state.isFinal).min { $0.stamp < $1.stamp } }

@@ -124,6 +124,11 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The workflow in the topics of its events and log lines.
     var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }
 
+    /// Its name for people. A run of one agent has no workflow of its own, and a call has that of its caller.
+    func title(_ parsed: Workflow?) -> Name {
+        (workflow == Workflows.unnamed || call != nil ? parsed?.soleAgent : nil) ?? workflow
+    }
+
     /// The caller who defined its own workflow.
     var definer: Author { definers.last ?? author }
 

@@ -178,3 +178,8 @@ struct Workflow: Sendable {
         return order
     }
 }
+
+extension Workflow {
+    /// The agent of its only step.
+    var soleAgent: Name? { steps.count == 1 ? steps[0].agentName : nil }
+}

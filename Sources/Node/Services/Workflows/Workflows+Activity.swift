@@ -47,7 +47,8 @@ extension Workflows {
                 guard let agent = execution.task(part)?.claimed?.agent,
                     steps[agent]?.count ?? 0 < Self.maximumShownSteps
                 else { continue }
-                steps[agent, default: []].append(.init(execution: id, workflow: execution.terms.workflow, step: part))
+                steps[agent, default: []].append(
+                    .init(execution: id, workflow: execution.terms.workflow, title: execution.title, step: part))
             }
         }
         let names = Set(tx.keys(of: .agent)).union(index.outcomes.keys).union(steps.keys)
@@ -134,11 +135,11 @@ private struct Activity: JSONView {
 
 private struct AgentActivity: JSONView {
     struct RunningStep: JSONView {
-        let execution: Name, workflow: Name, step: String
+        let execution: Name, workflow: Name, title: Name, step: String
 
         static let fields: [JSONField<Self>] = [
             .computed("execution_id", \.execution, .anyName), .computed("workflow", \.workflow, .anyName),
-            .computed("step", \.step, .text),
+            .computed("name", \.title, .anyName, "The `name` of the execution."), .computed("step", \.step, .text),
         ]
     }
 

@@ -75,7 +75,7 @@ extension Workflows {
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }
             if type == "ended", fields.first?.value == "failed" { counters.failed += 1 }
-            Self.publish(type, execution.id, execution.incarnation, execution.terms, fields, &tx)
+            Self.publish(type, execution.id, execution.incarnation, execution.terms, execution.workflow, fields, &tx)
         }
         return true
     }

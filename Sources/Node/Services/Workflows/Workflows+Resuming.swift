@@ -151,7 +151,7 @@ extension Workflows {
     ) {
         counters.paused += 1
         Self.publish(
-            "paused", execution.id, execution.incarnation, execution.terms,
+            "paused", execution.id, execution.incarnation, execution.terms, execution.workflow,
             [
                 ("step", .string(part.name)), ("agent_id", .name(event.agent ?? "")),
                 ("reason", .optional(event.reason)),

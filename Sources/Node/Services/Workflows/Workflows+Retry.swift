@@ -163,7 +163,8 @@ extension Workflows {
         let stamp = try tx.put(DocumentKind.execution.name(id), changes, for: terms.author.owner)
         try Self.requestKey(for: id, terms, execution.workflow, &tx)
         index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
-        Self.publish("retried", id, execution.incarnation, terms, [("retries", .number(retry.round))], &tx)
+        Self.publish(
+            "retried", id, execution.incarnation, terms, execution.workflow, [("retries", .number(retry.round))], &tx)
         return stamp
     }
 }

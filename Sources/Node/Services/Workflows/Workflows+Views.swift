@@ -59,8 +59,10 @@ package struct ExecutionView: JSONView {
             "failure", \.failure, .optional(.record),
             "Why it has failed, was cancelled, or has paused on a bug. Lists omit `traceback` and `fields`."
         ).omittingNull,
-        .computed("agent_id", \.execution?.soleAgent, .optional(.anyName), "The agent, if there is only one step.")
-            .omittingNull,
+        .computed(
+            "agent_id", \.execution?.workflow.soleAgent, .optional(.anyName), "The agent, if there is only one step."
+        )
+        .omittingNull,
         .computed("conversation_id", \.head.conversation, .optional(.anyName)).omittingNull,
         .computed("labels", \.head.labels, .labels).omitting(json: "{}"),
         .computed(

@@ -351,7 +351,8 @@ package struct Workflows: Service {
         index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
         if terms.parent != nil, terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
         counters.started += 1
-        Self.publish("started", id, incarnation, terms, [("by", .name(terms.by))], &tx)
+        let steps = terms.workflow == Self.unnamed && terms.call == nil ? try? workflow(of: terms, tx) : nil
+        Self.publish("started", id, incarnation, terms, steps, [("by", .name(terms.by))], &tx)
         return stamp
     }
 
@@ -385,7 +386,7 @@ package struct Workflows: Service {
         _ part: String, by agent: Name, error: String?, _ execution: Execution, _ tx: inout Transaction
     ) {
         publish(
-            "step", execution.id, execution.incarnation, execution.terms,
+            "step", execution.id, execution.incarnation, execution.terms, execution.workflow,
             [
                 ("step", .string(part)), ("agent_id", .name(agent)),
                 ("status", error == nil ? "completed" : "failed"), ("reason", .optional(error)),
@@ -393,7 +394,7 @@ package struct Workflows: Service {
     }
 
     static func publish(
-        _ type: String, _ id: Name, _ incarnation: WorkIncarnation?, _ terms: ExecutionTerms,
+        _ type: String, _ id: Name, _ incarnation: WorkIncarnation?, _ terms: ExecutionTerms, _ workflow: Workflow?,
         _ fields: [(key: String, value: JSONValue)], _ tx: inout Transaction
     ) {
         // A call is a part of its caller's execution, and subscribers must not take its end for the end of that.
@@ -402,6 +403,7 @@ package struct Workflows: Service {
         var fields: [(key: String, value: JSONValue)] =
             [("execution_id", .name(id)), ("workflow", .name(terms.workflow))]
             + (caller.map { [("parent_id", .name($0))] } ?? []) + fields
+        if case let title = terms.title(workflow), title != terms.workflow { fields.append(("name", .name(title))) }
         if let incarnation { fields.append(incarnation.eventField) }
         do throws(NodeError) {
             try tx.publish(
