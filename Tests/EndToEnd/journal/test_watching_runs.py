@@ -102,7 +102,7 @@ def test_tries_count_across_a_retry_and_a_fork_shows_its_copies(one):
 
 def test_a_function_that_continues_in_memory_has_replayed_nothing(one):
     @sdk.agent(name=unique())
-    async def asker(task: sdk.Task):
+    async def asker(task: sdk.AsyncTask):
         await task.ask("Why?")
         await sdk.now()
 
@@ -121,12 +121,12 @@ def test_a_direct_model_call_counts_once_at_the_price_of_its_time(holder, model)
     assert holder.try_append(first).json() == holder.append(first)
     holder.append(first | {"preview": "restated"})
     crash(holder)
-    call(holder.node, "PUT", f"/api/prices/{model}", PRICE | {"input": 2_000_000})
+    call(holder.node, "PUT", f"/api/prices/{model}", PRICE | {"input": 500_000})
     holder.append(step("second", metadata=span(model, 4, direct=True)), step("reported", metadata=span(model, 8)))
     holder.report("suspend", usage=[{"model": model, "prompt_tokens": 8}])
-    assert [found["cost"] for found in holder.steps()] == [2, 8, 16]
+    assert [found["cost"] for found in holder.steps()] == [2, 2, 4]
     holder.take().complete()
-    assert shown(holder, "cost") == 26 == call(holder.node, "GET", "/api/costs/summary")["by_model"][model]["cost"]
+    assert shown(holder, "cost") == 8 == call(holder.node, "GET", "/api/costs/summary")["by_model"][model]["cost"]
 
 
 def test_invalid_metadata_counts_nothing(holder, model):
