@@ -47,6 +47,7 @@ class Invocation:
             after_try=attempt.supersede_output,
             encode_input=definition._encode_input,
             code=getattr(inspect.unwrap(definition.function), "__code__", None),
+            loop=user_loop,
             records_prompts=definition.records_prompts,
         )
         self.run = create_run(journal, entries, settings, attempt.cancellation, attempt.note_waiting)

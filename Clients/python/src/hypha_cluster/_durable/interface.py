@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -84,6 +85,8 @@ class Settings:
     encode_input: Callable[[Any], Any] = to_faithful_plain
     #: That of the function, which tells its own variables from those around it.
     code: CodeType | None = None
+    #: The event loop of the worker's async functions.
+    loop: asyncio.AbstractEventLoop | None = None
     records_prompts: bool = False
 
 

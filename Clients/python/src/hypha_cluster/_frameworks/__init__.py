@@ -2,6 +2,7 @@
 
 from .._durable.signals import drive
 from .._loop import block, on_io_loop
+from .blocking import run_async
 from .conversations import ConversationLog, cluster_client
 from .extras import requires
 from .media import pack, unpack
@@ -19,5 +20,6 @@ __all__ = [
     "on_io_loop",
     "pack",
     "requires",
+    "run_async",
     "unpack",
 ]

@@ -46,6 +46,8 @@ class Span:
         self._task, self._pending, self._frame = task, pending, scope.frame
         self._gateway_calls = scope.frame.gateway_calls
         self.attempt = attempt
+        #: It has begun before, in another try or before a crash.
+        self.is_repeated = "runs" in pending.request.annotations
         self.is_recording = pending.engine.settings.records_prompts
 
     def usage(

@@ -1,0 +1,142 @@
+"""The state of one run, which the wrappers of its models, tools and guardrails find in a context variable.
+
+A replay runs the SDK's loop again from the start, and the wrappers give it the recorded outcomes. The wrappers have no
+state of their own, because concurrent runs share agents, and the SDK keeps tools across an approval.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, NoReturn, TypeVar, cast
+
+from .._durable import results
+from .._durable.retry import Retry
+from .._durable.spans import SpanType
+from .._frameworks import AgentRun, Span
+from .._values import to_plain
+
+T = TypeVar("T")
+
+#: None outside a run, and inside its steps.
+current: contextvars.ContextVar[Recorder | None] = contextvars.ContextVar("hypha_cluster.openai_agents", default=None)
+
+
+@contextlib.contextmanager
+def recording(recorder: Recorder | None) -> Iterator[None]:
+    token = current.set(recorder)
+    try:
+        yield
+    finally:
+        current.reset(token)
+
+
+async def resolved(value: Any) -> Any:
+    return await value if inspect.isawaitable(value) else value
+
+
+@dataclass
+class Recorder:
+    run: AgentRun
+    retry: Retry | None
+    #: The name of the agent whose turn it is.
+    agent: str
+    #: The application's object, whose changes a replay restores.
+    context: Any = None
+    #: The number of model calls so far.
+    turn: int = 0
+    #: The sessions that the run has used, by the id of the application's object.
+    sessions: dict[int, Any] = field(default_factory=dict)
+    _wrappers: dict[int, tuple[object, object]] = field(default_factory=dict)
+
+    def wrapper(self, original: T, wrap: Callable[[T], T]) -> T:
+        """The SDK tells tools and guardrails apart by their identity, so each gets one wrapper."""
+        if id(original) not in self._wrappers:
+            wrapper = wrap(original)
+            self._wrappers[id(original)] = self._wrappers[id(wrapper)] = original, wrapper
+        return cast(T, self._wrappers[id(original)][1])
+
+    def key(self, call_id: object) -> str:
+        return f"{self.turn}.{call_id}"
+
+    async def step(self, type: SpanType, name: str, body: Callable[[Span], Awaitable[Any]], **options: Any) -> Any:
+        """Records a plain value."""
+
+        async def perform(span: Span) -> Any:
+            with recording(None):
+                return await body(span)
+
+        return await self.run.step(type, name, perform, agent=self.agent, retry=self.retry, **options)
+
+    async def callback(
+        self, type: SpanType, name: str, body: Callable[[Span], Awaitable[tuple[Any, dict[str, Any]]]], **options: Any
+    ) -> tuple[Any, dict[str, Any]]:
+        """Records code of the application. `body` returns an object of any class, and plain notes about it."""
+        fresh: list[Any] = []
+
+        async def perform(span: Span) -> Any:
+            value, notes = await body(span)
+            fresh.append(value)
+            return _encode(value) | notes
+
+        record = await self.step(type, name, perform, state=self.context, **options)
+        return fresh[-1] if fresh else _decode(record, name), record
+
+
+def recorded(
+    type: SpanType, name: str, function: Callable[..., Any], describe: Callable[..., tuple[object, Any]], **options: Any
+) -> Callable[..., Awaitable[Any]]:
+    """Makes a callback a step. `describe` receives its arguments, and returns the call's id and a preview."""
+
+    async def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if (recorder := current.get()) is None:
+            return await resolved(function(*args, **kwargs))
+
+        async def body(_: Span) -> tuple[Any, dict[str, Any]]:
+            return await resolved(function(*args, **kwargs)), {}
+
+        call_id, arguments = describe(*args, **kwargs)
+        return (await recorder.callback(type, name, body, key=recorder.key(call_id), arguments=arguments, **options))[0]
+
+    return wrapper
+
+
+class _Text:
+    """Replaces an object that a replay cannot rebuild. A model receives only the text of a tool's result anyway."""
+
+    def __init__(self, text: str, source: str) -> None:
+        self._text, self._source = text, source
+
+    def __repr__(self) -> str:
+        return self._text
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"a replay has only the text of the result of {vars(self).get('_source')}, and not its `{name}`; return plain "
+            "data, or a dataclass or Pydantic model that is defined outside of functions"
+        )
+
+
+def _encode(value: Any) -> dict[str, Any]:
+    # Converting an iterator would consume it.
+    if not isinstance(value, Iterator):
+        with contextlib.suppress(Exception):
+            plain, form = results.encode(value, Any)
+            if not form:
+                return {"output": plain}
+            results.decode(to_plain(plain), form, Any)
+            return {"output": plain, "form": form}
+    return {"text": str(value)}
+
+
+def _decode(record: dict[str, Any], source: str) -> Any:
+    if "text" in record:
+        return _Text(record["text"], source)
+    try:
+        return results.decode(record["output"], record["form"], Any) if "form" in record else record["output"]
+    except ValueError:
+        # A deployment has changed its class.
+        return _Text(str(record["output"]), source)
