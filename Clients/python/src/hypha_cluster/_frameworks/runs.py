@@ -32,7 +32,7 @@ from .._values import Duration, present
 from ..errors import ClusterUnreachable, Unavailable
 from .conversations import ConversationBusy, ConversationLog
 from .state import State
-from .steps import FrameworkStep, OpenStep, Predicate, Span, Work
+from .steps import FrameworkStep, OpenStep, Predicate, SingleTry, Span, Work
 
 T = TypeVar("T")
 
@@ -196,6 +196,26 @@ class AgentRun:
         work = Work(self._task, body, inspect.iscoroutinefunction(body), watched, retry, is_handled, is_pause)
         span = present(type=type, name=name, agent=agent, to=to, model=model)
         return self._operation(span, key, arguments, lambda it: FrameworkStep(it, work, self._steps).run())
+
+    def try_step(
+        self,
+        type: SpanType,
+        name: str,
+        body: Callable[[Span], Any],
+        *,
+        key: Key,
+        arguments: Any,
+        state: State | None,
+        is_pause: Predicate,
+    ) -> Operation[Any]:
+        """Like `step`, for a `SingleTry`."""
+        work = Work(self._task, body, inspect.iscoroutinefunction(body), state, None, lambda _: True, is_pause)
+        return self._operation({"type": type, "name": name}, key, arguments, lambda it: SingleTry(it, work, set()).run())
+
+    def watch(self, state: Any) -> None:
+        """Tracks an object between steps too, so that a paused step's outcome includes its earlier changes."""
+        with self._scope.engine.lock:
+            self._states.setdefault(id(state), State(state)).watch(self)
 
     def open_step(
         self, type: SpanType, name: str, *, key: Key | None = None, agent: str | None = None, model: str | None = None

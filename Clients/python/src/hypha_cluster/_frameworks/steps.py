@@ -190,9 +190,12 @@ class FrameworkStep(Step):
 
     async def _pause(self) -> None:
         """Leaves the step open, and frees its name."""
+        await self._pending.require_running()
+        await self._pending.try_write(self._open_entry())
+        self._free_name()
+
+    def _free_name(self) -> None:
         pending, names = self._pending, self._pending.scope.names
-        await pending.require_running()
-        await pending.try_write(self._open_entry())
         with self._engine.lock:
             names.counts[pending.name.removeprefix(names.path).rpartition("#")[0]] -= 1
 
@@ -243,6 +246,29 @@ class FrameworkStep(Step):
                 name,
                 "mismatch",
             )
+
+
+class SingleTry(FrameworkStep):
+    """Belongs inside another step. It raises its original exception, and the next step of its name tries again."""
+
+    _error: Exception | None = None
+
+    async def run(self) -> Any:
+        with self._engine.lock:
+            if (record := self._pending.record) is not None and record.status == "failed":
+                self._engine.history.reset_steps[record.name], self._engine.turns[record.name] = record, None
+                self._engine.forget(record)
+        try:
+            return await super().run()
+        except StepFailed:
+            if self._error is None:
+                raise
+        self._free_name()
+        raise self._error
+
+    async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:
+        self._error = error
+        return await super()._failure(error, scope, number)
 
 
 class OpenStep:

@@ -1,0 +1,162 @@
+"""LangGraph's checkpointer interface on the cluster's threads."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata, CheckpointTuple, DeltaChannelHistory
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from .._client import AsyncClient
+from .._frameworks import block, cluster_client, on_io_loop
+from .._loop import iterate
+from .._sync import Client
+from ._codec import Codec
+from ._tables import Address, Rows, Saver, Tables
+from ._threads import Thread, thread_ids
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Parallel nodes would otherwise compete for the head of their thread. Only the I/O loop uses it.
+_locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
+
+
+def _blocking(method: Callable[Concatenate[Checkpointer, P], Coroutine[Any, Any, T]]) -> Callable[..., T]:
+    def wrapper(self: Checkpointer, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return block(method(self._bound(), *args, **kwargs))
+
+    return wrapper
+
+
+class Checkpointer(Saver):
+    """Keeps threads in the cluster, for plain and async graphs. A thread is the conversation with the same id.
+
+    Args:
+        client: By default that of the current task, or else one for HYPHA_NODES.
+        serde: A `JsonPlusSerializer` for the values that are neither JSON nor Pydantic models.
+    """
+
+    def __init__(self, client: Client | AsyncClient | None = None, *, serde: SerializerProtocol | None = None) -> None:
+        super().__init__(Codec(serde))
+        self._client = client
+
+    def _bound(self) -> Checkpointer:
+        """A copy for the I/O loop, which does not know the caller's task."""
+        return Checkpointer(cluster_client(self._client), serde=self.serde)
+
+    async def _read(self, id: object) -> Tables:
+        thread = Thread(str(id), self._client)
+        return Tables(thread.id, Codec(self.serde), await on_io_loop(thread.rows(await on_io_loop(thread.head()))))
+
+    async def _change(self, id: object, change: Callable[[Tables], Rows | None], replaces: bool = False) -> None:
+        thread = Thread(str(id), self._client)
+
+        async def locked() -> None:
+            async with _locks.setdefault(thread.id, asyncio.Lock()):
+                await thread.change(lambda rows: change(Tables(thread.id, self._codec, rows)), replaces=replaces)
+
+        await on_io_loop(locked())
+
+    async def _add(self, config: RunnableConfig, write: Callable[[Tables], T]) -> T:
+        results = []
+
+        def change(tables: Tables) -> Rows | None:
+            results.append(write(tables))
+            return tables.added or None
+
+        await self._change(config["configurable"]["thread_id"], change)
+        return results[-1]
+
+    async def _keep(self, id: str, choose: Callable[[Tables], set[Address]]) -> None:
+        def change(tables: Tables) -> Rows | None:
+            kept = choose(tables)
+            return tables.rows(kept.__contains__) if len(kept) < len(tables.checkpoints) else None
+
+        await self._change(id, change, replaces=True)
+
+    async def _thread_ids(self) -> Sequence[str]:
+        async def collect(client: AsyncClient) -> Sequence[str]:
+            return [it async for it in thread_ids(client)]
+
+        return await on_io_loop(collect(cluster_client(self._client)))
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return (await self._read(config["configurable"]["thread_id"])).get_tuple(config)
+
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        tables = await self._read(config["configurable"]["thread_id"])
+        return tables.get_delta_channel_history(config=config, channels=channels)
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        for id in [config["configurable"]["thread_id"]] if config else await self._thread_ids():
+            for found in (await self._read(id)).list(config, filter=filter, before=before, limit=limit):
+                limit = None if limit is None else limit - 1
+                yield found
+
+    async def aput(
+        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata, new_versions: ChannelVersions
+    ) -> RunnableConfig:
+        return await self._add(config, lambda it: it.put(config, checkpoint, metadata, new_versions))
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        await self._add(config, lambda it: it.put_writes(config, writes, task_id, task_path))
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        await Thread(str(thread_id), self._client).delete()
+
+    async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """Reads all threads."""
+
+        def others(tables: Tables) -> set[Address]:
+            return {address for address, it in tables.checkpoints.items() if it["metadata"].get("run_id") not in run_ids}
+
+        for id in await self._thread_ids() if run_ids else ():
+            await self._keep(id, others)
+
+    async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        rows = (await self._read(source_thread_id)).rows(lambda _: True)
+        await self._change(target_thread_id, lambda _: rows or None)
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"strategy: expected keep_latest or delete, found {strategy!r}")
+        if isinstance(thread_ids, str):
+            raise TypeError(f"thread_ids: expected a list, such as [{thread_ids!r}]")
+        for id in thread_ids:
+            if strategy == "delete":
+                await self.adelete_thread(id)
+            else:
+                await self._keep(id, lambda tables: set({it[0]: it for it in tables.checkpoints}.values()))
+
+    def list(self, config: RunnableConfig | None, **options: Any) -> Iterator[CheckpointTuple]:
+        return iterate(self._bound().alist(config, **options))
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        # LangGraph looks for `task_path` in the signature.
+        block(self._bound().aput_writes(config, writes, task_id, task_path))
+
+    get_tuple = _blocking(aget_tuple)
+    get_delta_channel_history = _blocking(aget_delta_channel_history)
+    put = _blocking(aput)
+    delete_thread = _blocking(adelete_thread)
+    delete_for_runs = _blocking(adelete_for_runs)
+    copy_thread = _blocking(acopy_thread)
+    prune = _blocking(aprune)

@@ -1,0 +1,291 @@
+"""`durable`, which returns a copy of a compiled graph whose calls in a task are turns."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Iterator, Sequence
+from typing import Any, Literal, TypeVar, cast
+
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import ensure_config
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.constants import START
+from langgraph.graph.state import CompiledStateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
+from langgraph.types import Command
+
+from .._durable.retry import Retry
+from .._durable.signals import running_loop
+from .._frameworks import AgentRun, drive
+from .._task import current_task
+from .._values import Duration
+from ._checkpointer import Checkpointer
+from ._messages import with_message_ids
+from ._models import install_cache
+from ._steps import PLACE, RUNTIME, Node, Place, Subgraph, Tool
+from ._tables import INTERRUPT
+from ._turn import Options, Turn
+
+G = TypeVar("G", bound=Pregel[Any, Any, Any, Any])
+
+
+def durable(
+    graph: G,
+    *,
+    name: str | None = None,
+    interrupts: Literal["inbox", "return"] = "inbox",
+    approvers: Sequence[str] | None = None,
+    approval_timeout: Duration | None = None,
+    retry: Retry | None = None,
+) -> G:
+    """Returns a graph whose nodes, model calls and tools are steps of the calling task. Elsewhere it runs as before.
+
+    In a task, a call with a `thread_id` keeps its checkpoints in the cluster.
+
+    Args:
+        graph: A compiled graph, an agent from `create_agent`, or an `@entrypoint`.
+        name: For its steps; by default that of the graph.
+        interrupts: With `inbox`, a call waits for the answers. With `return`, its caller passes `Command(resume=…)`.
+        approvers: The agents that may decide the requests of `HumanInTheLoopMiddleware`.
+        approval_timeout: After it, an approval is rejected, and a question raises `TimeoutError`.
+        retry: For nodes without a retry policy or an error handler; `Retry()` by default.
+    """
+    if not isinstance(graph, Pregel):
+        raise TypeError(f"graph: expected a compiled graph such as builder.compile(), found {type(graph).__name__}")
+    if interrupts not in ("inbox", "return"):
+        raise ValueError(f"interrupts: expected inbox or return, found {interrupts!r}")
+    if retry is not None and not isinstance(retry, Retry):
+        raise TypeError(f"retry: expected a policy such as hypha_cluster.Retry(attempts=3), found {retry!r}")
+    saver = graph.checkpointer
+    if isinstance(saver, InMemorySaver | bool | None):
+        saver = Checkpointer(serde=getattr(saver, "serde", None))
+    if not isinstance(saver, Checkpointer):
+        raise TypeError(
+            f"a durable graph keeps its threads in the cluster, and would not see those of {type(saver).__name__}; "
+            "compile it with hypha_cluster.langgraph.Checkpointer()"
+        )
+    result = _instrumented(graph)
+    result = _copy_as(_durable_class(result.__class__), result)
+    result._options = Options(name or graph.name, interrupts, approvers, approval_timeout, retry, saver)
+    return cast(G, result)
+
+
+@functools.cache
+def _durable_class(base: type) -> type:
+    return type(base.__name__, (_Durable, base), {"_base": base})
+
+
+def _copy_as(kind: type, graph: object) -> Any:
+    """`Pregel.copy` would validate the graph again in every call."""
+    result: Any = object.__new__(kind)
+    vars(result).update(vars(graph))
+    return result
+
+
+def _wrap_tools(graph: Any) -> None:
+    """Includes the graphs that LangGraph has found in the code of nodes."""
+    for node in getattr(graph, "nodes", {}).values():
+        runnable = node.bound
+        while (inner := getattr(runnable, "bound", None) or getattr(runnable, "runnable", None)) is not None:
+            runnable = inner
+        if isinstance(runnable, ToolNode):
+            tools: dict[str, Any] = runnable.tools_by_name
+            tools.update({name: Tool(it) for name, it in tools.items() if type(it) is not Tool})
+        for subgraph in node.subgraphs:
+            _wrap_tools(subgraph)
+
+
+def _instrumented(graph: Any) -> Any:
+    if isinstance(graph, _Durable):
+        return graph._plain()
+    _wrap_tools(graph)
+    result = _copy_as(type(graph), graph)
+    result.nodes = {}
+    for name, node in graph.nodes.items():
+        bound = node.bound
+        if isinstance(bound, Pregel):
+            bound = Subgraph(_instrumented(bound), name)
+        elif name != START:
+            policies = node.retry_policy or graph.retry_policy
+            bound = Node(bound, name, graph.channels, "node", policies, node.error_handler_node is not None)
+        result.nodes[name] = node.copy({"bound": bound, "writers": list(node.writers)})
+    if isinstance(graph, CompiledStateGraph):
+        _wrap_routers(result)
+    return result
+
+
+def _wrap_routers(graph: Any) -> None:
+    """They are the last writers of their node. Those of the framework depend only on the state, and need no step."""
+    for start, branches in graph.builder.branches.items():
+        writers = graph.nodes[start].writers
+        del writers[len(writers) - len(branches) :]
+        for name, branch in branches.items():
+            module = getattr(getattr(branch.path, "func", None), "__module__", None) or ""
+            if not module.startswith(("langgraph.", "langchain.")):
+                branch = branch._replace(path=Node(branch.path, f"{start}.{name}", {}, "internal"))
+            graph.attach_branch(start, name, branch)
+
+
+def _is_interrupt(chunk: Any, version: str | None) -> bool:
+    if version == "v2":
+        return bool(chunk.get("interrupts")) or _is_interrupt(chunk["data"], None)
+    payload = chunk[-1] if isinstance(chunk, tuple) and chunk else chunk
+    return isinstance(payload, dict) and bool(payload.get(INTERRUPT))
+
+
+class _Call:
+    """The passes of one `stream` or `astream`. A graph that a node calls is a part of that node's turn."""
+
+    def __init__(self, graph: _Durable, input: Any, config: RunnableConfig | None, options: dict[str, Any]) -> None:
+        self.graph, self._input, self._options = graph._plain(), input, options
+        self._config: Any = dict(config or {})
+        given = graph._configurable(config)
+        inherited = given if given.get("thread_id") is not None else ensure_config().get("configurable", {})
+        self._is_root = RUNTIME not in inherited
+        thread_id = given.get("thread_id") if self._is_root and self.graph.checkpointer is not False else None
+        run = graph._begin([thread_id, input])
+        is_resumed = isinstance(input, Command) and input.resume is not None
+        uses_inbox = self._is_root and graph._options.interrupts == "inbox" and not is_resumed
+        self._turn = inherited[PLACE].turn if PLACE in inherited else Turn(run, graph._options, thread_id, uses_inbox)
+        self._place = Place(self._turn, run, None if self._is_root else "")
+        defaults = {"thread_id": self._turn.thread_id} if self._is_root and thread_id is None else {}
+        self._config["configurable"] = defaults | self._config.get("configurable", {}) | {PLACE: self._place}
+        install_cache()
+
+    async def begin(self) -> None:
+        if self._is_root:
+            await self._turn.begin()
+            self.graph.checkpointer, self._options["durability"] = self._turn.tables, "sync"
+        self._input = with_message_ids(self._input, self.graph.channels, self._turn.seed + self._place.run.name)
+
+    def start(self, method: Any) -> Any:
+        return method(self._input, self._config, **self._options)
+
+    def shows(self, chunk: Any) -> bool:
+        return not (self._is_root and self._turn.uses_inbox and _is_interrupt(chunk, self._options.get("version")))
+
+    async def resume(self) -> bool:
+        if not self._is_root or (command := await self._turn.next_input()) is None:
+            return False
+        self._input, self.graph.checkpointer = command, self._turn.tables
+        self._config.pop("run_id", None)
+        self._config["configurable"].pop("checkpoint_id", None)
+        if self._turn.context is not None:
+            self._options["context"] = self._turn.context
+        return True
+
+    async def stop(self, error: BaseException) -> None:
+        """A caller that has stopped reading keeps the progress. A failure leaves the thread as it was."""
+        if self._is_root and isinstance(error, GeneratorExit):
+            await self._turn.save_early()
+        elif self._is_root:
+            self._turn.fail()
+
+
+class _Durable:
+    """Overrides the methods of `Pregel` on which all others build."""
+
+    _base: type
+    _options: Options
+    config: RunnableConfig | None
+
+    def _plain(self, checkpointer: Any = None) -> Any:
+        graph = _copy_as(self._base, self)
+        graph.checkpointer = checkpointer or graph.checkpointer
+        del graph._options
+        return graph
+
+    def copy(self, update: dict[str, Any] | None = None) -> Any:
+        graph = _copy_as(type(self), self._plain().copy(update))
+        graph._options = self._options
+        return graph
+
+    def _configurable(self, config: RunnableConfig | None) -> dict[str, Any]:
+        return {**(self.config or {}).get("configurable", {}), **(config or {}).get("configurable", {})}
+
+    def _begin(self, identity: object) -> AgentRun:
+        run = AgentRun.begin(self._options.name, identity)
+        assert run is not None
+        return run
+
+    def _refuse_event_loop(self, method: str) -> None:
+        if running_loop():
+            raise RuntimeError(f"{method}() of a durable graph would block the event loop; use a{method}() in async code")
+
+    def stream(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> Iterator[Any]:
+        if current_task() is None:
+            yield from self._plain().stream(input, config, **options)
+            return
+        self._refuse_event_loop("invoke")
+        drive((call := _Call(self, input, config, options)).begin())
+        while True:
+            try:
+                with contextlib.closing(call.start(call.graph.stream)) as chunks:
+                    yield from filter(call.shows, chunks)
+            except (Exception, GeneratorExit) as error:
+                drive(call.stop(error))
+                raise
+            if not drive(call.resume()):
+                return
+
+    async def astream(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> AsyncIterator[Any]:
+        if current_task() is None:
+            async with contextlib.aclosing(self._plain().astream(input, config, **options)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+            return
+        await (call := _Call(self, input, config, options)).begin()
+        while True:
+            try:
+                async with contextlib.aclosing(call.start(call.graph.astream)) as chunks:
+                    async for chunk in chunks:
+                        if call.shows(chunk):
+                            yield chunk
+            except (Exception, GeneratorExit) as error:
+                await call.stop(error)
+                raise
+            if not await call.resume():
+                return
+
+    # A replay has to see the state that the first run saw, and must not repeat an update.
+
+    def _access(self, config: RunnableConfig, blocking_method: str | None = None) -> Turn | None:
+        """None outside a task, and when a parent graph passes its own checkpointer."""
+        given = self._configurable(config)
+        if current_task() is None or given.get("thread_id") is None or "__pregel_checkpointer" in given:
+            return None
+        if blocking_method is not None:
+            self._refuse_event_loop(blocking_method)
+        return Turn(self._begin(given["thread_id"]), self._options, given["thread_id"])
+
+    async def _reader(self, turn: Turn | None) -> Any:
+        if turn is not None:
+            await turn.read()
+        return self._plain(turn and turn.tables)
+
+    def get_state(self, config: RunnableConfig, **options: Any) -> Any:
+        return drive(self._reader(self._access(config, "get_state"))).get_state(config, **options)
+
+    async def aget_state(self, config: RunnableConfig, **options: Any) -> Any:
+        return await (await self._reader(self._access(config))).aget_state(config, **options)
+
+    def get_state_history(self, config: RunnableConfig, **options: Any) -> Any:
+        return drive(self._reader(self._access(config, "get_state_history"))).get_state_history(config, **options)
+
+    async def aget_state_history(self, config: RunnableConfig, **options: Any) -> AsyncIterator[Any]:
+        async for state in (await self._reader(self._access(config))).aget_state_history(config, **options):
+            yield state
+
+    def bulk_update_state(self, config: RunnableConfig, supersteps: Any) -> Any:
+        if (turn := self._access(config, "update_state")) is None:
+            return self._plain().bulk_update_state(config, supersteps)
+        drive(turn.begin())
+        return drive(turn.save(self._plain(turn.tables).bulk_update_state(config, supersteps)))["result"]
+
+    async def abulk_update_state(self, config: RunnableConfig, supersteps: Any) -> Any:
+        if (turn := self._access(config)) is None:
+            return await self._plain().abulk_update_state(config, supersteps)
+        await turn.begin()
+        return (await turn.save(await self._plain(turn.tables).abulk_update_state(config, supersteps)))["result"]

@@ -1,0 +1,56 @@
+"""Gives messages their ids before they are recorded.
+
+LangGraph would choose random ones in each replay, so a recorded `RemoveMessage` or edit would miss its message.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import itertools
+import uuid
+from collections.abc import Mapping
+from typing import Any
+
+from langchain_core.messages import BaseMessage, convert_to_messages
+from langgraph.graph import add_messages
+from langgraph.types import Command, Overwrite
+from pydantic import BaseModel
+
+
+def _converts_messages(channel: Any) -> bool:
+    reducer = getattr(channel, "operator", None) or getattr(channel, "reducer", None)
+    module = getattr(getattr(reducer, "func", reducer), "__module__", None)
+    return module == add_messages.__module__ or type(channel).__name__ == "TranscriptChannel"
+
+
+def with_message_ids(update: Any, channels: Mapping[str, Any], seed: str) -> Any:
+    """Returns a copy of a graph's input or a node's result. The ids depend only on the seed."""
+    ids = (str(uuid.uuid5(uuid.NAMESPACE_OID, f"{seed}/{number}")) for number in itertools.count())
+
+    def identify(value: Any, converts: bool) -> Any:
+        if type(value) is list:
+            return [identify(it, converts) for it in value]
+        if isinstance(value, Overwrite):
+            return Overwrite(identify(value.value, converts))
+        if converts and isinstance(value, dict) and "content" in value and not value.get("id"):
+            return value | {"id": next(ids)}
+        if converts and isinstance(value, str | tuple):
+            value = convert_to_messages([value])[0]
+        return value.model_copy(update={"id": next(ids)}) if isinstance(value, BaseMessage) and not value.id else value
+
+    def visit(value: Any) -> Any:
+        if isinstance(value, Command):
+            return dataclasses.replace(value, update=visit(value.update))
+        if "__root__" in channels or isinstance(value, BaseMessage):
+            return identify(value, _converts_messages(channels.get("__root__")))
+        if type(value) is list:
+            return [visit(it) for it in value]
+        if type(value) is dict:
+            return {key: identify(it, _converts_messages(channels.get(key))) for key, it in value.items()}
+        if (isinstance(value, BaseModel) or dataclasses.is_dataclass(value)) and hasattr(value, "__dict__"):
+            value = copy.copy(value)
+            vars(value).update(visit(vars(value)))
+        return value
+
+    return visit(update)

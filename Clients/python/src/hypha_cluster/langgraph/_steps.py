@@ -1,0 +1,383 @@
+"""Runs nodes, routers, tools and the tasks of the functional API as steps.
+
+Only a node is tried again. The exception of a tool or task reaches LangGraph unchanged, because a `ToolNode`, middleware or
+the calling code may handle it. If none does, the node's next try replays the finished ones and repeats the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import hashlib
+import inspect
+import itertools
+import secrets
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import Runnable, RunnableConfig
+from langchain_core.runnables.config import patch_config, var_child_runnable_config
+from langchain_core.tools import BaseTool
+from langgraph.config import get_config
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, GraphRecursionError, ParentCommand, is_invalid_resume
+from langgraph.types import Command, RetryPolicy, interrupt
+
+from .._durable.scope import current_scope
+from .._durable.signals import running_loop
+from .._durable.spans import SpanType
+from .._frameworks import AgentRun, Span, drive
+from .._frameworks.state import State
+from .._values import present
+from ..errors import NonRetryableError, StepFailed
+from ._io import step_body
+from ._messages import with_message_ids
+from ._models import ModelCalls, current_calls, short_digest
+from ._turn import Turn
+
+#: The keys under which LangGraph passes a node its runtime, the answers to its interrupts, and the function that starts a
+#: task. It does not export these names.
+RUNTIME, _SCRATCHPAD, _CALL = "__pregel_runtime", "__pregel_scratchpad", "__pregel_call"
+_RESUMING = "__pregel_resuming"
+PLACE = "__hypha_place"
+
+Work = Callable[[RunnableConfig], Awaitable[Any]]
+
+
+@dataclass(frozen=True)
+class Place:
+    """A graph within a turn. It travels in the configuration."""
+
+    turn: Turn
+    run: AgentRun
+    #: None for the root graph, whose nodes are counted. LangGraph enters other graphs midway, so their keys have the
+    #: number of the superstep, after this prefix.
+    prefix: str | None = None
+    #: By node, the failure after which LangGraph's retry policy must not start another step.
+    failures: dict[str, StepFailed] = field(default_factory=dict)
+
+
+def place_of(config: RunnableConfig | None) -> Place | None:
+    place: Place | None = (config or {}).get("configurable", {}).get(PLACE)
+    return place
+
+
+def _position(config: RunnableConfig) -> tuple[str, int | None]:
+    """The superstep with the index of the node's `Send`, and that index alone."""
+    step, path = config["metadata"]["langgraph_step"], config["metadata"]["langgraph_path"]
+    return (f"{step}.{path[1]}", path[1]) if isinstance(path[1], int) else (str(step), None)
+
+
+def _plain(function: Callable[[RunnableConfig], Any]) -> Work:
+    async def work(config: RunnableConfig) -> Any:
+        return function(config)
+
+    return work
+
+
+class _Try:
+    """One run of a step's code.
+
+    LangGraph hands a node's answers to its `interrupt` calls in their order. Parallel or replayed tools would then receive
+    each other's, so each step has its own list of the answers from the inbox.
+    """
+
+    has_one_tool_call = False
+
+    def __init__(self, place: Place, span: Span, config: RunnableConfig, is_tool: bool) -> None:
+        self.place, self._turn, self._span = place, place.turn, span
+        self.scope, given = current_scope.get(), config["configurable"]
+        # A node's code need not be deterministic, so its next try may skip any operation.
+        self.scope.names.is_optional = True
+        self._namespace, self._runtime, scratchpad = given.get("checkpoint_ns"), given[RUNTIME], given[_SCRATCHPAD]
+        #: The steps inside it track the context separately, because its own record has to include their changes.
+        self.state = None if self._runtime.context is None else State(self._runtime.context)
+        self._events: list[Any] = []
+        self._interrupts = 0
+        self._shares_answers = is_tool and not self._turn.uses_inbox
+        self._counter = scratchpad.interrupt_counter if self._shares_answers else itertools.count().__next__
+        scratchpad = dataclasses.replace(scratchpad, interrupt_counter=self._count_interrupt)
+        if self._turn.uses_inbox:
+            ids = itertools.takewhile(self._turn.answers.__contains__, map(self._interrupt_id, itertools.count()))
+            scratchpad = dataclasses.replace(scratchpad, resume=[self._turn.answers[it] for it in ids])
+        changes = {_SCRATCHPAD: scratchpad, RUNTIME: self._runtime.override(stream_writer=self._write)}
+        if _CALL in given and not is_tool:
+            changes[_CALL] = functools.partial(_start_task, given[_CALL])
+        self.config = patch_config(config, configurable=changes)
+        self.tasks: dict[str, itertools.count[int]] = {}
+
+    def _count_interrupt(self) -> int:
+        self._interrupts += 1
+        return int(self._counter())
+
+    def _interrupt_id(self, index: int) -> str:
+        return hashlib.sha256(f"{self.scope.names.path}{index}".encode()).hexdigest()[:32]
+
+    def _write(self, event: Any) -> None:
+        with contextlib.suppress(NonRetryableError):
+            self._events.append(self._turn.codec.encode(event))
+        self._runtime.stream_writer(event)
+
+    async def perform(self, work: Work) -> dict[str, Any]:
+        """Returns the step's value. A step has its own copy of the context variables."""
+        turn, namespace = self._turn, self.config["metadata"].get("langgraph_checkpoint_ns")
+        current_calls.set(calls := ModelCalls(self.place.run, turn.codec, self._span, namespace))
+        _current_try.set(self)
+        var_child_runnable_config.set(self.config)
+        try:
+            outcome = {"result": (result := await work(self.config))}
+            if isinstance(result, ToolMessage) and result.status == "error":
+                self._span.error = str(result.text)
+        except ParentCommand as error:
+            # A namespace has the ids of LangGraph's tasks, which differ in a replay.
+            graph = None if error.args[0].graph == self._namespace else Command.PARENT
+            outcome = {"command": dataclasses.replace(error.args[0], graph=graph)}
+        except Exception as error:
+            turn.refusals += filter(_is_refusal, calls.failures())
+            await calls.record_remaining()
+            self._claim_interrupt(error)
+            raise
+        await calls.record_remaining()
+        used = self._interrupts if self._shares_answers else 0
+        return {**turn.codec.encode(outcome), **present(events=self._events or None, used_answers=used or None)}
+
+    def _claim_interrupt(self, error: Exception) -> None:
+        if not self._turn.uses_inbox or not self._interrupts:
+            return
+        id = self._interrupt_id(self._interrupts - 1)
+        if isinstance(error, GraphInterrupt) and id not in self._turn.answers:
+            error.args = (tuple(dataclasses.replace(it, id=id) for it in error.args[0]),)
+        elif is_invalid_resume(error):
+            raise GraphInterrupt((self._turn.questions[id],)) from None
+
+
+_current_try: contextvars.ContextVar[_Try | None] = contextvars.ContextVar("hypha_cluster.try", default=None)
+
+
+def _is_refusal(error: BaseException) -> bool:
+    status = getattr(error, "status_code", None)
+    return status in range(400, 500) and status not in (408, 409, 429)
+
+
+def _result(value: dict[str, Any], turn: Turn, config: RunnableConfig, is_replayed: bool) -> Any:
+    if is_replayed:
+        for event in value.get("events", ()):
+            config["configurable"][RUNTIME].stream_writer(turn.codec.decode(event))
+        for _ in range(value.get("used_answers", 0)):
+            interrupt(None)
+    if "command" in value:
+        command = turn.codec.decode(value["command"])
+        raise ParentCommand(dataclasses.replace(command, graph=command.graph or config["configurable"]["checkpoint_ns"]))
+    return turn.codec.decode(value["result"])
+
+
+# Nodes
+
+
+def _rewound(config: RunnableConfig) -> RunnableConfig:
+    """LangGraph finds the checkpoints of a node's tasks and subgraphs by counting, so each try has to count from 0."""
+    for counter in ("call_counter", "subgraph_counter"):
+        object.__setattr__(config["configurable"][_SCRATCHPAD], counter, itertools.count().__next__)
+    return patch_config(config, configurable={_RESUMING: True})
+
+
+def _is_one_tool_call(input: Any) -> bool:
+    match input:
+        case [{"type": "tool_call"}] | {"__type": "tool_call_with_context"}:
+            return True
+    return False
+
+
+def _applies(policy: RetryPolicy, error: Exception) -> bool:
+    on: Any = policy.retry_on
+    if isinstance(on, Sequence):
+        return isinstance(error, tuple(on))
+    return isinstance(error, on) if isinstance(on, type) else bool(on(error))
+
+
+@dataclass(eq=False)
+class Node(Runnable[Any, Any]):
+    """A node or a router. Outside a turn it only calls the original."""
+
+    inner: Runnable[Any, Any]
+    label: str
+    channels: Mapping[str, Any]
+    span_type: SpanType = "node"
+    policies: Sequence[RetryPolicy] = ()
+    has_error_handler: bool = False
+
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        if config is None or (place := place_of(config)) is None or running_loop():
+            return self.inner.invoke(input, config, **kwargs)
+        return drive(self._run(place, input, config, _plain(lambda it: self.inner.invoke(input, it, **kwargs))))
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        if config is None or (place := place_of(config)) is None:
+            return await self.inner.ainvoke(input, config, **kwargs)
+        return await self._run(place, input, config, lambda it: self.inner.ainvoke(input, it, **kwargs))
+
+    async def _run(self, place: Place, input: Any, config: RunnableConfig, work: Work) -> Any:
+        turn, runtime, (position, index) = place.turn, config["configurable"][RUNTIME], _position(config)
+        identity, has_run = f"{place.run.name}/{self.label}:{place.prefix or ''}{position}", False
+        if place.prefix is None and turn.context is None and runtime.context is not None:
+            turn.context = runtime.context
+            place.run.watch(turn.context)
+        if identity in turn.paused:
+            raise GraphInterrupt(turn.codec.decode(turn.paused[identity]))
+        if identity in place.failures:
+            raise place.failures[identity]
+        answers = short_digest(list(turn.answers.values())) if turn.answers and place.run is turn.run else None
+
+        async def identified(config: RunnableConfig) -> Any:
+            result = await work(config)
+            return with_message_ids(result, self.channels, secrets.token_hex(8)) if self.span_type == "node" else result
+
+        async def body(span: Span) -> Any:
+            nonlocal has_run
+            attempt = _Try(place, span, _rewound(config) if has_run else config, is_tool=False)
+            has_run, attempt.has_one_tool_call = True, _is_one_tool_call(input)
+            return await attempt.perform(identified) | present(answers=answers)
+
+        def is_pause(error: Exception) -> bool:
+            policy = next((it for it in self.policies if _applies(it, error)), None)
+            has_tries = policy is not None and runtime.execution_info.node_attempt < policy.max_attempts
+            return has_tries or isinstance(error, GraphBubbleUp) or is_invalid_resume(error)
+
+        def is_final(error: Exception) -> bool:
+            is_hopeless = isinstance(error, GraphRecursionError) or error in turn.refusals
+            return is_hopeless or self.has_error_handler or bool(self.policies)
+
+        try:
+            value = await place.run.step(
+                self.span_type,
+                self.label,
+                step_body(body),
+                key=index if place.prefix is None else place.prefix + position,
+                state=runtime.context,
+                retry=turn.options.retry,
+                is_pause=is_pause,
+                is_handled=is_final,
+            )
+        except GraphInterrupt as error:
+            if place.run is turn.run:
+                turn.paused[identity] = turn.codec.encode(error.args[0])
+            raise
+        except StepFailed as error:
+            place.failures[identity] = error
+            raise
+        if value.get("answers") != answers:
+            raise NonRetryableError(
+                f"the node {self.label} was recorded after another decision; to change a decision, fork from its approval"
+            )
+        return _result(value, turn, config, not has_run)
+
+
+@dataclass(eq=False)
+class Subgraph(Runnable[Any, Any]):
+    """A graph that is a node. It needs no step, because its own nodes have theirs."""
+
+    inner: Runnable[Any, Any]
+    label: str
+
+    def _enter(self, config: RunnableConfig | None) -> RunnableConfig | None:
+        if config is None or (place := place_of(config)) is None:
+            return config
+        prefix = f"{place.prefix or ''}{_position(config)[0]}.{self.label}."
+        return patch_config(config, configurable={PLACE: dataclasses.replace(place, prefix=prefix)})
+
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        return self.inner.invoke(input, self._enter(config), **kwargs)
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        return await self.inner.ainvoke(input, self._enter(config), **kwargs)
+
+
+# Tools and tasks
+
+
+async def _inner_step(
+    outer: _Try, type: SpanType, name: str, key: str, arguments: Any, config: RunnableConfig, work: Work
+) -> Any:
+    has_run = False
+
+    async def body(span: Span) -> Any:
+        nonlocal has_run
+        has_run = True
+        return await _Try(outer.place, span, config, is_tool=type == "tool").perform(work)
+
+    value = await outer.place.run.try_step(
+        type,
+        name,
+        step_body(body),
+        key=key,
+        arguments=arguments,
+        state=outer.state,
+        is_pause=lambda error: isinstance(error, GraphBubbleUp),
+    )
+    return _result(value, outer.place.turn, config, not has_run)
+
+
+class Tool:
+    """Takes the place of a tool in a `ToolNode`. Outside a turn it only calls the original."""
+
+    def __init__(self, tool: BaseTool) -> None:
+        self._tool = tool
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_tool"), name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        return type(self._tool)
+
+    @functools.cached_property
+    def _parameters(self) -> set[str]:
+        """Those that the model supplies."""
+        return set(self._tool.args)
+
+    def _outer(self, input: Any, config: RunnableConfig | None) -> _Try | None:
+        is_call = isinstance(input, dict) and input.get("type") == "tool_call"
+        return _current_try.get() if is_call and place_of(config) else None
+
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        if config is None or (outer := self._outer(input, config)) is None or running_loop():
+            return self._tool.invoke(input, config, **kwargs)
+        return drive(self._record(outer, input, config, _plain(lambda it: self._tool.invoke(input, it, **kwargs))))
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        if config is None or (outer := self._outer(input, config)) is None:
+            return await self._tool.ainvoke(input, config, **kwargs)
+        return await self._record(outer, input, config, lambda it: self._tool.ainvoke(input, it, **kwargs))
+
+    async def _record(self, outer: _Try, call: dict[str, Any], config: RunnableConfig, work: Work) -> Any:
+        # Providers repeat and omit the ids of calls.
+        arguments = {name: it for name, it in call["args"].items() if name in self._parameters}
+        is_direct = config["configurable"]["checkpoint_ns"] == outer.config["configurable"]["checkpoint_ns"]
+        key = short_digest([call.get("id"), arguments, is_direct or _position(config)])
+        if not (is_direct and outer.has_one_tool_call):
+            # A replayed tool starts no subgraph, so a shared count would give its checkpoints to the next tool.
+            counter = itertools.count(int(short_digest([self._tool.name, key]), 16)).__next__
+            scratchpad = dataclasses.replace(config["configurable"][_SCRATCHPAD], subgraph_counter=counter)
+            config = patch_config(config, configurable={_SCRATCHPAD: scratchpad})
+        return await _inner_step(outer, "tool", self._tool.name, key, arguments, config, work)
+
+
+def _start_task(start: Callable[..., Any], function: Any, *args: Any, **kwargs: Any) -> Any:
+    """Like LangGraph, this recognizes tasks by the order of their calls."""
+    if (outer := _current_try.get()) is None:
+        return start(function, *args, **kwargs)
+    name = getattr(function, "__name__", "task")
+    key = str(next(outer.tasks.setdefault(name, itertools.count(1))))
+
+    @functools.wraps(function)
+    async def run_async(*args: Any, **kwargs: Any) -> Any:
+        return await _inner_step(outer, "node", name, key, None, get_config(), lambda _: function(*args, **kwargs))
+
+    @functools.wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        return drive(_inner_step(outer, "node", name, key, None, get_config(), _plain(lambda _: function(*args, **kwargs))))
+
+    return start(run_async if inspect.iscoroutinefunction(function) else run, *args, **kwargs)
