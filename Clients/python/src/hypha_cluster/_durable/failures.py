@@ -193,12 +193,21 @@ def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> 
 
 def _instantiate(class_names: list[str], fields: dict[str, Any]) -> StepFailed:
     """Uses the most specific class that this process knows and can extend. No `__init__` runs."""
-    for name in class_names:
-        if bases := _exception_classes(name):
+    for index, name in enumerate(class_names):
+        first = _exception_classes(name)
+        for bases in (_with_other_bases(first, class_names[index + 1 :]), first) if first else ():
             with contextlib.suppress(Exception):
                 failure: StepFailed = libraries.allocate(_failure_class(bases), fields)
                 return failure
     return StepFailed.__new__(_failure_class(()))
+
+
+def _with_other_bases(bases: tuple[Any, ...], names: list[str]) -> tuple[Any, ...]:
+    """A class may have the name of one of its several bases, as the HTTP errors of Pydantic AI do."""
+    for name in names:
+        if not any(results.class_name(it) == name for base in bases for it in base.__mro__):
+            bases += _exception_classes(name)
+    return bases
 
 
 def _exception_classes(name: str) -> tuple[Any, ...]:

@@ -14,7 +14,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from .signals import current_owner, is_parked
-from .stacks import idles_in_framework, task_stack
+from .stacks import awaits_other_task, idles_in_framework, task_stack
 
 
 class Place(Protocol):
@@ -38,6 +38,7 @@ class Trail:
     dropped_at: int | None = None
     #: If a framework has created it, the id of the task or thread for which it works.
     principal: int | None = None
+    is_started_by_framework: bool = False
     #: For work in a pool, the thread that has begun it.
     thread: weakref.ref[Any] | None = None
     identity: object = field(default_factory=object)
@@ -99,7 +100,11 @@ class Owners:
         caller = current_owner()
         with self._lock:
             others = ((it, place) for it, place in self._places.items() if it is not caller and not place.is_over)
-            return [place for it, place in others if self._is_running(it)]
+            return [place for it, place in others if self._is_running(it) and not self._only_relays(it, place)]
+
+    def _only_relays(self, owner: Any, place: Place) -> bool:
+        """Whether it is a framework's task that cannot reach an operation before other code has run."""
+        return place.step is None and awaits_other_task(owner) and self._is_idle_helper(owner)
 
     def needs_worker(self) -> bool:
         """Whether any code is running, other than a framework that waits for its own tasks or connections."""
@@ -108,11 +113,12 @@ class Owners:
             return not all(map(self._is_idle_helper, owners))
 
     def _is_idle_helper(self, owner: Any) -> bool:
+        trail = self._trails[owner]
         if isinstance(owner, concurrent.futures.Future):
-            if (trail := self._trails[owner]).principal is None or trail.thread is None:
+            if trail.principal is None or trail.thread is None:
                 return False
             owner = trail.thread()
-        return is_parked(owner) or idles_in_framework(owner)
+        return is_parked(owner) or idles_in_framework(owner, trail.is_started_by_framework)
 
     def _is_running(self, owner: Any) -> bool:
         if is_parked(owner):

@@ -238,6 +238,7 @@ class Scope(NamedTuple):
         trail = self.engine.owners.trail()
         new = Trail(self.handled_exception(trail), self.frame, list(trail.known_failures()), dropped_at=trail.dropped_at)
         if is_called_by_framework():
+            new.is_started_by_framework = True
             new.principal = id(self.names.owner) if current_owner() is self.names.owner else trail.principal
         return new
 

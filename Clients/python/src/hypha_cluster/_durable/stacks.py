@@ -36,12 +36,12 @@ def _is_framework_module(name: str, path: str) -> bool | None:
     return bool(_INTEGRATIONS.match(name) or (_FRAMEWORKS.match(name) and is_installed(path)))
 
 
-def is_framework(frames: Iterable[FrameType]) -> bool:
-    """Whether a stack, given from its innermost frame, is running for a framework."""
+def is_framework(frames: Iterable[FrameType], default: bool = False) -> bool:
+    """Whether a stack, given from its innermost frame, is running for a framework. `default` is for mere plumbing."""
     for frame in frames:
         if (verdict := _is_framework_module(frame.f_globals.get("__name__", ""), frame.f_code.co_filename)) is not None:
             return verdict
-    return False
+    return default
 
 
 def outwards(frame: FrameType | None) -> Iterator[FrameType]:
@@ -64,10 +64,16 @@ def task_stack(task: asyncio.Task[Any]) -> Iterator[FrameType]:
             awaited = gc.get_referents(awaited)[0]
 
 
-def idles_in_framework(owner: object) -> bool:
-    """Whether a task or thread is blocked in the code of a framework."""
+def awaits_other_task(owner: object) -> bool:
+    """Whether a task waits for an event, a lock or a queue of asyncio."""
+    frames = list(task_stack(owner)) if isinstance(owner, asyncio.Task) else []
+    return bool(frames) and frames[-1].f_globals.get("__name__") in ("asyncio.locks", "asyncio.queues")
+
+
+def idles_in_framework(owner: object, is_started_by_framework: bool) -> bool:
+    """Whether a task or thread is blocked in the code of a framework, or in a task such as its `event.wait()`."""
     if isinstance(owner, asyncio.Task):
-        waiter = getattr(owner, "_fut_waiter", None)
-        return waiter is not None and not waiter.done() and is_framework(reversed(list(task_stack(owner))))
+        waiter, frames = getattr(owner, "_fut_waiter", None), reversed(list(task_stack(owner)))
+        return waiter is not None and not waiter.done() and is_framework(frames, is_started_by_framework)
     frame = sys._current_frames().get(owner.ident or 0) if isinstance(owner, threading.Thread) else None
     return frame is not None and frame.f_code.co_name in ("wait", "select") and is_framework(outwards(frame))
