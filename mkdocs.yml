@@ -83,6 +83,7 @@ nav:
           - guides/accounts.md
       - Workers and models:
           - guides/python.md
+          - guides/pydantic-ai.md
           - guides/run.md
           - guides/workers.md
           - guides/models.md
