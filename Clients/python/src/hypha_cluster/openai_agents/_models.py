@@ -17,12 +17,15 @@ from agents.usage import deserialize_usage, serialize_usage
 from openai import BaseModel
 from openai.types.responses import Response, ResponseStreamEvent
 
+from .._durable.signals import settle
 from .._frameworks import Span
 from .._values import present
 from . import _internals
 from ._recorder import Recorder, current
 
 _FINAL_EVENTS = ("response.completed", "response.incomplete", "response.failed", "response.error", "error")
+#: How long a replay waits at the end of a cancelled stream for the same cancellation, in seconds.
+_CANCELLATION_WAIT = 60
 #: The fields in which a response repeats its request.
 _ECHOES = {"response": {"instructions", "prompt", "tools"}}
 
@@ -80,7 +83,7 @@ class _Call:
     instructions: str | None
     input: Any
     settings: ModelSettings
-    #: The last event of its stream, if that was read in this process.
+    #: The last event of its stream.
     final: Any = None
 
     @property
@@ -120,8 +123,8 @@ class _Call:
         record |= {"output": Response.construct(output=record["output"]).output, "usage": deserialize_usage(record["usage"])}
         return _internals.model_response(**record)
 
-    async def _read(self, request: Callable[[], Any], emit: Callable[[Any], None], span: Span) -> Any:
-        events, stream, self.final = [], request(), None
+    async def _read(self, request: Callable[[], Any], events: list[Any], emit: Callable[[Any], None], span: Span) -> Any:
+        stream, self.final = request(), None
         try:
             async for event in stream:
                 if event.type in _FINAL_EVENTS:
@@ -147,20 +150,45 @@ class _Call:
     async def stream(self, request: Callable[[], Any]) -> AsyncIterator[Any]:
         """The SDK acts on the final event, so that is withheld until the response is recorded."""
         queue = asyncio.Queue[Any]()
-        step = asyncio.ensure_future(self._step(functools.partial(self._read, request, queue.put_nowait)))
+        readers: list[asyncio.Task[Any]] = []
+
+        async def body(span: Span) -> Any:
+            events: list[Any] = []
+            readers.append(reader := asyncio.ensure_future(self._read(request, events, queue.put_nowait, span)))
+            try:
+                await asyncio.wait([reader])
+            finally:
+                reader.cancel()
+            return {"events": _compress(events)} if reader.cancelled() else reader.result()
+
+        step = asyncio.ensure_future(self._step(body))
         step.add_done_callback(lambda _: queue.put_nowait(None))
         try:
             while (event := await queue.get()) is not None:
                 yield event
         finally:
-            if step.cancel():
-                await asyncio.wait([step])
+            # The application may have cancelled the stream because of its events, so a replay needs those.
+            if (
+                self.recorder.cancellation == "immediate"
+                and readers
+                and not (readers[-1].done() and readers[-1].exception())
+            ):
+                readers[-1].cancel()
+            else:
+                step.cancel()
+            await asyncio.wait([step])
         record = _require_field(await step, "events", "run")
-        if self.final is None:
-            *events, final = _Events.construct(events=list(_expand(record["events"]))).events
-            self.final = _internals.with_final_event_notes(final, record["notes"])
+        if not readers:
+            events = _Events.construct(events=list(_expand(record["events"]))).events
+            if "notes" in record:
+                self.final = _internals.with_final_event_notes(events.pop(), record["notes"])
             for event in events:
                 yield event
+                # Lets the application cancel at this event, before the SDK acts on the response.
+                await settle()
+        if self.final is None:
+            await asyncio.sleep(_CANCELLATION_WAIT)
+            raise UserError("an earlier run has cancelled this stream, but its replay has not; cancel at the same event")
         yield self.final
 
 

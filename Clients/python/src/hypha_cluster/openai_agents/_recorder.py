@@ -11,7 +11,7 @@ import contextvars
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, Literal, NoReturn, TypeVar, cast
 
 from .._durable import results
 from .._durable.retry import Retry
@@ -48,6 +48,8 @@ class Recorder:
     context: Any = None
     #: The number of model calls so far.
     turn: int = 0
+    #: How the application has cancelled the stream.
+    cancellation: Literal["immediate", "after_turn"] | None = None
     #: The sessions that the run has used, by the id of the application's object.
     sessions: dict[int, Any] = field(default_factory=dict)
     _wrappers: dict[int, tuple[object, object]] = field(default_factory=dict)

@@ -50,10 +50,9 @@ class _Run:
         # Other sessions may choose their id later.
         session = getattr(options.get("session"), "__dict__", {}).get("session_id")
         run = AgentRun.begin(agent.name, [None if isinstance(input, RunState) else input, session])
-        return run and _Run(run, agent, options)
+        return None if run is None else _Run(run, agent, options)
 
     def __init__(self, run: AgentRun, agent: agents.Agent[Any], options: Options) -> None:
-        require_durable(agent)
         if not isinstance(retry := options.get("retry"), Retry | None):
             raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
         if isinstance(approvers := options.get("approvers"), str):
@@ -64,17 +63,18 @@ class _Run:
         for name in ("input_queue", "sandbox"):
             if getattr(self._config, name) is not None:
                 raise UserError(f"a replay cannot restore RunConfig.{name}; run this agent with agents.Runner inside a step")
+        require_durable(agent)
         self._owns_provider = not isinstance(given, RunConfig) and "model_provider" not in (given or {})
-        self._options = _sdk_options(options) | {"run_config": self._config}
+        self._options: dict[str, Any] = _sdk_options(options) | {"run_config": self._config}
         if session is not None:
             self._options["session"] = RunSession(session)
         context = context.context if isinstance(context, RunContextWrapper) else context
-        self._recorder = Recorder(run, retry, agent.name, context)
+        self.recorder = Recorder(run, retry, agent.name, context)
 
     @contextlib.asynccontextmanager
     async def lifetime(self) -> AsyncIterator[None]:
         try:
-            async with saving_sessions(self._recorder):
+            async with saving_sessions(self.recorder):
                 yield
         finally:
             if self._owns_provider:
@@ -83,19 +83,19 @@ class _Run:
     async def complete(self, input: Input) -> RunResult:
         async with self.lifetime():
             while True:
-                with recording(self._recorder):
+                with recording(self.recorder):
                     result = await agents.Runner.run(self._agent, input, **self._options)
                 if not result.interruptions:
                     return result
                 input = await self.decide(result)
 
     def stream(self, input: Input) -> RunResultStreaming:
-        with recording(self._recorder):
+        with recording(self.recorder):
             return agents.Runner.run_streamed(self._agent, input, **self._options)
 
     async def decide(self, result: RunResult | RunResultStreaming) -> RunState[Any]:
         """Requests all approvals at once, and returns the state that continues the run."""
-        recorder, items = self._recorder, result.interruptions
+        recorder, items = self.recorder, result.interruptions
         requests = [
             recorder.run.approve(
                 item.qualified_name or item.name or "tool",
@@ -128,7 +128,6 @@ class _Stream:
     def __init__(self, run: _Run, input: Input) -> None:
         self._run, self._result = run, run.stream(input)
         self._events = asyncio.Queue[agents.StreamEvent | None]()
-        self._cancellation: str | None = None
         self._decision: asyncio.Task[RunState[Any]] | None = None
         #: Cleared while the application handles an event, so that `cancel` takes effect at that event.
         self._may_continue = asyncio.Event()
@@ -148,10 +147,12 @@ class _Stream:
 
     @property
     def is_complete(self) -> bool:
-        return self.run_loop_task.done() or self._cancellation == "immediate"
+        return self.run_loop_task.done() or self._run.recorder.cancellation == "immediate"
 
     def cancel(self, mode: Literal["immediate", "after_turn"] = "immediate") -> None:
-        self._cancellation = mode
+        if self.is_complete:
+            return
+        self._run.recorder.cancellation = mode
         self._result.cancel(mode)
         self._may_continue.set()
         if self._decision is not None:
@@ -165,11 +166,11 @@ class _Stream:
                     if self._readers:
                         self._may_continue.clear()
                         await self._may_continue.wait()
-                if self._cancellation or not self._result.interruptions:
+                if self._run.recorder.cancellation or not self._result.interruptions:
                     return
                 self._decision = asyncio.ensure_future(self._run.decide(self._result))
                 await asyncio.wait([self._decision])
-                if self._cancellation:
+                if self._run.recorder.cancellation:
                     return
                 self._result = self._run.stream(await self._decision)
 
@@ -215,7 +216,7 @@ class Runner(agents.Runner):
         return run_async(run.complete(input))
 
     @classmethod
-    def run_streamed(  # type: ignore[override]
+    def run_streamed(
         cls, starting_agent: agents.Agent[Any], input: Input, *args: Any, **options: Unpack[Options]
     ) -> RunResultStreaming:
         positional = inspect.signature(super().run_streamed).bind(starting_agent, input, *args).arguments
