@@ -11,9 +11,9 @@ import uuid
 import httpx
 import pydantic
 import pytest
-from hypha_cluster import Client, NonRetryableError, Retry, Task, agent, errors, idempotency_key, receive, step, workflow
+from hypha_cluster import Client, Decision, NonRetryableError, Retry, Task, agent, errors, idempotency_key, receive, step, workflow
 from hypha_cluster._durable.interface import Failed
-from hypha_cluster._frameworks import AgentRun, ConversationLog, block, conversations, pack, requires, runs, unpack
+from hypha_cluster._frameworks import AgentRun, ConversationLog, block, conversations, pack, rejection_reason, requires, runs, unpack
 from hypha_cluster.testing import LocalCluster, eventually, serving
 
 from support.durable_engine import Execution, do, fail
@@ -56,9 +56,10 @@ def test_steps_need_no_keys_in_the_tasks_and_threads_of_a_framework(execution):
     assert execution.replayed(function) == [[f"task/0/agent:a#1/pay#{count}", 1] for count in (1, 2)]
 
 
-def test_concurrent_runs_keep_their_outcomes_in_any_order(execution):
+@pytest.mark.parametrize("arguments", [lambda it: [it], lambda it: ["Refund me", {"user": it, "began": random.random()}]])
+def test_concurrent_runs_keep_their_outcomes_in_any_order(execution, arguments):
     async def serve(customer):
-        return customer, await tool(AgentRun.begin("a", customer), "pay", lambda: customer)
+        return customer, await tool(AgentRun.begin("a", *arguments(customer)), "pay", lambda: customer)
 
     async def function():
         return dict(await asyncio.gather(*map(serve, customers)))
@@ -102,15 +103,9 @@ def test_the_id_of_a_tool_call_is_no_random_key(execution):
     assert (metadata["runs"], metadata["interrupted"]) == (2, 1)
 
 
-def test_a_resumed_run_may_skip_operations(execution):
-    async def function():
-        run = AgentRun.begin("a", resumes=True)
-        return [await tool(run, name) for name in names]
-
-    names = ["first"]
-    execution.value(function)
-    names = ["second"]
-    execution.value(function, version="2")
+def test_a_rejection_has_the_reason_from_a_client_or_the_console():
+    given = ["no", {"comment": "no"}, {"reason": "no"}, None]
+    assert [rejection_reason(Decision(False, "ann", it)) for it in given] == ["no", "no", "no", None]
 
 
 def test_one_retry_continues_all_failed_tools_and_keeps_their_siblings(execution):

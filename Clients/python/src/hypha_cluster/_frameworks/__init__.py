@@ -6,8 +6,9 @@ from .blocking import run_async
 from .conversations import ConversationLog, cluster_client
 from .extras import requires
 from .media import pack, unpack
+from .options import check_options, rejection_reason
 from .runs import AgentRun
-from .steps import OpenStep, Span
+from .steps import OpenStep, Span, is_refusal
 
 __all__ = [
     "AgentRun",
@@ -15,10 +16,13 @@ __all__ = [
     "OpenStep",
     "Span",
     "block",
+    "check_options",
     "cluster_client",
     "drive",
+    "is_refusal",
     "on_io_loop",
     "pack",
+    "rejection_reason",
     "requires",
     "run_async",
     "unpack",

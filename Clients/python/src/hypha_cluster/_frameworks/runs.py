@@ -15,7 +15,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from .._durable import stacks, waits
+from .._durable import objects, results, stacks, waits
 from .._durable.arguments import canonical, digest, preview
 from .._durable.history import Record
 from .._durable.loops import watch_loop
@@ -53,6 +53,19 @@ def _is_sequential(scope: Scope) -> bool:
     return len(own) <= 1 and (scope.names.is_vacant or scope.names.owner is threading.current_thread())
 
 
+def _labels(context: Any, depth: int = 2) -> Any:
+    """The texts and ids in an object, except for credentials and the contents of services."""
+    if isinstance(context, (str, int, *results.STANDARD_VALUES)):
+        return context
+    parts = context if isinstance(context, dict) else objects.identifying_parts(context)
+    return {
+        name: _labels(it, depth - 1)
+        for name, it in list(parts.items())
+        if depth and isinstance(name, str) and not objects.is_setting(name)
+        if objects.is_label(name, it) or results.fields_of(it) is not None
+    }
+
+
 def _unclaimed(scope: Scope, label: str) -> list[Record]:
     """The markers of earlier runs that the function has not begun again."""
     names, records = scope.names, scope.engine.history.records
@@ -70,17 +83,17 @@ class AgentRun:
     """Any task or thread may use it. Concurrent operations with one name need different keys."""
 
     @staticmethod
-    def begin(agent: str, identity: object = None, *, resumes: bool = False) -> AgentRun | None:
+    def begin(agent: str, identity: object = None, context: object = None) -> AgentRun | None:
         """Returns None outside a task.
 
         Args:
             identity: The run's input, which tells it from concurrent runs of the same agent.
-            resumes: The framework continues at a checkpoint, so a replay may skip any operation.
+            context: Its context object, whose texts and ids count as a part of that input.
         """
         task, scope = current_task(), current_scope.get(None)
-        return None if task is None or scope is None else AgentRun(task, scope, agent, identity, resumes)
+        return None if task is None or scope is None else AgentRun(task, scope, agent, [identity, _labels(context)])
 
-    def __init__(self, task: BaseTask, scope: Scope, agent: str, identity: object, resumes: bool) -> None:
+    def __init__(self, task: BaseTask, scope: Scope, agent: str, identity: object) -> None:
         self._task, self._outer, self.agent = task, scope, agent
         self._label = f"agent:{escape(agent)}"
         self._steps: set[FrameworkStep] = set()
@@ -93,7 +106,7 @@ class AgentRun:
             scope.engine.history.reach(scope.names.path, self.name)
         self.id = unique_name(scope, self.name)
         names = Names(f"{self.name}/", scope.names, True)
-        names.run_path, names.is_optional = names.path, names.is_optional or resumes
+        names.run_path = names.path
         self._reaction = note_reaction(scope, self.name, has_effect=True)
         self._scope = noting_cleanup(scope)._replace(names=names)
         if running_loop() is not None:
@@ -131,7 +144,8 @@ class AgentRun:
         if (record := twin()) is not None:
             engine.stop(
                 f"{self.name} has another input than {record.name}, which the function has not begun again. Concurrent "
-                "runs are recognized by their input, so keep that the same, or give each a `with branch(key)`",
+                "runs are recognized by their input, with the texts and ids of their context. Keep those the same, or give "
+                "each run a `with branch(key)`",
                 record.name,
                 "mismatch",
             )

@@ -34,6 +34,12 @@ _MAX_FAILED_STATE_BYTES = 600
 _TRANSIENT_STATUSES = (408, 409, 429)
 
 
+def is_refusal(error: BaseException) -> bool:
+    """Whether a model's provider would refuse the same request again."""
+    status = getattr(error, "status_code", None)
+    return status in range(400, 500) and status not in _TRANSIENT_STATUSES
+
+
 class Span:
     """Lets one try of a step describe itself."""
 
@@ -166,8 +172,7 @@ class FrameworkStep(Step):
         return self._work.is_handled is not None and self._work.is_handled(error)
 
     def _policy(self, error: Exception) -> Retry:
-        status = getattr(error, "status_code", None) if self._description["type"] == "model" else None
-        is_refused = status in range(400, 500) and status not in _TRANSIENT_STATUSES
+        is_refused = self._description["type"] == "model" and is_refusal(error)
         return ONE_TRY if is_refused or self._is_handled(error) else super()._policy(error)
 
     async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:

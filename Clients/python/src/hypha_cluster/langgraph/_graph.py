@@ -18,7 +18,7 @@ from langgraph.types import Command
 
 from .._durable.retry import Retry
 from .._durable.signals import running_loop
-from .._frameworks import AgentRun, drive
+from .._frameworks import AgentRun, check_options, drive
 from .._task import current_task
 from .._values import Duration
 from ._checkpointer import Checkpointer
@@ -56,8 +56,7 @@ def durable(
         raise TypeError(f"graph: expected a compiled graph such as builder.compile(), found {type(graph).__name__}")
     if interrupts not in ("inbox", "return"):
         raise ValueError(f"interrupts: expected inbox or return, found {interrupts!r}")
-    if retry is not None and not isinstance(retry, Retry):
-        raise TypeError(f"retry: expected a policy such as hypha_cluster.Retry(attempts=3), found {retry!r}")
+    check_options(retry, approvers)
     saver = graph.checkpointer
     if isinstance(saver, InMemorySaver | bool | None):
         saver = Checkpointer(serde=getattr(saver, "serde", None))
@@ -145,7 +144,7 @@ class _Call:
         inherited = given if given.get("thread_id") is not None else ensure_config().get("configurable", {})
         self._is_root = RUNTIME not in inherited
         thread_id = given.get("thread_id") if self._is_root and self.graph.checkpointer is not False else None
-        run = graph._begin([thread_id, input])
+        run = graph._begin([thread_id, input], options.get("context"))
         is_resumed = isinstance(input, Command) and input.resume is not None
         uses_inbox = self._is_root and graph._options.interrupts == "inbox" and not is_resumed
         self._turn = inherited[PLACE].turn if PLACE in inherited else Turn(run, graph._options, thread_id, uses_inbox)
@@ -205,8 +204,8 @@ class _Durable:
     def _configurable(self, config: RunnableConfig | None) -> dict[str, Any]:
         return {**(self.config or {}).get("configurable", {}), **(config or {}).get("configurable", {})}
 
-    def _begin(self, identity: object) -> AgentRun:
-        run = AgentRun.begin(self._options.name, identity)
+    def _begin(self, identity: object, context: object = None) -> AgentRun:
+        run = AgentRun.begin(self._options.name, identity, context)
         assert run is not None
         return run
 

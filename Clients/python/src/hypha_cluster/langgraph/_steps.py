@@ -29,7 +29,7 @@ from langgraph.types import Command, RetryPolicy, interrupt
 from .._durable.scope import current_scope
 from .._durable.signals import running_loop
 from .._durable.spans import SpanType
-from .._frameworks import AgentRun, Span, drive
+from .._frameworks import AgentRun, Span, drive, is_refusal
 from .._frameworks.state import State
 from .._values import present
 from ..errors import NonRetryableError, StepFailed
@@ -136,7 +136,7 @@ class _Try:
             graph = None if error.args[0].graph == self._namespace else Command.PARENT
             outcome = {"command": dataclasses.replace(error.args[0], graph=graph)}
         except Exception as error:
-            turn.refusals += filter(_is_refusal, calls.failures())
+            turn.refusals += filter(is_refusal, calls.failures())
             await calls.record_remaining()
             self._claim_interrupt(error)
             raise
@@ -155,11 +155,6 @@ class _Try:
 
 
 _current_try: contextvars.ContextVar[_Try | None] = contextvars.ContextVar("hypha_cluster.try", default=None)
-
-
-def _is_refusal(error: BaseException) -> bool:
-    status = getattr(error, "status_code", None)
-    return status in range(400, 500) and status not in (408, 409, 429)
 
 
 def _result(value: dict[str, Any], turn: Turn, config: RunnableConfig, is_replayed: bool) -> Any:

@@ -19,7 +19,7 @@ from langgraph.types import Command, Interrupt
 
 from .._durable.retry import Retry
 from .._durable.scope import current_scope
-from .._frameworks import AgentRun, Span, unpack
+from .._frameworks import AgentRun, Span, rejection_reason, unpack
 from .._values import Duration, present
 from ._checkpointer import Checkpointer
 from ._io import request, step_body
@@ -157,6 +157,6 @@ class Turn:
         match bool(decision), decision.data:
             case True, {"args": dict(arguments)}:
                 return {"type": "edit", "edited_action": {"name": action["name"], "args": arguments}}
-            case False, str(reason) | {"reason": str(reason)}:
+            case False, _ if reason := rejection_reason(decision):
                 return {"type": "reject", "message": reason}
         return {"type": "approve" if decision else "reject"}

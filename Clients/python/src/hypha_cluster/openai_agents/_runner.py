@@ -15,7 +15,7 @@ from typing_extensions import Unpack
 
 from .._durable.retry import Retry
 from .._durable.signals import running_loop
-from .._frameworks import AgentRun, run_async
+from .._frameworks import AgentRun, check_options, rejection_reason, run_async
 from .._values import Duration, to_plain
 from ._agent import durable_config, require_durable
 from ._recorder import Recorder, recording
@@ -49,14 +49,12 @@ class _Run:
     def begin(agent: agents.Agent[Any], input: Input, options: Options) -> _Run | None:
         # Other sessions may choose their id later.
         session = getattr(options.get("session"), "__dict__", {}).get("session_id")
-        run = AgentRun.begin(agent.name, [None if isinstance(input, RunState) else input, session])
+        run = AgentRun.begin(agent.name, [None if isinstance(input, RunState) else input, session], options.get("context"))
         return None if run is None else _Run(run, agent, options)
 
     def __init__(self, run: AgentRun, agent: agents.Agent[Any], options: Options) -> None:
-        if not isinstance(retry := options.get("retry"), Retry | None):
-            raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
-        if isinstance(approvers := options.get("approvers"), str):
-            raise TypeError(f"approvers: expected a list, such as [{approvers!r}]")
+        retry, approvers = options.get("retry"), options.get("approvers")
+        check_options(retry, approvers)
         self._agent, self._approvers, self._approval_timeout = agent, approvers, options.get("approval_timeout")
         given, session, context = options.get("run_config"), options.get("session"), options.get("context")
         self._config = durable_config(given)
@@ -112,7 +110,7 @@ class _Run:
             if decision:
                 state.approve(item)
             else:
-                state.reject(item, rejection_message=(isinstance(decision.data, str) and decision.data) or None)
+                state.reject(item, rejection_message=rejection_reason(decision))
         # The state has newer values.
         for name in ("context", "previous_response_id", "conversation_id"):
             self._options.pop(name, None)

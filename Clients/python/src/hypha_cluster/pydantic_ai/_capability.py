@@ -17,7 +17,7 @@ from pydantic_ai.models import Model, ModelRequestContext
 from .._durable.retry import Retry
 from .._durable.scope import current_scope, current_step
 from .._durable.waits import sleep
-from .._frameworks import AgentRun, ConversationLog
+from .._frameworks import AgentRun, ConversationLog, check_options
 from .._task import current_task
 from .._values import Duration
 from ._binding import ENGINE, AgentView, Toolset, durable_toolset
@@ -56,10 +56,7 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         approval_timeout: Duration | None = None,
         store_conversations: bool = False,
     ) -> None:
-        if retry is not None and not isinstance(retry, Retry):
-            raise TypeError(f"retry: expected a policy such as Retry(attempts=3), found {retry!r}")
-        if isinstance(approvers, str):
-            raise TypeError(f"approvers: expected a list such as [{approvers!r}], found a text")
+        check_options(retry, approvers)
         if not inbox and (approvers is not None or approval_timeout is not None):
             raise ValueError("approvers and approval_timeout apply to the inbox; remove them, or remove inbox=False")
         super().__init__(name=name, event_stream_handler=event_stream_handler)
@@ -92,7 +89,7 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         return bound.capabilities[-1] if isinstance(bound, CombinedCapability) else bound
 
     def _begin(self, ctx: Context) -> Steps:
-        run = AgentRun.begin(self.name, prompt_text(ctx.prompt))
+        run = AgentRun.begin(self.name, prompt_text(ctx.prompt), ctx.deps)
         assert run is not None
         inferred = ctx.agent.name if self.name == _UNNAMED and ctx.agent is not None else None
         return Steps(run, inferred or self.name, self._retry)

@@ -13,7 +13,7 @@ from pydantic_ai.durable_exec import ExternalEventError, ExternalEventWaiter, du
 
 from .._durable.steps import idempotency_key
 from .._durable.waits import Decision
-from .._frameworks import AgentRun, Span
+from .._frameworks import AgentRun, Span, rejection_reason
 from .._values import Duration
 from ..errors import WaitTimedOut
 
@@ -68,4 +68,4 @@ def _verdict(decision: Decision) -> ToolApproved | ToolDenied:
         return ToolApproved()
     if decision.by is None:
         return ToolDenied("The tool call was not approved in time.")
-    return ToolDenied(f"The tool call was denied: {decision.data}") if decision.data else ToolDenied()
+    return ToolDenied(f"The tool call was denied: {reason}") if (reason := rejection_reason(decision)) else ToolDenied()
