@@ -123,6 +123,9 @@ def _with_current_task(submit: Any) -> Any:
             task_token, scope_token = current.set(task), current_scope.set(scope)
             try:
                 return function(*args, **kwargs)
+            except Exception as error:
+                scope.note_exit(error, trail.siblings)
+                raise
             finally:
                 current_scope.reset(scope_token)
                 current.reset(task_token)

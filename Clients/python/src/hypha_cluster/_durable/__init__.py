@@ -7,7 +7,7 @@
   in their recorded order, and the `activity` that tells whether the function is waiting.
 - `owners` finds code that runs outside operations, and `checkpoints` deals with code that skips some.
 - `loops` watches the function's use of asyncio, whose `timers` are replayed, and whose tasks pass on a `cancellation`.
-  `pools` watches its thread pools.
+  `pools` watches its thread pools, and `siblings` links concurrent failures for a retry.
 - `arguments`, `results` and `failures` convert between the application's objects and entries.
 - `objects` finds the state in those objects that a replay must share, or would lose.
 - `functions` identifies the function of a step, and `libraries` records the details of well-known exceptions.

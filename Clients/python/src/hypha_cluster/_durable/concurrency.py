@@ -11,11 +11,11 @@ from ..errors import Cancelled
 from .activity import State
 from .arguments import digest, shorten
 from .engine import Region
-from .failures import origin_of
 from .jobs import Group, Job
 from .operation import Operation
 from .pending import Pending, Request
 from .scope import Key, Names
+from .siblings import Siblings
 from .signals import on_loop
 
 A = TypeVar("A")
@@ -102,24 +102,17 @@ def gather(
         jobs = _jobs(pending, branches, is_racing=False)
         await _run(pending, Group(pending, jobs), limit)
         errors = [job.error for job in jobs if job.error is not None]
+        siblings = Siblings()
         for error in errors:
             if not isinstance(error, Exception):
                 raise error
-        _retry_together(pending, errors)
+            pending.scope.note_exit(error, siblings)
         if errors and not return_exceptions:
             raise errors[0]
         pending.engine.owners.trail().failures += errors
         return tuple(job.value if job.error is None else job.error for job in jobs)
 
     return Operation(Request("marker", "gather()"), "gather", key, perform)
-
-
-def _retry_together(pending: Pending, errors: Sequence[BaseException]) -> None:
-    """Lets one Retry continue all branches that have failed without cleaning up."""
-    frame = pending.scope.frame
-    if errors and (origin := origin_of(errors[0])) is not None:
-        for error in errors[1:]:
-            origin.operations += frame.retried_operations(error) or ()
 
 
 class _Race:

@@ -16,7 +16,7 @@ from ..errors import ReplayDiverged
 from .activity import Activity, State
 from .arguments import Changes
 from .failures import application_line, describe
-from .history import ACCEPTED, History, Record
+from .history import ACCEPTED, MOVED, History, Record
 from .interface import Bug, Cancellation, Ending, Entry, Evicted, Failed, Hooks, Journal, Receipt, Refused, Settings
 from .owners import Owners, Place
 from .sequencer import Sequencer
@@ -92,7 +92,12 @@ class Engine:
         self.expiring: dict[str, Place] = {}
         self.timers = Timers(self)
         self.sequencer: Sequencer = Sequencer(
-            self.lock, self.history.outcome_positions(), self.running_code, self._overdue, self.timers
+            self.lock,
+            self.history.outcome_positions(),
+            self.running_code,
+            self._overdue,
+            self.timers,
+            self.history.follows_removed,
         )
         #: Returns the digest of the latest checkpoint.
         self.checkpoint: Callable[[], str | None] = lambda: None
@@ -149,7 +154,8 @@ class Engine:
     def committed(self, entries: Sequence[Entry], receipt: Receipt) -> None:
         for entry in (*entries, *receipt.entries):
             self.history.apply(entry)
-            self._reserve_turn(entry["name"])
+            is_move = entry["name"].startswith(MOVED) and "#" not in entry["name"]
+            self._reserve_turn(entry["value" if is_move else "name"])
             for operation in self.watchers.get(entry["name"], ()):
                 operation.wake()
         self.cancel(receipt.cancellation)

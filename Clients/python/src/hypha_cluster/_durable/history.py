@@ -18,6 +18,8 @@ WAITS = ("call", "sleep", "receive", "question")
 ACCEPTED = "accepted@"
 #: The same for the markers that list `Firings`.
 TIMERS = "timers@"
+#: The same for the markers that give a displaced outcome its new position.
+MOVED = "moved@"
 
 
 class Firings(NamedTuple):
@@ -113,6 +115,8 @@ class History:
         self.accepted_arguments: dict[str, str] = {}
         #: By the outcome that they have followed.
         self.firings: dict[str, list[Firings]] = {}
+        #: The positions between removed records and their `reset` entries, in ascending order.
+        self._after_removed: list[range] = []
         self._excused: set[str] = set()
         #: By name, the approvals that a fork requests again, each with its outcome in the original.
         self._originals: dict[str, Record] = {}
@@ -157,10 +161,13 @@ class History:
         elif name.startswith(TIMERS) and "#" not in name:
             for firings in map(Firings._make, entry["value"]):
                 self.firings.setdefault(firings.after, []).append(firings)
+        elif name.startswith(MOVED) and "#" not in name:
+            if (moved := self.records.get(entry["value"])) is not None:
+                moved.position = self.length
         elif entry["status"] == "reset":
             self.firings.pop(name, None)
-            if (removed := self.records.pop(name, None)) is not None and removed.entry["kind"] == "step":
-                self.reset_steps[name] = removed
+            if (removed := self.records.pop(name, None)) is not None:
+                self._note_removal(removed)
             self.reset.add(name)
             if status := entry.get("metadata", {}).get("original_status"):
                 self._originals[name] = Record(entry | {"status": status}, self.length, self._writing_version)
@@ -177,6 +184,18 @@ class History:
             if "/" in name:
                 self.parents.update(outer for _, outer in lineage(name) if outer != name)
         self.length += 1
+
+    def _note_removal(self, record: Record) -> None:
+        if record.entry["kind"] == "step":
+            self.reset_steps[record.name] = record
+        start = record.position
+        while self._after_removed and start <= self._after_removed[-1].stop:
+            start = min(start, self._after_removed.pop().start)
+        self._after_removed.append(range(start, self.length))
+
+    def follows_removed(self, position: int) -> bool:
+        """Whether the function may be unable to reach this record until it has repeated a removed operation."""
+        return position < self.inherited and any(position in it for it in self._after_removed)
 
     def _is_expected(self, record: Record) -> bool:
         """A replay does not enter a step that has ended."""

@@ -38,6 +38,7 @@ class Job:
     def __init__(self, scope: Scope, work: Awaitable[Any] | Callable[[], Any], is_async: bool) -> None:
         self.scope, self.region, self._work, self._is_async = scope, scope.regions[-1], work, is_async
         self._is_step = self.region is scope.frame.region
+        self._creator = scope.engine.owners.trail()
         self.is_operation = isinstance(work, Operation)
         if isinstance(work, Operation):
             work._resumes_caller = False
@@ -48,7 +49,7 @@ class Job:
         self._task.add_done_callback(lambda _: self._end(on_end))
         with self.scope.engine.lock:
             self.scope.engine.tasks.add(self._task)
-            self.scope.engine.owners.add(self._task, self.scope.frame)
+            self.scope.engine.owners.add(self._task, self.scope.frame, self._creator.for_job())
 
     def discard(self) -> None:
         self.error = asyncio.CancelledError()
@@ -102,7 +103,7 @@ class Job:
         signal, context = Signal(), contextvars.copy_context()
         thread = self._thread = self.scope.names.owner = PooledThread.acquire()
         with contextlib.nullcontext() if self._is_step else self._as_branch(thread, context):
-            self.scope.engine.owners.add(thread, self.scope.frame)
+            self.scope.engine.owners.add(thread, self.scope.frame, self._creator.for_job())
             thread.submit(lambda: context.run(call), signal.set)
             try:
                 while thread.outcome is None:

@@ -15,6 +15,7 @@ from .cancellation import TaskBody, enter_task
 from .objects import PACKAGE
 from .owners import Trail
 from .scope import Names, Scope, current_scope, escape
+from .siblings import Siblings
 from .signals import current_owner, schedule
 from .stacks import is_called_by_framework
 from .timers import Timer
@@ -39,14 +40,15 @@ class _TaskFactory:
         if (scope := current_scope.get(None)) is None or not asyncio.iscoroutine(coroutine):
             return self._create(loop, coroutine, **options)
         task = self._create(loop, TaskBody(coroutine), **options)
-        scope.engine.owners.add(task, scope.frame, scope.inheritance())
-        task.add_done_callback(functools.partial(_task_ended, scope.engine.owners.trail()))
+        scope.engine.owners.add(task, scope.frame, trail := scope.inheritance())
+        task.add_done_callback(functools.partial(_task_ended, scope, trail.siblings, scope.engine.owners.trail()))
         return task
 
 
-def _task_ended(creator: Trail, task: Any) -> None:
+def _task_ended(scope: Scope, siblings: Siblings, creator: Trail, task: Any) -> None:
     # `exception()` would mark it as retrieved.
     if task._exception is not None:
+        scope.note_exit(task._exception, siblings)
         creator.failed_tasks.append(task)
         # After the other callbacks, and before a task that they wake asks for the result.
         task.get_loop().call_soon(enter_task, task._exception)

@@ -19,11 +19,14 @@ T_co = TypeVar("T_co", covariant=True)
 def note_reaction(scope: Scope, name: str, has_effect: bool) -> Reaction:
     """Attributes an operation that is created now to the exceptions that may be its reason."""
     trail = scope.engine.owners.trail()
-    reaction = Reaction(name, has_effect, scope.names.path, trail.identity)
+    reaction = Reaction(name, has_effect, scope.names.path, trail.identity, trail.ancestry)
+    trail.is_retried |= name in scope.engine.history.reset
+    # This also separates the tool failures that a framework has handled from later failures.
+    failures = trail.known_failures()
     if scope.is_managed:
         return reaction
     # The function may have kept a failure, to raise it after its cleanup.
-    errors = [*trail.known_failures(), scope.handled_exception(trail), trail.handled if trail.place is scope.frame else None]
+    errors = [*failures, scope.handled_exception(trail), trail.handled if trail.place is scope.frame else None]
     with scope.engine.lock:
         scope.frame.note(reaction, [it for it in errors if it is not None])
     if has_effect:
@@ -121,7 +124,11 @@ class Operation(Coroutine[Any, Any, T_co]):
             raise
         except OperationFailed as error:
             self._reaction.failure = origin_of(error)
-            pending.engine.owners.trail().failures.append(error)
+            trail = pending.engine.owners.trail()
+            trail.failures.append(error)
+            trail.has_failed_operation = True
+            with pending.engine.lock:
+                pending.scope.frame.link(error, trail.children)
             raise
         finally:
             pending.scope.frame.resumptions += self._resumes_caller

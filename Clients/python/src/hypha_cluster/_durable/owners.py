@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Protocol
 
+from .siblings import Siblings, exits_of
 from .signals import current_owner, is_parked
 from .stacks import awaits_other_task, idles_in_framework, task_stack
 
@@ -42,12 +43,26 @@ class Trail:
     #: For work in a pool, the thread that has begun it.
     thread: weakref.ref[Any] | None = None
     identity: object = field(default_factory=object)
+    #: Has an item for each level of the application's tasks and threads, down to this one.
+    ancestry: tuple[object, ...] = ()
+    #: The group that it belongs to, and the one that its next task or thread joins.
+    siblings: Siblings = field(default_factory=Siblings)
+    children: Siblings = field(default_factory=Siblings)
+    has_failed_operation = False
+    #: It has reached an operation that Retry has removed, so it may come further than any earlier run.
+    is_retried: bool = False
+
+    def for_job(self) -> Trail:
+        """The trail for a branch or the body of a step."""
+        return Trail(ancestry=self.ancestry, is_retried=self.is_retried)
 
     def known_failures(self) -> list[BaseException]:
         """The failure of a task that it has created counts once that is retrieved."""
         if self.failed_tasks:
             self.failures += [it._exception for it in self.failed_tasks if not it._log_traceback]
             self.failed_tasks = [it for it in self.failed_tasks if it._log_traceback]
+        if self.children.exits and any(it in self.children.exits for it in exits_of(self.failures)):
+            self.children = Siblings()
         return self.failures
 
 
@@ -94,6 +109,12 @@ class Owners:
             else isinstance(it, concurrent.futures.Future) and not it.done()
             for it in owners
         )
+
+    def has_failing_work(self, place: Place) -> bool:
+        """Whether work in a thread pool has received a failure, and has not ended yet."""
+        with self._lock:
+            work = [it for it, at in self._places.items() if at is place and self._trails[it].has_failed_operation]
+        return any(isinstance(it, concurrent.futures.Future) and not it.done() for it in work)
 
     def running(self) -> list[Place]:
         """The places of all running code except the caller."""

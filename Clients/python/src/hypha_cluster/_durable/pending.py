@@ -20,7 +20,7 @@ from . import functions
 from .activity import Activity, State
 from .arguments import digest
 from .failures import Origin, with_origin
-from .history import Record, differs_by_random_key, without_keys
+from .history import MOVED, Record, differs_by_random_key, without_keys
 from .interface import Entry
 from .results import deterministic
 from .scope import Scope
@@ -306,6 +306,8 @@ class Pending:
         request = self.request
         with self.engine.lock:
             for record in self._namesakes():
+                if self._may_follow(record):
+                    continue
                 has_same_variables = record.metadata.get("captured", {}).items() <= request.captured.items()
                 if record.entry.get("arguments") == request.arguments and has_same_variables:
                     return record
@@ -314,7 +316,13 @@ class Pending:
         return None
 
     def _obstacle(self, certain: bool) -> str | None:
-        return None if self.name in self.engine.history.reset else self.scope.obstacle(self.is_foreign, certain=certain)
+        if self.name in self.engine.history.reset:
+            return None
+        return self.scope.obstacle(self.is_foreign, certain=certain, may_follow=self._may_follow)
+
+    def _may_follow(self, record: Record) -> bool:
+        """Whether the code of an unreached record may be waiting for this task or thread, which a retry continues."""
+        return self.engine.history.follows_removed(record.position) and self.engine.owners.trail().is_retried
 
     def require_in_order(self, certain: bool = True) -> None:
         while self.engine.ending is None and (path := self._obstacle(certain)) is not None:
@@ -432,6 +440,8 @@ class Pending:
             has_turn = (is_new or is_lone_replay) and self.engine.sequencer.take_turn(record.position, self._owner)
         if not has_turn:
             await self.engine.sequencer.turn(record.position, self._owner, self.signal, self.wait)
+        if record.position in self.engine.sequencer.displaced:
+            await self._move(record)
         await self.require_running()
         with self.engine.lock:
             if self._is_abandoned:
@@ -444,6 +454,18 @@ class Pending:
         if record.metadata.get("refused"):
             raise self._refused(record.entry["error"])
         return record
+
+    async def _move(self, record: Record) -> None:
+        """Records when a displaced outcome is delivered, so that later replays have the same order."""
+        engine = self.engine
+        await self.require_running()
+        with engine.lock:
+            engine.turns[self.name] = None
+            engine.sequencer.release(self._owner)
+        name = f"{MOVED}{engine.history.inherited}.{record.position}"
+        # If a full journal refuses it, the next replay displaces the outcome again.
+        await self.try_write({"name": name, "kind": "marker", "status": "completed", "value": self.name})
+        await engine.sequencer.turn(record.position, self._owner, self.signal, self.wait)
 
     def convert(self, record: Record, parse: Callable[[Any], T], plain: Any) -> T:
         """Converts a recorded value. The function gets a copy, because it may change that."""

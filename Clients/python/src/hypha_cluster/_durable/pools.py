@@ -1,7 +1,7 @@
 """Watches the futures of a function's thread pools.
 
 A durable function that gives up waiting for an operation in one is stopped, because a replay would find it on time. Once a
-failure is retrieved, the next operation of the code that has submitted the work may be cleanup.
+failure is retrieved or ends a wait for `FIRST_EXCEPTION`, the next operation of the submitting code may be cleanup.
 """
 
 from __future__ import annotations
@@ -60,6 +60,10 @@ class _Waiters(list[Any]):
         def checked(timeout: float | None = None) -> bool:
             if not (is_set := wait(timeout)):
                 _note_timeout()
+            if getattr(waiter, "stop_on_exception", False):
+                for future in list(waiter.finished_futures):
+                    if not future.cancelled():
+                        future.exception()
             return is_set
 
         vars(waiter.event).setdefault("wait", checked)

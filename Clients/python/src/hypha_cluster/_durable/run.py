@@ -238,8 +238,7 @@ class Run:
 
     def _caught_failures(self) -> list[str]:
         """The operations to retry for the failures that the function has caught since its last effect."""
-        errors = self._engine.owners.trail().known_failures()
-        return list(dict.fromkeys(name for it in errors for name in self._scope.frame.retried_operations(it) or ()))
+        return self._scope.frame.caught_operations(self._engine.owners.trail().known_failures())
 
     def _describe_bug(self, error: BaseException) -> dict[str, Any]:
         described = describe(error, "bug")

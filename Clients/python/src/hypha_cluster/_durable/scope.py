@@ -23,6 +23,7 @@ from .history import Record, has_key
 from .interface import Entry
 from .owners import Trail
 from .sequencer import SLICE
+from .siblings import Exit, Siblings, exits_of, unhandled_siblings
 from .signals import Signal, current_owner, settle
 from .stacks import is_called_by_framework
 
@@ -35,6 +36,8 @@ _MAX_LABEL_BYTES = 80
 THREAD_GRACE = 30.0
 #: The attribute of an exception that has, by frame, the indexes of the reactions that began while it was propagating.
 _HANDLED_IN = "_hypha_handled_in"
+#: Tasks and threads that are nested more deeply count as their ancestor at this level.
+_MAX_ANCESTRY = 16
 
 
 @functools.lru_cache(maxsize=1024)
@@ -92,10 +95,13 @@ class Reaction:
     #: Its scope, and its task or thread.
     path: str
     trail: object
+    ancestry: tuple[object, ...]
     failure: Origin | None = None
 
     def follows(self, earlier: Reaction) -> bool:
         """False for concurrent branches."""
+        if any(own is not other for own, other in zip(self.ancestry, earlier.ancestry, strict=False)):
+            return False
         return self.trail is earlier.trail or self.path.startswith(earlier.path) or earlier.path.startswith(self.path)
 
 
@@ -144,19 +150,51 @@ class Frame:
             return
         for frame in self.outwards():
             for cause in (it for error in errors for it in causes(error, self.outer_exception)):
-                vars(cause).setdefault(_HANDLED_IN, {}).setdefault(frame._identity, []).append(len(frame._reactions))
+                frame._direct_reactions(cause).append(len(frame._reactions))
             if errors or frame._reactions:
                 frame._reactions.append(reaction)
+
+    def _direct_reactions(self, error: BaseException) -> list[int]:
+        indexes: list[int] = vars(error).setdefault(_HANDLED_IN, {}).setdefault(self._identity, [])
+        return indexes
+
+    def link(self, error: BaseException, siblings: Siblings) -> Exit:
+        """Makes a retry of this exception cover the failures of a group."""
+        reactions, direct = self._reactions, self._direct_reactions(error)
+        before = len(direct)
+
+        def is_handled() -> bool:
+            return any(reactions[index].has_effect for index in direct[before:])
+
+        inner = exits_of(causes(error, self.outer_exception))
+        link = Exit(self._identity, siblings, self._own_retried_operations(error), inner, is_handled)
+        link.attach(error)
+        return link
 
     def has_cleaned_up(self, error: BaseException) -> bool:
         """Whether an operation has begun because of this exception."""
         return self.has_cleaned_up_interruption or any(
-            self._identity in vars(it).get(_HANDLED_IN, ()) or ((origin := origin_of(it)) and origin.cleaned_up)
+            self._direct_reactions(it) or ((origin := origin_of(it)) and origin.cleaned_up)
             for it in causes(error, self.outer_exception)
         )
 
     def retried_operations(self, error: BaseException) -> list[str] | None:
         """The operations that Retry has to remove, or None if earlier ones may have been undone."""
+        if (names := self._own_retried_operations(error)) is None:
+            return None
+        for sibling in unhandled_siblings(exits_of(causes(error, self.outer_exception)), self._identity):
+            if sibling.operations is None:
+                return None
+            names += sibling.operations
+        return list(dict.fromkeys(names))
+
+    def caught_operations(self, errors: list[BaseException]) -> list[str]:
+        """The same for exceptions that were caught. Those that have led to cleanup stay failed."""
+        groups = [self._own_retried_operations(it) for it in errors]
+        groups += [it.operations for it in unhandled_siblings(exits_of(errors), self._identity)]
+        return list(dict.fromkeys(name for names in groups for name in names or ()))
+
+    def _own_retried_operations(self, error: BaseException) -> list[str] | None:
         chain = list(causes(error, self.outer_exception))
         if self.has_cleaned_up_interruption or any(it.cleaned_up for it in map(origin_of, chain) if it):
             return None
@@ -175,12 +213,12 @@ class Frame:
     def effectless_reactions(self, error: BaseException) -> list[str] | None:
         """The operations that have begun because of this exception, or None if any may have undone something."""
         reactions = list(self._reactions_to(list(causes(error, self.outer_exception))))
-        if self.retried_operations(error) is None or any(it.has_effect for it in reactions):
+        if self._own_retried_operations(error) is None or any(it.has_effect for it in reactions):
             return None
         return [it.name for it in reactions]
 
     def _reactions_to(self, errors: list[BaseException]) -> Iterator[Reaction]:
-        direct = {index for it in errors for index in vars(it).get(_HANDLED_IN, {}).get(self._identity, ())}
+        direct = {index for it in errors for index in self._direct_reactions(it)}
         earlier: list[Reaction] = []
         for index in range(min(direct), len(self._reactions)) if direct else ():
             reaction = self._reactions[index]
@@ -236,11 +274,26 @@ class Scope(NamedTuple):
     def inheritance(self) -> Trail:
         """The trail for a task or thread that the calling code starts."""
         trail = self.engine.owners.trail()
-        new = Trail(self.handled_exception(trail), self.frame, list(trail.known_failures()), dropped_at=trail.dropped_at)
+        failures = list(trail.known_failures())
+        new = Trail(
+            self.handled_exception(trail),
+            self.frame,
+            failures,
+            dropped_at=trail.dropped_at,
+            ancestry=(*trail.ancestry, object())[:_MAX_ANCESTRY],
+            siblings=trail.children,
+            is_retried=trail.is_retried,
+        )
         if is_called_by_framework():
             new.is_started_by_framework = True
             new.principal = id(self.names.owner) if current_owner() is self.names.owner else trail.principal
         return new
+
+    def note_exit(self, error: BaseException, siblings: Siblings) -> None:
+        """Notes the exception that has ended a task, thread or branch of this scope."""
+        if isinstance(error, Exception) and self.frame.has_operations:
+            with self.engine.lock:
+                siblings.exits[self.frame.link(error, siblings)] = None
 
     def next_name(self, name: str, key: Key | None) -> str:
         if not isinstance(name, str) or not name:
@@ -270,18 +323,22 @@ class Scope(NamedTuple):
         if has_key(label) and owner is not self.names.key_owners.setdefault(label, owner):
             self.engine.stop(f"two tasks or threads share the key of {label}; give each a key or a branch of its own")
 
-    def obstacle(self, is_foreign: bool, *, certain: bool) -> str | None:
+    def obstacle(
+        self, is_foreign: bool, *, certain: bool, may_follow: Callable[[Record], bool] = lambda _: False
+    ) -> str | None:
         """The path of this scope or of one around it, if an earlier run has come further there.
 
         That is `certain` if only this code could have reached the recorded operation. Otherwise a concurrent task may
-        still do so, and the record counts only if other code has written it.
+        still do so, and the record counts only if other code has written it, unless it `may_follow` the caller.
         """
         history = self.engine.history
         names: Names | None = self.names
         with self.engine.lock:
             while names is not None and history.unreached:
                 for name, record in history.unreached.get(names.path, {}).items():
-                    if not (is_foreign or has_key(name)) or (not certain and history.is_of_other_code(record)):
+                    if not (is_foreign or has_key(name)):
+                        return names.path
+                    if not certain and history.is_of_other_code(record) and not may_follow(record):
                         return names.path
                 is_foreign, names = is_foreign or names.is_foreign, names.parent
         return None
@@ -307,7 +364,7 @@ class Scope(NamedTuple):
         engine, frame = self.engine, self.frame
         if frame.has_operations and engine.is_concurrent:
             await settle()
-        await self.await_generators()
+        await self._await_unwinding(error)
         while frame.region.operations and engine.ending is None and not self.is_detached:
             with engine.lock:
                 is_idle = self.activity.state is State.WAITING or not self.activity.has_busy_children
@@ -316,7 +373,12 @@ class Scope(NamedTuple):
                     frame.region.lose()
             await frame.signal.wait()
             await settle()
-            await self.await_generators()
+            await self._await_unwinding(error)
+
+    async def _await_unwinding(self, error: BaseException | None) -> None:
+        await self.await_generators()
+        if error is not None and self.frame.has_operations:
+            await self.outlast(lambda: not self.frame.region.operations and self.engine.owners.has_failing_work(self.frame))
 
     async def outlast(self, is_running: Callable[[], bool]) -> bool:
         """Waits for code that cannot be cancelled, and returns whether it has ended."""

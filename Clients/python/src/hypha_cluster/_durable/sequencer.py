@@ -2,6 +2,9 @@
 
 Concurrent branches may share variables, so a replay has to wake them in the order of the first run. It goes on without
 a recorded outcome only if no running code could still request it, as after a swap of two operations.
+
+Retry moves an outcome to the end of the journal, although later ones may depend on it: their code may wait for its task, or
+for its slot in a pool. If the replay stalls at one of those, they are *displaced*, and get new positions when requested.
 """
 
 from __future__ import annotations
@@ -66,7 +69,10 @@ class Sequencer:
         running: Callable[[], list[Place]],
         on_overdue: Callable[[int], None],
         timers: RecordedTimers,
+        follows_removed: Callable[[int], bool],
     ) -> None:
+        self._follows_removed = follows_removed
+        self.displaced: set[int] = set()
         self._lock, self._running, self._on_overdue, self._timers = lock, running, on_overdue, timers
         #: The positions of the outcomes that are still to be delivered. The deque may have delivered ones too.
         self._expected = set(positions)
@@ -135,6 +141,9 @@ class Sequencer:
                     # It has its outcome, and may be waiting for a lock that the next receiver holds.
                     self._holder = None
                     self._timers.skip_missing()
+                    if self.expects_before(place[0]) and self._follows_removed(self._ascending[0]):
+                        self.displaced.update(filter(self._follows_removed, self._expected))
+                        self._expected -= self.displaced
                 if is_first and patience.is_over and self.expects_before(place[0]):
                     if not patience.is_quiet:
                         self._on_overdue(self._ascending[0])

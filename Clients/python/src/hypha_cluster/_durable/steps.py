@@ -323,7 +323,10 @@ class Step:
         retried = frame.retried_operations(error)
         causes = retried or frame.failed_operations(error)
         while sum(len(name.encode()) + 3 for name in causes) > _MAX_CAUSE_BYTES:
-            causes.pop()
+            # No replay enters this step before a retry, so the operations that do not fit can be removed now.
+            with self._engine.lock:
+                if (record := self._engine.history.records.get(causes.pop())) is not None and retried is not None:
+                    self._engine.writer.defer({"name": record.name, "kind": record.entry["kind"], "status": "reset"})
         metadata = present(tries=number, causes=causes or None, cleaned_up=retried is None or None)
         return self._pending.entry("failed", metadata | failures.blueprint(error), error=described)
 
