@@ -200,3 +200,16 @@ def test_a_replay_keeps_the_order_of_a_retry_with_limited_concurrency():
         return order
 
     assert repeated(function, "ab", version="2") == ["mail:a", "mail:b", "ship:a", "ship:b", "sleep:b"]
+
+
+def test_a_sibling_counts_in_whichever_iteration_of_the_loop_it_fails():
+    async def late(iterations):
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        service("a")
+
+    async def function(iterations):
+        await asyncio.gather(step(late, 0, key="a"), asyncio.wait_for(step(late, iterations, key="b"), 20))
+
+    for iterations in range(40):
+        assert failed(functools.partial(function, iterations), "a")[1].operations == ["late:a#1", "late:b#1"]

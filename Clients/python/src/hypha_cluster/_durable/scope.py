@@ -377,8 +377,14 @@ class Scope(NamedTuple):
 
     async def _await_unwinding(self, error: BaseException | None) -> None:
         await self.await_generators()
-        if error is not None and self.frame.has_operations:
-            await self.outlast(lambda: not self.frame.region.operations and self.engine.owners.has_failing_work(self.frame))
+        if error is None or not self.frame.has_operations or not self.engine.is_concurrent:
+            return
+        # The failure of the last operation may not have left its task or thread yet.
+        region, starts = self.frame.region, None
+        while not region.operations and starts != region.starts and self.engine.ending is None:
+            starts = region.starts
+            await self.outlast(lambda: not region.operations and self.engine.owners.has_failing_work(self.frame))
+            await settle()
 
     async def outlast(self, is_running: Callable[[], bool]) -> bool:
         """Waits for code that cannot be cancelled, and returns whether it has ended."""
