@@ -84,6 +84,7 @@ nav:
       - Workers and models:
           - guides/python.md
           - guides/pydantic-ai.md
+          - guides/langgraph.md
           - guides/run.md
           - guides/workers.md
           - guides/models.md
@@ -142,6 +143,7 @@ nav:
           - reference/python.md
           - reference/durable-functions.md
           - reference/frameworks.md
+          - reference/langgraph.md
           - reference/runner.md
           - reference/models.md
       - Nodes:

@@ -6,6 +6,7 @@ Delete `write` from steps.py, save this file beside it, and import `write` from 
 from typing import TypedDict
 
 from hypha_cluster import agent
+from hypha_cluster.langgraph import durable
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, StateGraph
 
@@ -29,7 +30,7 @@ async def shorten(state: State) -> dict[str, str]:
     return {"text": (await model.ainvoke(f"Shorten this: {state['text']} {state['brief'].feedback}")).text}
 
 
-graph = StateGraph(State).add_sequence([draft, shorten]).add_edge(START, "draft").compile()
+graph = durable(StateGraph(State).add_sequence([draft, shorten]).add_edge(START, "draft").compile())
 
 
 @agent

@@ -21,6 +21,7 @@ from .._durable.signals import running_loop
 from .._frameworks import AgentRun, check_options, drive
 from .._task import current_task
 from .._values import Duration
+from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
 from ._messages import with_message_ids
 from ._models import install_cache
@@ -67,7 +68,7 @@ def durable(
         )
     result = _instrumented(graph)
     result = _copy_as(_durable_class(result.__class__), result)
-    result._options = Options(name or graph.name, interrupts, approvers, approval_timeout, retry, saver)
+    result._options = Options(name or graph.get_name(), interrupts, approvers, approval_timeout, retry, saver)
     return cast(G, result)
 
 
@@ -140,8 +141,7 @@ class _Call:
     def __init__(self, graph: _Durable, input: Any, config: RunnableConfig | None, options: dict[str, Any]) -> None:
         self.graph, self._input, self._options = graph._plain(), input, options
         self._config: Any = dict(config or {})
-        given = graph._configurable(config)
-        inherited = given if given.get("thread_id") is not None else ensure_config().get("configurable", {})
+        given, inherited = graph._configurable(config), graph._inherited(config)
         self._is_root = RUNTIME not in inherited
         thread_id = given.get("thread_id") if self._is_root and self.graph.checkpointer is not False else None
         run = graph._begin([thread_id, input], options.get("context"))
@@ -151,6 +151,7 @@ class _Call:
         self._place = Place(self._turn, run, None if self._is_root else "")
         defaults = {"thread_id": self._turn.thread_id} if self._is_root and thread_id is None else {}
         self._config["configurable"] = defaults | self._config.get("configurable", {}) | {PLACE: self._place}
+        self.graph = with_recorded_cache(self.graph, run, self._turn.codec)
         install_cache()
 
     async def begin(self) -> None:
@@ -204,6 +205,11 @@ class _Durable:
     def _configurable(self, config: RunnableConfig | None) -> dict[str, Any]:
         return {**(self.config or {}).get("configurable", {}), **(config or {}).get("configurable", {})}
 
+    def _inherited(self, config: RunnableConfig | None) -> dict[str, Any]:
+        """As in LangGraph, a call with a thread of its own does not belong to the calling graph."""
+        given = self._configurable(config)
+        return given if given.get("thread_id") is not None else ensure_config().get("configurable", {})
+
     def _begin(self, identity: object, context: object = None) -> AgentRun:
         run = AgentRun.begin(self._options.name, identity, context)
         assert run is not None
@@ -217,7 +223,8 @@ class _Durable:
         if current_task() is None:
             yield from self._plain().stream(input, config, **options)
             return
-        self._refuse_event_loop("invoke")
+        if PLACE not in self._inherited(config):
+            self._refuse_event_loop("invoke")
         drive((call := _Call(self, input, config, options)).begin())
         while True:
             try:

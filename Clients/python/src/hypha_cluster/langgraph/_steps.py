@@ -33,6 +33,7 @@ from .._frameworks import AgentRun, Span, drive, is_refusal
 from .._frameworks.state import State
 from .._values import present
 from ..errors import NonRetryableError, StepFailed
+from ._cache import with_recorded_cache
 from ._io import step_body
 from ._messages import with_message_ids
 from ._models import ModelCalls, current_calls, short_digest
@@ -139,10 +140,22 @@ class _Try:
             turn.refusals += filter(is_refusal, calls.failures())
             await calls.record_remaining()
             self._claim_interrupt(error)
+            if not is_invalid_resume(error) and isinstance(error.__cause__ or error, ValueError):
+                self._forget_last_response()
             raise
         await calls.record_remaining()
         used = self._interrupts if self._shares_answers else 0
         return {**turn.codec.encode(outcome), **present(events=self._events or None, used_answers=used or None)}
+
+    def _forget_last_response(self) -> None:
+        """No try could succeed with a response that cannot be parsed. It stays if a step or a person has acted on it."""
+        engine = self.scope.engine
+        with engine.lock:
+            inner = (it for it in reversed(engine.history.records.values()) if it.name.startswith(self.scope.names.path))
+            last = None if self._interrupts else next(inner, None)
+            if last and last.status == "completed" and last.metadata.get("span", {}).get("type") == "model":
+                engine.history.reset_steps[last.name] = last
+                engine.forget(last)
 
     def _claim_interrupt(self, error: Exception) -> None:
         if not self._turn.uses_inbox or not self._interrupts:
@@ -277,17 +290,20 @@ class Subgraph(Runnable[Any, Any]):
     inner: Runnable[Any, Any]
     label: str
 
-    def _enter(self, config: RunnableConfig | None) -> RunnableConfig | None:
+    def _enter(self, config: RunnableConfig | None) -> tuple[Any, RunnableConfig | None]:
         if config is None or (place := place_of(config)) is None:
-            return config
+            return self.inner, config
         prefix = f"{place.prefix or ''}{_position(config)[0]}.{self.label}."
-        return patch_config(config, configurable={PLACE: dataclasses.replace(place, prefix=prefix)})
+        graph = with_recorded_cache(self.inner, place.run, place.turn.codec)
+        return graph, patch_config(config, configurable={PLACE: dataclasses.replace(place, prefix=prefix)})
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        return self.inner.invoke(input, self._enter(config), **kwargs)
+        graph, config = self._enter(config)
+        return graph.invoke(input, config, **kwargs)
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        return await self.inner.ainvoke(input, self._enter(config), **kwargs)
+        graph, config = self._enter(config)
+        return await graph.ainvoke(input, config, **kwargs)
 
 
 # Tools and tasks

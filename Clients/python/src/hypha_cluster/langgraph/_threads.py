@@ -159,6 +159,8 @@ class Thread(ConversationLog):
                 elif parent is not None and parent.startswith(prefix):
                     # An earlier attempt has written it, but has not recorded that.
                     parent = line[parent].parent
+                elif self._task is not None:
+                    self._task.log(f"this turn replaces the newer state of the thread {self.id}", "warn")
             if id := await self._publish(rows, parent, etag, run):
                 return id
         raise self._busy()
