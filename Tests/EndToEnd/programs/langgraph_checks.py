@@ -15,10 +15,10 @@ from typing import Annotated, Any, TypedDict
 
 import pydantic
 import pytest
-from hypha_cluster import Retry, Worker, agent, idempotency_key, step, workflow
+from hypha_cluster import Retry, agent, idempotency_key, step, workflow
 from hypha_cluster._client import conversation_place
 from hypha_cluster.langgraph import Checkpointer, Store, _threads, durable
-from hypha_cluster.testing import LocalCluster, _running, eventually
+from hypha_cluster.testing import LocalCluster, eventually
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
 from langchain_core.language_models import BaseChatModel
@@ -152,7 +152,7 @@ class Runner:
         return self.start(lambda: self.call(graph, "invoke", *args, **options))
 
     def ended(self, status):
-        found = eventually(lambda: (it := self.client.execution(self.id)).status in ("completed", "failed", "paused") and it, "the end")
+        found = eventually(lambda: (it := self.client.execution(self.id)).status in (status, "completed", "failed", "paused") and it, "the end")
         assert found.status == status, str(found)[:1400]
         return found
 
@@ -288,9 +288,9 @@ def test_a_renamed_node_is_a_mismatch(run):
     asked = run.start(lambda: run.call(durable(graph), "invoke", {})).waiting()
     run.workers.pop().stop()
     graph = StateGraph(Notes).add_node("new", noting("a")).add_edge(START, "new").compile()
-    with _running(Worker(run.flow, client=run.client, version="new")):
-        run.client.answer(asked, "X")
-        assert "mismatch" in str(run.ended("paused")) and effects == {"a": 1}
+    run.workers.append(run.cluster.serve(workflow(name=run.flow.name, version="new")(run.flow.function)))
+    run.client.answer(asked, "X")
+    assert "mismatch" in str(run.ended("paused")) and effects == {"a": 1}
 
 
 def test_a_replay_skips_the_same_cached_nodes(run):
@@ -315,6 +315,25 @@ def test_a_function_may_catch_a_failure_and_resume_the_graph(run):
         return await run.call(graph, "invoke", None, config)
 
     assert run.start(function).result() == {"notes": ["a", "b"]} and effects == {"a": 1, "b": 1}
+
+
+def test_a_cancellation_stops_the_graph_and_frees_its_thread(run):
+    def cancel(_):
+        if effect("first") and effects["first"] == 1:
+            run.client.cancel(eventually(lambda: getattr(run, "id", None), "the start"))
+
+    graph, config = durable(chain(cancel, noting("second"))), new_thread()
+    run.invoke(graph, {"notes": ["old"]}, config).ended("cancelled")
+    assert run.invoke(graph, {}, config).result() == {"notes": ["second"]} and effects["second"] == 1
+
+
+def test_a_refusal_by_the_model_is_not_tried_again(run):
+    class Refusing(Model):
+        def _reply(self, messages):
+            raise type("Refused", (Exception,), {"status_code": 400})(effect("model"))
+
+    run.invoke(durable(create_agent(Refusing(), []), retry=TWICE), plan("")).ended("failed")
+    assert effects == {"model": 1}
 
 
 def test_a_fork_replaces_its_turn(run):
