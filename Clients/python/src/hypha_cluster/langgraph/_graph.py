@@ -11,6 +11,7 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.constants import START
+from langgraph.errors import NodeCancelledError
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -21,6 +22,7 @@ from .._durable.signals import running_loop
 from .._frameworks import AgentRun, check_options, drive
 from .._task import current_task
 from .._values import Duration
+from ..errors import Cancelled
 from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
 from ._messages import with_message_ids
@@ -182,6 +184,8 @@ class _Call:
             await self._turn.save_early()
         elif self._is_root:
             self._turn.fail()
+        if isinstance(error, NodeCancelledError) and isinstance(error.__cause__, Cancelled):
+            raise error.__cause__ from None
 
 
 class _Durable:
