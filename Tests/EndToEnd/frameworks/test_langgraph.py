@@ -8,7 +8,7 @@ from support import environments
 from support.cluster import ROOT, SUITE, clean_environment, hypha_binary
 
 #: These repeat a scenario for another variant, or wait for a failure detector.
-SLOW = "partition or (plain and (in_a_subgraph or approvals or sub_agents or invalid_answer))"
+SLOW = "partition or in_a_subgraph or options1 or (plain and (approvals or sub_agents or invalid_answer)) or (async and own_answers)"
 
 
 @pytest.mark.parametrize("selection", [pytest.param(f"not ({SLOW})", id="quick"), pytest.param(SLOW, id="slow", marks=pytest.mark.soak)])
