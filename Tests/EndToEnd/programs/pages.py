@@ -245,6 +245,8 @@ class Reader:
             assert all(re.search(f"^{package}\\b", pinned, re.MULTILINE) for package in step.text.split()[2:]), f"not all in {name}.txt"
             environment = self.machine(step).environment
             environment["PATH"] = f"{Path(environments.make(name)).parent}:{environment['PATH']}"
+            # A reader installs the package beside the SDK.
+            environment["PYTHONPATH"] = str(ROOT / "Clients/python/src")
         elif name := step.options.get("output"):
             self.terminals[name].expect(step)
         elif step.title.startswith("ws://"):
