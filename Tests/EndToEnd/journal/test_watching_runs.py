@@ -102,12 +102,12 @@ def test_tries_count_across_a_retry_and_a_fork_shows_its_copies(one):
 
 def test_a_function_that_continues_in_memory_has_replayed_nothing(one):
     @sdk.agent(name=unique())
-    async def asker(task: sdk.AsyncTask):
+    async def asker(number: int, task: sdk.AsyncTask):
         await task.ask("Why?")
         await sdk.now()
 
     with sdk.Client(one.url) as client, serving(asker, client=client):
-        path = f"/api/executions/{client.start(asker).id}"
+        path = f"/api/executions/{client.start(asker, 1).id}"
         task = call(one, "GET", path)["steps"][0]["task_id"]
         call(one, "GET", f"/api/tasks/{task}?wait_ms=20000")
         call(one, "POST", f"/api/tasks/{task}/input", {"text": "Because."})
