@@ -194,9 +194,9 @@ def run(cluster, request):
         worker.stop()
 
 
-def stored(cluster, config):
+def stored(client, config):
     namespace, prefix = conversation_place(config["configurable"]["thread_id"])
-    return cluster.client.request("GET", f"/api/context/{namespace}", params={"prefix": prefix, "limit": 1000})
+    return client.request("GET", f"/api/context/{namespace}", params={"prefix": prefix, "limit": 1000})
 
 
 def latest(client, config):
@@ -358,20 +358,31 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
     def split() -> list:
         return graph.invoke({}, config)["notes"]
 
+    other = new_thread()
+
+    @workflow
+    def talk(text: str) -> str:
+        return "".join(durable(chain(lambda _: {"notes": [text.upper()]})).invoke({"notes": [text]}, other)["notes"])
+
     with LocalCluster(tmp_path, 2) as cluster:
         clients = [it.client() for it in cluster.nodes]
-        cluster.serve(split, at=cluster.nodes[0])
+        cluster.serve(split, talk, at=cluster.nodes[0])
+        clients[0].execute(talk, "a", timeout=60)
         id = clients[0].start(split, None).id
         eventually(lambda: entered, "the first side")
         cluster.partition(cluster.nodes[:1])
-        cluster.serve(split, at=cluster.nodes[1])
+        cluster.serve(split, talk, at=cluster.nodes[1])
         eventually(lambda: len(entered) == 2, "the second side", 90)
         for side, client in enumerate(clients):
             gates[side].set()
             assert client.result(id) == [side]
+            client.execute(talk, "bc"[side], timeout=60)
         cluster.heal()
         eventually(lambda: clients[0].result(id) == clients[1].result(id), "the merge")
         eventually(lambda: all(latest(it, config)["notes"] == it.result(id) for it in clients), "the same thread")
+        eventually(lambda: all(latest(it, other)["notes"] == list("aAcC") for it in clients), "the later head")
+        eventually(lambda: str(stored(clients[0], other)).count("/tip/") == str(stored(clients[1], other)).count("/tip/") == 2, "both tips")
+        assert [clients[0].execute(talk, it, timeout=60) for it in "de"] == ["aAbBcCdD", "aAbBcCdDeE"]
 
 
 # Graphs
@@ -617,7 +628,7 @@ def test_a_turn_stores_only_its_own_messages(cluster):
     sizes = []
     for turn in range(1, 13):
         assert cluster.client.execute(chat, None, timeout=60) == 2 * turn
-        sizes.append(len(json.dumps(stored(cluster, config), default=lambda _: "blob")))
+        sizes.append(len(json.dumps(stored(cluster.client, config), default=lambda _: "blob")))
     assert sizes[11] - sizes[10] < 1.05 * (sizes[3] - sizes[2]) < 20_000
     Checkpointer(cluster.client).prune([config["configurable"]["thread_id"]])
     assert latest(cluster.client, config)["messages"][22].content[0]["image_url"]["url"] == image

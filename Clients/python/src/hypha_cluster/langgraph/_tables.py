@@ -75,6 +75,7 @@ class Tables(Saver):
             case "write", namespace, id, task, index, value:
                 self._writes.setdefault((namespace, id), {})[task, index] = value
             case "checkpoint", namespace, id, value:
+                self.checkpoints.pop((namespace, id), None)
                 self.checkpoints[namespace, id] = value
 
     def _add(self, *row: Any) -> None:
@@ -132,7 +133,7 @@ class Tables(Saver):
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         namespace, id = _namespace(config), get_checkpoint_id(config)
         with self._lock:
-            address = (namespace, id) if id else next((it for it in reversed(self.checkpoints) if it[0] == namespace), None)
+            address = (namespace, id) if id else self._latest(namespace)
             return self._tuple(address) if address in self.checkpoints else None
 
     def list(
@@ -205,6 +206,31 @@ class Tables(Saver):
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         self.put_writes(config, writes, task_id, task_path)
+
+    def _latest(self, namespace: str = "") -> Address | None:
+        return next((it for it in reversed(self.checkpoints) if it[0] == namespace), None)
+
+    def _lists(self) -> dict[str, Row]:
+        keys = self._channels(address) if (address := self._latest()) else {}
+        values = {name: self._expand(self._values[key]) for name, key in keys.items() if not name.startswith("__pregel")}
+        return {name: it for name, it in values.items() if isinstance(it, list)}
+
+    def merge(self, base: Tables, other: Tables, other_base: Tables) -> Rows:
+        """Inserts the elements that another line has appended to its lists, at the point where the lines have parted."""
+        if (address := self._latest()) is None:
+            return []
+        stored, ours, our_bases, their_bases = self.checkpoints[address], self._lists(), base._lists(), other_base._lists()
+        versions = dict(stored["checkpoint"]["channel_versions"])
+        for name, theirs in other._lists().items():
+            own, start, their_start = ours.get(name, []), our_bases.get(name, []), their_bases.get(name, [])
+            if own[: len(start)] == start and theirs[: len(their_start)] == their_start:
+                # An earlier merge may have added a message already.
+                messages = [it for it in own if isinstance(it, dict) and it.get("$") == "message"]
+                added = [it for it in theirs[len(their_start) :] if it not in messages]
+                versions[name] = f"{versions.get(name, '000000001.')}{secrets.token_hex(2)}"
+                self._add("value", "", name, versions[name], self._share(start + added + own[len(start) :]))
+        self._add("checkpoint", *address, stored | {"checkpoint": stored["checkpoint"] | {"channel_versions": versions}})
+        return self.added
 
     def rows(self, keeps: Callable[[Address], bool]) -> Rows:
         """The rows of some checkpoints, and of the ancestors from which a `DeltaChannel` rebuilds their values."""

@@ -1,8 +1,8 @@
 """A thread in shared context: immutable commits that each name their parent, and a key `head` that names the latest.
 
-A commit's id therefore fixes the whole state that a replay begins with. Rows refer to those of earlier commits, so the
-numbered entries of a plain conversation would not do: a partition could replace one of them. Here it can only replace the
-head, and both lines stay whole.
+A commit's id therefore fixes the whole state that a replay begins with. A partition can only replace the head, so
+both lines stay whole. The last finished turn of each has a key under `tip/`, through which the next turn finds and merges
+the other line.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import hashlib
+import itertools
 import secrets
 from collections.abc import AsyncIterator, Callable
 from typing import Any, NamedTuple
@@ -20,7 +21,8 @@ from .._frameworks.conversations import ConversationBusy
 from .._loading import Loader
 from .._values import segment, weight
 from ..errors import Forbidden, NonRetryableError, NotFound, PreconditionFailed
-from ._tables import Rows
+from ._codec import Codec
+from ._tables import Rows, Tables
 
 #: The limits of a process's cache. It always keeps the latest thread.
 _MAX_CACHED, _MAX_CACHED_BYTES = 1000, 128 << 20
@@ -44,6 +46,10 @@ class ThreadChanged(NonRetryableError):
     """A commit no longer exists."""
 
 
+def _run_of(commit: str) -> str:
+    return commit.partition(".")[0]
+
+
 async def thread_ids(client: AsyncClient) -> AsyncIterator[str]:
     """Reads the keys of all conversations."""
     family = conversation_place("any")[0].rstrip("0123456789")
@@ -60,7 +66,7 @@ class Thread(ConversationLog):
     async def begin_turn(self) -> Any:
         """Returns the head, and a seed for the ids of the turn's messages."""
         await super().begin_turn()
-        return {"commit": await on_io_loop(self.head()), "seed": secrets.token_hex(8)}
+        return {"commit": await on_io_loop(self._merged_head()), "seed": secrets.token_hex(8)}
 
     def _name(self, suffix: str) -> str:
         return f"{self.prefix}langgraph/{suffix}"
@@ -68,6 +74,53 @@ class Thread(ConversationLog):
     async def _stored(self, prefix: str) -> dict[str, Any]:
         items = self._client._transport.stored_items(self._path, prefix=self._name(f"commit/{prefix}"))
         return {it["key"].rpartition("/")[2]: it["value"] async for it in items}
+
+    async def _tips(self) -> list[str]:
+        items = self._client._transport.stored_items(self._path, prefix=self._name("tip/"))
+        return [it["key"].rpartition("/")[2] async for it in items]
+
+    async def _drop_tip(self, id: str) -> None:
+        await self._client.delete_context(self._name(f"tip/{id}"), namespace=self.namespace)
+
+    async def mark_tip(self, id: str) -> None:
+        await self._client.set_context(self._name(f"tip/{id}"), True, namespace=self.namespace)
+        line = await self._line(id)
+        for tip in await self._tips():
+            if tip != id and tip in line:
+                await self._drop_tip(tip)
+
+    async def _merged_head(self) -> str | None:
+        for _ in range(_MAX_CONFLICTS):
+            head, etag = await self._head()
+            ours = await self._line(head)
+            if (tip := next((it for it in await self._tips() if it not in ours), None)) is None:
+                return head
+            with contextlib.suppress(ThreadChanged):
+                if rows := self._merge(ours, await self._line(tip)):
+                    # With the prefix of the tip's run, it is not merged twice.
+                    if (id := await self._publish(rows, head, etag, prefix=_run_of(tip))) is None:
+                        continue
+                    await self.mark_tip(id)
+                    self._warn(f"the thread {self.id} has continued on both sides of a partition; only its lists are merged")
+            await self._drop_tip(tip)
+        raise self._busy()
+
+    def _merge(self, ours: _Line, theirs: _Line) -> Rows:
+        """A run that both sides have continued counts once."""
+        shared = set(map(_run_of, ours)) & set(map(_run_of, theirs))
+        if _run_of(next(iter(theirs))) in shared:
+            return []
+
+        def tables(line: _Line, is_base: bool) -> Tables:
+            ids = list(itertools.dropwhile(lambda it: is_base and _run_of(it) not in shared, line))
+            return Tables(self.id, Codec(), (row for it in reversed(ids) for row in line[it].rows))
+
+        history = [row for id in reversed(theirs) if id not in ours for row in theirs[id].rows]
+        return history + tables(ours, False).merge(tables(ours, True), tables(theirs, False), tables(theirs, True))
+
+    def _warn(self, message: str) -> None:
+        if self._task is not None:
+            self._task.log(message, "warn")
 
     async def head(self) -> str | None:
         return (await self._head())[0]
@@ -77,7 +130,7 @@ class Thread(ConversationLog):
         if (entry := await self._client.get_context(self._name("head"), namespace=self.namespace)) is None:
             return None, None
         id, task = entry.value["commit"], entry.value["task"]
-        commits = await self._stored(id.partition(".")[0]) if task else {}
+        commits = await self._stored(_run_of(id)) if task else {}
         if len({it["parent"] for it in commits.values()}) < len(commits):
             with contextlib.suppress(NotFound, Forbidden):
                 steps = self._client._transport.stored_items(f"/api/tasks/{segment(task)}/steps")
@@ -113,10 +166,12 @@ class Thread(ConversationLog):
     async def rows(self, commit: str | None) -> Rows:
         return [row for it in reversed((await self._line(commit)).values()) for row in it.rows]
 
-    async def _publish(self, rows: Rows, parent: str | None, etag: str | None, run: str = "") -> str | None:
+    async def _publish(
+        self, rows: Rows, parent: str | None, etag: str | None, prefix: str = "", task: str | None = None
+    ) -> str | None:
         """Returns the new commit, or None if the head has changed. The commits of one run have a common prefix."""
-        id = f"{hashlib.sha256(run.encode()).hexdigest()[:16]}.{secrets.token_hex(8)}"
-        key, task = self._name(f"commit/{id}"), self._task.id if run and self._task else None
+        id = f"{prefix or secrets.token_hex(8)}.{secrets.token_hex(8)}"
+        key = self._name(f"commit/{id}")
         await self._client.set_context(key, {"parent": parent, "rows": pack(rows)}, namespace=self.namespace)
         try:
             await self._write(self._name("head"), {"thread": self.id, "commit": id, "task": task}, etag)
@@ -134,11 +189,15 @@ class Thread(ConversationLog):
     async def change(self, new_rows: Callable[[Rows], Rows | None], *, replaces: bool = False) -> None:
         """Atomically adds the rows that a function derives from the present ones, or replaces those."""
         for _ in range(_MAX_CONFLICTS):
+            if replaces:
+                await self._merged_head()
             head, etag = await self._head()
             if (rows := new_rows(await self.rows(head))) is None:
                 return
             obsolete = await self._stored("") if replaces else {}
             if await self._publish(rows, None if replaces else head, etag):
+                for id in filter(obsolete.__contains__, await self._tips() if obsolete else ()):
+                    await self._drop_tip(id)
                 for id in obsolete:
                     await self._client.delete_context(self._name(f"commit/{id}"), namespace=self.namespace)
                 return
@@ -159,8 +218,8 @@ class Thread(ConversationLog):
                 elif parent is not None and parent.startswith(prefix):
                     # An earlier attempt has written it, but has not recorded that.
                     parent = line[parent].parent
-                elif self._task is not None:
-                    self._task.log(f"this turn replaces the newer state of the thread {self.id}", "warn")
-            if id := await self._publish(rows, parent, etag, run):
+                else:
+                    self._warn(f"this turn replaces the newer state of the thread {self.id}")
+            if id := await self._publish(rows, parent, etag, prefix, self._task.id if self._task else None):
                 return id
         raise self._busy()

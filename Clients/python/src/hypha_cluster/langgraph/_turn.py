@@ -107,7 +107,8 @@ class Turn:
 
         async def store(_: Span) -> dict[str, Any]:
             commit = await request(thread.commit(tables.added, self._commit, self.run.id)) if thread else None
-            if thread is not None and not interrupts:
+            if thread is not None and commit and not interrupts:
+                await request(thread.mark_tip(commit))
                 await request(thread.end_turn())
             rows = tables.added if interrupts and thread is None else None
             asked = self.codec.encode(interrupts) or None
