@@ -69,7 +69,7 @@ def test_a_trace_that_the_collector_refuses_is_counted(make_cluster):
         node = make_cluster(1, extra=collector.flags).start()[0]
         Run(node, [{"id": "pause", "wait": {"for_ms": 1}}])
         poll(lambda: node.metric("hypha_traces_dropped_total") == 1, 30, "the trace is dropped")
-        assert "HTTP 400" in node.log()
+        poll(lambda: "HTTP 400" in node.log(), 10, "the refusal is logged")
 
 
 def test_a_posted_task_passes_its_trace_context_on_and_can_be_repeated_with_another(one):
