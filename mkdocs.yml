@@ -85,6 +85,7 @@ nav:
           - guides/python.md
           - guides/pydantic-ai.md
           - guides/langgraph.md
+          - guides/openai-agents.md
           - guides/run.md
           - guides/workers.md
           - guides/models.md
