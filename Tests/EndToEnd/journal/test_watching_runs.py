@@ -176,6 +176,7 @@ def test_lists_and_prompts_keep_their_content_and_their_grants_on_the_disk(secur
         [task] = bob.ok("POST", "/api/tasks/claim", {"wait_ms": 20_000})
         metadata = span("m", 2, direct=True, recorded=True) | {"interrupted": 1}
         entries = [step("chat", RECORDING["response"], input=RECORDING, metadata=metadata)]
+        entries.append(step("node", RECORDING["response"], metadata={"span": {"type": "node"}}))
         bob.ok("POST", f"/api/tasks/{id}:answer/journal", {"token": task["token"], "after": None, "entries": entries})
         bob.ok("POST", f"/api/tasks/{id}:answer/complete", {"token": task["token"], "result": "word " * 4_000})
     poll(lambda: cluster[0].metric("hypha_documents_bytes") < 20_000, 60, "the results leave the memory")

@@ -48,8 +48,8 @@ extension JournalEntry {
     /// Whether it is the bookkeeping of a library, and has no effect of its own.
     var isInternal: Bool { span?["type"]?.string == "internal" }
 
-    /// Whether its `input` and `value` may hold a prompt or a model's response.
-    package var mayHoldPrompt: Bool { span?["type"]?.string == "model" || span?["recorded"] == .bool(true) }
+    /// Whether its `input` and `value` may hold a prompt or a model's response. Nodes and tools can return those too.
+    package var mayHoldPrompt: Bool { span?["type"]?.string != nil }
 
     var isFailedTry: Bool { error != nil && (status == .open || status == .failed) }
 
