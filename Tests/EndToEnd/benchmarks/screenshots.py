@@ -12,8 +12,9 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.agent_run import agent_run
 from support.cluster import ROOT, hypha_binary, poll
-from support.console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, tab, visit
+from support.console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, region, tab, visit
 
 PICTURES = {("overview", "light"): "console-light", ("overview", "dark"): "console-dark", ("execution", "light"): "console-execution-light"}
 
@@ -56,10 +57,19 @@ def simulator_report(folder: Path):
                 save(page, f"simulator-{scheme}")
 
 
+def agent_picture():
+    with tempfile.TemporaryDirectory() as name, agent_run(Path(name)) as url, launch() as browser, tab(browser) as page:
+        visit(page, url)
+        box = region(page, "Recorded steps").bounding_box()
+        page.set_viewport_size(DESKTOP | {"height": int(box["y"] + box["height"]) + 15})
+        save(page, "console-agent-light")
+
+
 def main():
     folder = Path(sys.argv[1])
     folder.mkdir(exist_ok=True)
     simulator_report(folder)
+    agent_picture()
     with application() as (_, views), launch() as browser:
         time.sleep(float(sys.argv[2]) if len(sys.argv) > 2 else 180)
         for scheme in ("light", "dark"):

@@ -38,7 +38,7 @@ const nodeLinks = ({ nodes }) => separated(nodes.map((node) => link(["cluster", 
 const capabilities = ({ manifest }) => line((manifest?.capabilities ?? []).map((one) => one.name ?? one).join(", "), 200);
 
 const work = ({ steps, tasks }) => [
-  ...steps.map(({ execution_id, workflow, step }) => executionLink(execution_id, `${line(workflow, 40)}: ${step}`, { step: step.split(".")[0], element: step.split(".")[1] })),
+  ...steps.map(({ execution_id, name, step }) => executionLink(execution_id, `${line(name, 40)}: ${step}`, { step: step.split(".")[0], element: step.split(".")[1] })),
   ...tasks.map(({ id, description }) => link(["tasks", id], line(description, 60) || shortId(id))),
 ];
 
@@ -110,6 +110,7 @@ function agentDetail(agent) {
         "Model calls": count(spending?.count ?? 0),
         Tokens: count(spending?.tokens ?? 0),
         Cost: dollars(spending?.cost ?? 0),
+        Runs: link(["executions"], "Show its runs", { agent_id: id }),
       })),
     manifest && card("Manifest", guarded(() => manifestFields(manifest, [...agent.tasks, ...(tasks.data ?? [])])), button("Download", () => download(manifest), "plain")),
     card("Current work", work(agent).length ? h("ul.plain", {}, work(agent).map((one) => h("li", {}, one))) : h("p.muted", {}, "It holds no task or step.")),

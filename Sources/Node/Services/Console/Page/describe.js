@@ -18,7 +18,7 @@ const fields = (data) =>
 
 function execution({ type, data }) {
   const [id, selected] = data.parent_id ? [data.parent_id, { call: data.execution_id }] : [data.execution_id, { step: data.step?.split(".")[0] }];
-  const run = executionLink(id, `${line(data.workflow, 60)} ${shortId(id)}`, selected);
+  const run = executionLink(id, `${line(data.name ?? data.workflow, 60)} ${shortId(id)}`, selected);
   if (type === "started") return [run, " started"];
   if (type === "asked") return [run, " asks for approval", reason(data.question)];
   if (type === "step") return [data.parent_id ? "A call" : `Step ${data.step}`, data.agent_id && [" (", agent(data.agent_id), ")"], " of ", run, ` ${data.status}`, reason(data.reason)];
