@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from support.console import DESKTOP, PHONE, click, expect_status, region, tab, violations, visit
-from support.journal import Holder, attempt, step
+from support.journal import Holder, attempt, begin, step
 from support.world import call
 
 
@@ -82,6 +82,23 @@ def test_only_recorded_prompts_and_responses_are_shown(page, one):
         expect(detail.get_by_role("group", name="Prompt").get_by_role("listitem")).to_have_text(["systemBe brief.", "user<b>Hi</b>"])
         expect(detail.get_by_role("group", name="Response")).to_have_text("Hello")
     assert violations(page) == []
+
+
+def test_parallel_nodes_show_their_own_steps_and_no_response_and_an_approval_is_reviewed(page, one):
+    holder = start(one)
+    nodes = [step(name, "a private response", metadata={"span": {"type": "node"}}) for name in ("think#1", "act#1")]
+    refund = tool("refund", {"result": {"$": "message", "value": {"content": "paid"}}}) | {"name": "act#1/refund#1", "preview": 'refund({"order": "B42"})'}
+    approval = begin("call", "approve#1", steps=[{"id": "call", "approve": {"question": "Send?"}, "on_fail": "continue"}], preview='approve({"tool": "notify"})', metadata={"listens": True})
+    holder.append(*nodes, refund, model(1) | {"name": "think#1/model#1"}, approval)
+    open_run(page, holder, "?operation=think%231")
+    expect(page.locator("tr.step")).to_contain_text(["think#1", "timeline", "act#1", "refundorder: B42 → paid", "approvalwaitingReviewnotify"])
+    expect(region(page, "Recorded step think#1")).to_be_visible()
+    expect(page.get_by_role("main")).not_to_contain_text("a private response")
+    click(page, "Review", "link")
+    click(page.get_by_role("article", name=f"Approval for {holder.agent}"), "Reject")
+    holder.collect()
+    open_run(page, holder)
+    expect(page.locator("tr.step").last).to_contain_text("approvalrejected")
 
 
 def test_a_failed_step_opens_at_the_end_of_its_traceback_and_is_retried_and_forked(page, one):

@@ -194,7 +194,7 @@ function stepDetail(execution, step, children, query, everyMs, prefix) {
   const stepOptions = prefix || !soleTask(execution) ? { prefix, ...stepActions(execution, step.id, element ? `${step.id}.${element}` : step.id) } : null;
   return h("div.stack", { key: step.id },
     facts({
-      Status: badge(step.status),
+      Status: (prefix || !soleTask(execution)) && badge(step.status),
       [step.kind === "approval" ? "Answered by" : "Agent"]: agentLink(step.agent_id),
       Started: !task && step.started_at && clock(step.started_at),
       Duration: !task && step.started_at && elapsed(step.started_at, step.completed_at ?? execution.completed_at),
@@ -217,7 +217,7 @@ function itemDetail(execution, { step, call, title }, children, query, everyMs) 
     return card(`Call ${title}`, show(child, (run) => run.steps.map((one) => stepDetail(run, one, [], query, everyMs, "call_"))), executionLink(call.id, "Open as an execution"));
   }
   const onclick = () => fork(execution, step.id);
-  return card(isAgentRun(execution) ? "Attempts" : `Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button("Fork from here", onclick));
+  return card(isAgentRun(execution) ? "Attempts" : `Step ${title}`, stepDetail(execution, step, children, query, everyMs), useGrant(`write task ${execution.workflow}`) && button(isAgentRun(execution) ? "Fork from the start" : "Fork from here", onclick));
 }
 
 function steps(execution, query, everyMs) {
@@ -226,9 +226,8 @@ function steps(execution, query, everyMs) {
     const items = execution.steps.flatMap((step) => [stepItem(step), ...(step.kind === "task" ? callItems(step, all) : [])]);
     const selected = Object.assign(selection(execution, items, query), { isSelected: true });
     if (soleTask(execution) && (items.length === 1 || isAgentRun(execution))) {
-      // The recorded steps list the calls. One that has not ended may be an approval, whose form belongs on this page.
-      const isShown = selected.call && (query.call || !isOver(selected.call));
-      return [isShown && itemDetail(execution, selected, all, query, everyMs), itemDetail(execution, items[0], all, query, everyMs)];
+      // The recorded steps list the calls, so only one that the address names gets a card.
+      return [query.call && selected.call && itemDetail(execution, selected, all, query, everyMs), itemDetail(execution, items[0], all, query, everyMs)];
     }
     const picture = query.view === "timeline"
       ? timeline(withAttempts(items, everyMs), Date.parse(execution.started_at), Date.parse(execution.completed_at))

@@ -2,12 +2,12 @@
 //
 // The node does not validate `metadata.span`, so each of its fields may hold any JSON value.
 
-import { api } from "./api.js";
+import { api, parse } from "./api.js";
 import { files } from "./blobs.js";
 import { h } from "./dom.js";
-import { clock, count, dollars, duration, excerpt, line, plural } from "./format.js";
-import { failureDetail } from "./journal.js";
-import { currentRoute, hrefWith } from "./routes.js";
+import { clock, count, duration, excerpt, line, plural } from "./format.js";
+import { costOf, failureDetail, usageFacts } from "./journal.js";
+import { currentRoute, href, hrefWith } from "./routes.js";
 import { list, useList, useResource } from "./store.js";
 import { badge, button, download, executionLink, facts, guarded, icon, json, muted, pager, separated, tone } from "./ui.js";
 
@@ -22,7 +22,7 @@ const TYPES = new Map(Object.entries({
   tool: ["tool call", "good", "M20 7l-3 3-3-3 3-3a5.5 5.5 0 0 0-7 7l-6 6 3 3 6-6a5.5 5.5 0 0 0 7-7z"],
   handoff: ["handoff", "info", "M4 5v5a4 4 0 0 0 4 4h12M15 9l5 5-5 5"],
   guardrail: ["guardrail", "info", "M12 3l8 3v6c0 4-3 7-8 9-5-2-8-5-8-9V6z"],
-  node: ["node", "info", "M12 3l9 9-9 9-9-9z"],
+  node: ["graph node", "info", "M12 3l9 9-9 9-9-9z"],
   internal: ["internal step", "idle", "M5 12h1M11 12h1M17 12h1"],
   step: ["step", "good", "M8 5l11 7-11 7z"],
   marker: ["marker", "idle", "M6 21V4h13l-3 4 3 5H6"],
@@ -34,6 +34,8 @@ const TYPES = new Map(Object.entries({
   sleep: ["sleep", "idle", "M6 3h12M6 21h12M7 3c0 9 10 9 10 18M17 3c0 9-10 9-10 18"],
 }));
 const WAITS = ["approval", "question", "receive", "event", "sleep"];
+/** The values of these steps may hold a model's responses. The journal keeps them for replays even if prompts are not recorded. */
+const WITH_MESSAGES = ["model", "node", "handoff", "internal"];
 /** In the address, it closes the failed step, which is selected by default. */
 const NONE = " ";
 
@@ -66,13 +68,24 @@ function describe(step, task) {
 function titleOf({ name, span, type }) {
   if (type === "handoff" && span.to) return `${line(span.agent ?? "", 40)} → ${line(span.to, 40)}`;
   if (type === "approval") return "approval";
+  if (type === "sleep" && /\.retry\d+$/.test(name)) return "pause before a retry";
   return line((type === "model" && span.model) || span.name || name.replace(/^.*#\d+\/(?=.)/s, ""), 60);
 }
 
-/** The journal keeps a model's response for replays, but it is shown only if its prompt was recorded. */
-function resultOf({ type, value, metadata }) {
-  if (type === "model") return null;
-  return metadata?.has_state || metadata?.wrapped ? value?.value : value;
+const valueOf = ({ value, metadata }) => (metadata?.has_state || metadata?.wrapped ? value?.value : value);
+
+/** The integrations record a tool's result as `output` or `result`. That of LangGraph is a message. */
+function toolResult(value) {
+  const result = value?.output ?? value?.result ?? value;
+  return result?.$ === "message" ? result.value?.content : result;
+}
+
+/** The steps with their `depth`, each followed by those inside it. In the journal, those of parallel steps are interleaved. */
+function nested(steps) {
+  const isInside = (inner, outer) => inner.superseded === outer.superseded && ["/", ".retry"].some((mark) => inner.name.startsWith(outer.name + mark));
+  const parents = new Map(steps.map((step) => [step, steps.filter((outer) => isInside(step, outer)).sort((a, b) => b.name.length - a.name.length)[0]]));
+  const below = (parent, depth) => steps.filter((step) => parents.get(step) === parent).flatMap((step) => [{ ...step, depth }, ...below(step, depth + 1)]);
+  return below(undefined, 0);
 }
 
 /**
@@ -114,8 +127,9 @@ function recording(input) {
   return [prompt(input.prompt), input.response != null && json(input.response, "Response")];
 }
 
-function stepDetail(step, { fork, retry }) {
+function stepDetail(step, { fork, retry, showsMessages }) {
   const { span, token_usage: tokens } = step;
+  const value = step.type === "model" || (WITH_MESSAGES.includes(step.type) && !showsMessages) ? null : valueOf(step);
   return h("section.stack", { "aria-label": `Recorded step ${line(step.name, 80)}` },
     facts({
       Name: h("code", {}, line(step.name, 1_024)),
@@ -125,7 +139,7 @@ function stepDetail(step, { fork, retry }) {
       Started: clock(step.started_at),
       "Recorded in": step.run === 0 ? "the original execution" : `run ${step.run}`,
       Tokens: tokens && separated([`${count(tokens.prompt_tokens)} in`, span.cached_tokens && `${line(span.cached_tokens, 12)} cached`, `${count(tokens.completion_tokens)} out`]),
-      Cost: step.cost !== undefined && dollars(step.cost),
+      Cost: costOf(step),
       Arguments: step.preview,
       Topic: step.topic && line(step.topic),
       Execution: step.execution_id && executionLink(step.execution_id),
@@ -135,7 +149,7 @@ function stepDetail(step, { fork, retry }) {
     span.error && h("p.problem", {}, "The agent has received this error: ", line(span.error, 2_000)),
     span.recorded ? recording(step.input) : step.input != null && json(step.input, step.kind === "question" ? "Question" : "Input of the step"),
     step.type === "model" && !span.recorded && step.status === "completed" && h("p.muted", {}, "To see prompts and responses, set ", h("code", {}, "record_prompts=True"), " on the function's decorator."),
-    resultOf(step) != null && json(resultOf(step), "Value of the step"),
+    value != null && json(value, "Value of the step"),
     !step.superseded && h("div.actions", {},
       retry?.from === step.name && button("Retry from this step", retry.start, "primary"),
       fork && button("Fork from this step", () => fork(step.name))));
@@ -151,27 +165,41 @@ const tags = (step) => [
   step.warning && step.state !== "abandoned" && badge("warning", "warn"),
   step.run === 0 ? badge("copied") : step.replayed && badge("replayed"),
   (step.cleanup || step.shielded) && badge(step.cleanup ? "cleanup" : "shielded"),
+  step.type === "approval" && step.state === "waiting" && h("a.button", { href: href(["approvals", step.execution_id]) }, "Review"),
 ];
 
-function gist(step) {
-  const [error, result] = [step.error?.message ?? step.span.error, ["handoff", "approval"].includes(step.type) ? null : resultOf(step)];
-  if (error) return h("span.gist.error", {}, line(error));
-  const [preview, call] = [step.preview ?? "", `${step.type === "approval" ? "approve" : titleOf(step).replace(/#\d+$/, "")}(`];
-  const given = preview.startsWith(call) ? preview.slice(call.length).replace(/\)$/, "") : preview;
-  return h("span.gist.muted", {}, step.type === "model" ? line(step.span.agent ?? "", 60) : separated([given, result != null && line(result)], " → "));
+/** The arguments in a preview such as `refund({"order": "B42"})`. */
+function argumentsOf({ preview = "", type }) {
+  const text = preview.replace(/^[^\s(]*\((.*?)\)?$/s, "$1");
+  try {
+    const given = parse(text);
+    if (type === "approval" && given.tool) return line(given.tool, 60);
+    return text.startsWith("{") ? Object.entries(given).map(([name, value]) => `${name}: ${line(value, 60)}`).join(", ") : text;
+  } catch {
+    // It was cut, or has several arguments.
+    return text;
+  }
 }
 
-function row(step, { place, depth, address, isSelected, hasUsage }) {
+function gist(step) {
+  const [{ type, span }, error] = [step, step.error?.message ?? step.span.error];
+  if (error) return h("span.gist.error", {}, line(error));
+  const result = type === "tool" ? toolResult(valueOf(step)) : type === "approval" || WITH_MESSAGES.includes(type) ? null : valueOf(step);
+  return h("span.gist.muted", {}, type === "model" ? line(span.agent ?? "", 60) : separated([argumentsOf(step), result != null && line(result)], " → "));
+}
+
+function row(step, { place, address, isSelected, hasUsage }) {
   const [noun, ownColour, path] = TYPES.get(step.type);
   const colour = step.state !== "completed" ? tone(step.state) : step.span.error ? "bad" : step.warning ? "warn" : ownColour;
+  const usage = usageFacts(step);
   const bar = { "--from": `${place(step.start)}%`, width: `${place(step.end) - place(step.start)}%` };
   return h("tr.step", { key: step.key, class: colour },
-    h("td", {}, h("div.label", { style: { "--depth": depth } },
+    h("td", {}, h("div.label", { style: { "--depth": Math.min(step.depth, MAX_DEPTH) } },
       h("span.symbol", { role: "img", "aria-label": noun, title: noun }, icon(path)), h("span.unseen", {}, step.state),
       h("a", { href: address, "aria-expanded": String(isSelected) }, titleOf(step)), tags(step), gist(step))),
     h("td.when", {}, h("span.track", {}, h("i", { style: bar, class: WAITS.includes(step.type) && "is-wait" }))),
     h("td.number", {}, step.run !== 0 && step.state !== "unfinished" && duration(step.end - step.start)),
-    hasUsage && [h("td.number.usage", {}, step.token_usage && count(step.token_usage.total_tokens)), h("td.number.usage", {}, step.cost !== undefined && dollars(step.cost))]);
+    hasUsage && [h("td.number.usage", {}, usage.Tokens), h("td.number.usage", {}, usage.Cost || (usage.Tokens && muted("no price")))]);
 }
 
 /** The cursor of the page that has the step `key`. */
@@ -202,12 +230,12 @@ export function recordedSteps(task, everyMs, { fork, retry, prefix = "", isCard 
   const steps = query[internal] ? all : all.filter((step) => !routine.includes(step));
   const [{ place, isShortened }, hasUsage] = [timeScale(steps), steps.some((step) => step.token_usage)];
   const counts = [...TYPES].map(([type, [noun]]) => [steps.filter((step) => step.type === type).length, noun]).map(([number, noun]) => number && plural(number, noun));
-  const rows = steps.map((step) => {
+  const showsMessages = all.some(({ span }) => span.recorded) || !(state.next || query[page] || all.some(({ type }) => type === "model"));
+  const rows = nested(steps).map((step) => {
     const isSelected = step.key === selected;
-    const depth = Math.min(MAX_DEPTH, steps.filter(({ name }) => step.name.startsWith(`${name}/`)).length);
-    const detail = () => stepDetail(step, { fork, retry: retry && { from: task.failure?.step, start: retry } });
+    const detail = () => stepDetail(step, { fork, showsMessages, retry: retry && { from: task.failure?.step, start: retry } });
     return [
-      row(step, { place, depth, isSelected, hasUsage, address: hrefWith({ [operation]: isSelected ? NONE : step.key }) }),
+      row(step, { place, isSelected, hasUsage, address: hrefWith({ [operation]: isSelected ? NONE : step.key }) }),
       isSelected && h("tr.opened", { key: step.key }, h("td", { colspan: hasUsage ? 5 : 3 }, guarded(detail))),
     ];
   });
