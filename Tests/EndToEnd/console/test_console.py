@@ -237,7 +237,8 @@ def test_a_run_is_retried_forked_and_cancelled(page, three):
     click(page, "Retry")
     click(page.get_by_role("dialog"), "Retry")
     assert work(node, "bob", result="two")["input"]["previous_steps"] == {"first": "one"}
-    expect_status(page, "completed")
+    # The second step has run twice, and has recorded no steps of its own.
+    expect_status(page, "completed with 1 warning")
     assert page.url.endswith(run)
 
     click(region(page, "Step second"), "Fork from here")
