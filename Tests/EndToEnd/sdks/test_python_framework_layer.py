@@ -275,11 +275,11 @@ def test_a_log_is_appended_once_and_its_cache_notices_a_deletion(cluster):
     log, other = ConversationLog("a", cluster.client), ConversationLog("a/log", cluster.client)
     values = [*range(6), base64.b64encode(IMAGE).decode(), "a b" * 100_000]
     block(other.append("other"))
-    assert [block(log.append(it, str(id))) for id, it in [*enumerate(values), (0, "again")]] == [*range(1, 9), 1]
-    assert block(log.read()) == values and block(log.read(2)) == [0, 1]
+    before = [block(log.append(it, str(id))) for id, it in [*enumerate(values), (0, "again")]]
+    assert block(log.read()) == values and block(log.read(before[2])) == [0, 1] and before[-1] == []
     stale = dict(conversations._cache)
     block(log.replace(["summary"]))
-    assert block(log.read()) == ["summary"] and len(list(cluster.client.list_context(namespace=log.namespace))) == 1
+    assert block(log.read()) == ["summary"] and len(list(cluster.client.list_context(namespace=log.namespace, prefix="a/log/"))) == 1
     cluster.client.delete_conversation("a")
     block(log.append("new", "0"))
     conversations._cache.update(stale)
@@ -355,3 +355,22 @@ def test_a_conversation_names_its_grants_and_continues_after_a_failed_turn(clust
         token = cluster.client.request("POST", "/api/access/tokens", {"subject": "guarded", "grants": grants + more})["token"]
         with Client(cluster.urls, token=token) as client, serving(guarded, client=client), pytest.raises(errors.ExecutionFailed, match=text):
             cluster.client.execute(guarded, text if number else "granted", concurrency_key="guarded", timeout=30)
+
+
+def test_a_merge_keeps_the_turns_of_both_sides_and_their_positions(hypha_cluster, monkeypatch):
+    first, *others = hypha_cluster.nodes
+    logs = {side: ConversationLog("c", Client(node.url, ack="local")) for side, node in zip("ab", hypha_cluster.nodes)}
+    block(logs["a"].append("0"))
+    eventually(lambda: block(logs["b"].read()), "both sides have the first turn")
+    hypha_cluster.partition([first], others)
+    before = {side: [block(log.append(it, it)) for it in ("s", side, side.upper())][-1] for side, log in logs.items()}
+    hypha_cluster.heal()
+    for side, log in logs.items():
+        eventually(lambda log=log: "".join(block(log.read())) in ("0saAbB", "0sbBaA"), "the sides have merged")
+        assert block(log.read(before[side])) == ["0", "s", side]
+    merged = block(log.read())
+    block(log.append("z"))
+    assert block(log.read()) == [*merged, "z"]
+    monkeypatch.setattr(conversations, "_MAX_ENTRIES", 8)
+    with pytest.raises(NonRetryableError, match="has 8 entries"):
+        block(log.append("y"))

@@ -1,7 +1,8 @@
 """The history of a conversation, as an append-only log in shared context.
 
-Each entry is a key of its own, which a conditional write creates. So a turn stores only its own messages, and a process
-fetches only the entries that it lacks. The key `turn` names the task whose turn it is.
+Each entry is an immutable key under `log/` that names its parents, and the entries without a successor have keys under
+`tips/`. A *position* is a list of tips, and fixes the history that a replay reads. After a partition there are two tips, so
+the turns of both sides are kept. The key `turn` names the task whose turn it is.
 """
 
 from __future__ import annotations
@@ -21,16 +22,19 @@ from .._loop import on_io_loop
 from .._sync import Client
 from .._task import current_task
 from .._values import present, segment, weight
-from ..errors import Forbidden, HyphaError, NonRetryableError, NotFound, PreconditionFailed
+from ..errors import Forbidden, HyphaError, LimitReached, NonRetryableError, NotFound, PreconditionFailed
 from ..models import ContextEntry, TaskInfo
 from .media import pack, unpack
 
 T = TypeVar("T")
+Position = list[str]
 
 #: The limits of a process's cache. It always keeps the latest conversation.
 _MAX_CACHED, _MAX_CACHED_BYTES = 1000, 128 << 20
 #: How often a conditional write may lose against another one.
 _MAX_CONFLICTS = 100
+#: Half of the keys of a namespace, which other conversations need too.
+_MAX_ENTRIES = 5000
 
 
 class ConversationBusy(HyphaError):
@@ -38,16 +42,14 @@ class ConversationBusy(HyphaError):
 
 
 class _Entry(NamedTuple):
-    number: int
     id: str
-    #: Tells it from an entry that a deleted conversation, or the other side of a partition, has had in its place.
-    nonce: str
+    parents: Position
     values: list[Any]
     size: int
 
 
-#: By conversation, its entries and their size. Only the I/O loop uses it, and checks it with the reader's credential.
-_cache: collections.OrderedDict[str, tuple[list[_Entry], int]] = collections.OrderedDict()
+#: By conversation, its entries and their size. Only the I/O loop uses it.
+_cache: collections.OrderedDict[str, tuple[dict[str, _Entry], int]] = collections.OrderedDict()
 
 
 @functools.lru_cache(maxsize=1)
@@ -64,15 +66,23 @@ def cluster_client(given: Client | AsyncClient | None = None) -> AsyncClient:
     return given._async if isinstance(given, Client) else given
 
 
-def _length(entries: list[_Entry]) -> int:
-    return entries[-1].number + 1 if entries else 0
+def _ancestry(position: Position, known: dict[str, _Entry]) -> tuple[dict[str, _Entry], set[str]]:
+    """The known entries from the oldest, with one side of a partition after the other, and the names of unknown ones."""
+    line, seen = dict[str, _Entry](), set[str]()
+    stack = [(name, False) for name in position]
+    while stack:
+        name, has_parents = stack.pop()
+        if has_parents:
+            line[name] = known[name]
+        elif name not in seen:
+            seen.add(name)
+            if name in known:
+                stack += [(name, True), *((it, False) for it in known[name].parents)]
+    return line, seen - line.keys()
 
 
 class ConversationLog:
-    """Create it in the context of its user. Its methods run on any event loop.
-
-    Its *length* counts all entries that it has had, including those that `replace` has removed.
-    """
+    """Create it in the context of its user. Its methods run on any event loop."""
 
     #: The run that has begun a turn through this object.
     run_id: str | None = None
@@ -84,18 +94,19 @@ class ConversationLog:
         # A test that replays a stored journal has no cluster.
         self._is_offline = (scope := current_scope.get(None)) is not None and not scope.engine.settings.runs_steps
 
-    async def read(self, length: int | None = None) -> list[Any]:
-        """The values that it had at this length. They are shared with other readers."""
-        entries = [] if self._is_offline or length == 0 else await self._access(self._fetch())
-        return [value for it in entries if length is None or it.number < length for value in it.values]
+    async def read(self, position: Position | None = None) -> list[Any]:
+        """The values that it had at a position, or has now. They are shared with other readers."""
+        line = {} if self._is_offline else await self._access(self._fetch(position))
+        # Both sides of a partition may have finished the same turn.
+        return [value for entry in {it.id: it for it in line.values()}.values() for value in entry.values]
 
-    async def append(self, value: Any, id: str | None = None) -> int:
-        """Adds an entry unless one has this id, and returns the length that includes it."""
-        return await self._access(self._append({"values": [pack(value)]}, id or random_id()))
+    async def append(self, value: Any, id: str | None = None) -> Position:
+        """Adds an entry unless one has this id, and returns the position before it."""
+        return await self._access(self._append([pack(value)], id or random_id(), replaces=False))
 
-    async def replace(self, values: list[Any], id: str | None = None) -> int:
+    async def replace(self, values: list[Any], id: str | None = None) -> None:
         """Atomically replaces all values, and frees the space of the old ones."""
-        return await self._access(self._replace(pack(values), id or random_id()))
+        await self._access(self._replace(pack(values), id or random_id()))
 
     async def delete(self) -> None:
         await self._access(self._client.delete_conversation(self.id))
@@ -108,64 +119,82 @@ class ConversationLog:
                 f"the conversation {self.id} needs the grants `read context conversations.>` and `write context "
                 f"conversations.>`; under `hypha run`, add them to the setting `can`, and retry ({error.message})"
             ) from error
+        except LimitReached as error:
+            raise NonRetryableError(
+                f"there is no space for the conversation {self.id} in the namespace {self.namespace}, which it shares "
+                f"with others; remove old ones with client.delete_conversation, and retry ({error.message})"
+            ) from error
 
-    async def _fetch(self) -> list[_Entry]:
-        """Reads backwards until it meets a cached entry."""
-        known, new = _cache.get(self.id, ([], 0))[0], list[_Entry]()
-        transport, places, kept = self._client._transport, {it.nonce: index for index, it in enumerate(known)}, 0
+    async def _names(self, folder: str) -> list[str]:
+        items = self._client._transport.stored_items(self._path, prefix=f"{self.prefix}{folder}/")
+        return [it["key"].rpartition("/")[2] async for it in items]
+
+    async def _fetch(self, position: Position | None) -> dict[str, _Entry]:
+        """A name sorts after those of its parents, so this reads backwards until the cache has the rest."""
+        position = await self._names("tips") if position is None else position
+        # One side of a partition may have deleted entries that the other has continued.
+        known = dict(_cache.get(self.id, ({}, 0))[0]) if len(position) == 1 else {}
+        line, missing = _ancestry(position, known)
+        if not missing:
+            return line
+        transport = self._client._transport
         query = {"prefix": f"{self.prefix}log/", "order": "desc", "limit": 4 if known else 100}
         async for item in transport.stored_items(self._path, **query):
-            stored = item["value"]
-            if "nonce" not in stored:
-                stored = await Loader(transport, required=True).value(stored)
-            if kept := places.get(stored["nonce"], -1) + 1:
+            if (name := item["key"].rpartition("/")[2]) in missing:
+                stored = unpack(await Loader(transport, required=True).value(item["value"]))
+                if len(stored["parents"]) > 1:
+                    known = {other: it for other, it in known.items() if other > name}
+                known[name] = _Entry(stored["id"], stored["parents"], stored["values"], weight(stored["values"]))
+                missing = missing - {name} | {it for it in stored["parents"] if it not in known}
+            if not missing:
                 break
-            values = unpack(await Loader(transport, required=True).value(stored["values"]))
-            new.append(_Entry(int(item["key"].rpartition("/")[2]), stored["id"], stored["nonce"], values, weight(values)))
-            if stored.get("replaces"):
-                break
-        return self._remember(known[:kept] + new[::-1])
+        return self._remember(_ancestry(position, known | {it: _Entry(it, [], [], 0) for it in missing})[0])
 
-    def _remember(self, entries: list[_Entry]) -> list[_Entry]:
-        _cache[self.id] = entries, sum(it.size for it in entries)
+    def _remember(self, entries: dict[str, _Entry]) -> dict[str, _Entry]:
+        _cache[self.id] = entries, sum(it.size for it in entries.values())
         _cache.move_to_end(self.id)
         total = sum(size for _, size in _cache.values())
         while len(_cache) > 1 and (total > _MAX_CACHED_BYTES or len(_cache) > _MAX_CACHED):
             total -= _cache.popitem(last=False)[1][1]
         return entries
 
-    def _key(self, number: int) -> str:
-        return f"{self.prefix}log/{number:09}"
+    async def _append(self, values: list[Any], id: str, *, replaces: bool) -> Position:
+        line = await self._fetch(tips := await self._names("tips"))
+        if (earlier := next((it for it in line.values() if it.id == id), None)) is not None:
+            return earlier.parents
+        if len(line) >= _MAX_ENTRIES and not replaces:
+            raise NonRetryableError(
+                f"the conversation {self.id} has {_MAX_ENTRIES:,} entries; delete it, or continue under another id"
+            )
+        if self._task is not None:
+            await self._require_free()
 
-    async def _append(self, fields: dict[str, Any], id: str) -> int:
-        for _ in range(_MAX_CONFLICTS):
-            entries = await self._fetch()
-            if (earlier := next((it for it in entries if it.id == id), None)) is not None:
-                return earlier.number + 1
-            if self._task is not None:
-                await self._require_free()
-            with contextlib.suppress(PreconditionFailed):
-                value = fields | {"id": id, "nonce": random_id()}
-                await self._write(self._key(_length(entries)), value, None)
-                return _length(entries) + 1
-        raise ConversationBusy(f"other writers keep changing the conversation {self.id}; try again")
+        def write(key: str, **fields: Any) -> dict[str, Any]:
+            return {"context": {"namespace": self.namespace, "key": self.prefix + key} | fields}
+
+        depth = max((int(it.partition(".")[0]) for it in tips), default=0) + 1
+        name, entry = f"{depth:09}.{random_id()}", {"id": id, "parents": [] if replaces else tips, "values": values}
+        writes = [write(f"log/{name}", value=entry), write(f"tips/{name}", value=True)]
+        for tip in tips:
+            # Setting it first lets the deletion succeed in a repeated or concurrent batch.
+            writes += [write(f"tips/{tip}", value=True), write(f"tips/{tip}") | {"method": "DELETE"}]
+        await self._client._transport.send("POST", "/api/batch", {"writes": writes})
+        return tips
 
     async def _write(self, key: str, value: Any, etag: str | None) -> None:
         """A repeated request may fail its condition. The caller then reads again, and finds its own value."""
         condition = {"If-None-Match": "*"} if etag is None else {"If-Match": etag}
         await self._client._transport.send("PUT", f"{self._path}/{segment(key)}", {"value": value}, headers=condition)
 
-    async def _replace(self, values: list[Any], id: str) -> int:
-        length = await self._append({"values": values, "replaces": True}, id)
-        async for item in self._client._transport.stored_items(self._path, prefix=f"{self.prefix}log/"):
-            if item["key"] < self._key(length - 1):
-                await self._client.delete_context(item["key"], namespace=self.namespace)
-        return length
+    async def _replace(self, values: list[Any], id: str) -> None:
+        await self._append(values, id, replaces=True)
+        for name in set(await self._names("log")) - (await self._fetch(None)).keys():
+            await self._client.delete_context(f"{self.prefix}log/{name}", namespace=self.namespace)
 
     # Turns
 
-    async def begin_turn(self) -> int:
-        """Returns the length. Raises `ConversationBusy`."""
+    async def begin_turn(self) -> Position:
+        """Returns the position. Raises `ConversationBusy`."""
         return await self._access(self._begin_turn())
 
     async def end_turn(self) -> None:
@@ -181,12 +210,12 @@ class ConversationLog:
     async def _turn(self) -> ContextEntry | None:
         return await self._client.get_context(f"{self.prefix}turn", namespace=self.namespace)
 
-    async def _begin_turn(self) -> int:
+    async def _begin_turn(self) -> Position:
         turn = None
         for _ in range(_MAX_CONFLICTS):
             with contextlib.suppress(PreconditionFailed):
                 await self._write(f"{self.prefix}turn", self._holder() | {"run": self.run_id}, turn.etag if turn else None)
-                return _length(await self._fetch())
+                return await self._names("tips")
             turn = await self._require_free()
         raise ConversationBusy(f"other tasks keep beginning turns in the conversation {self.id}")
 

@@ -30,7 +30,7 @@ from .._loop import block
 from .._task import BaseTask, current_task
 from .._values import Duration, present
 from ..errors import ClusterUnreachable, Unavailable
-from .conversations import ConversationBusy, ConversationLog
+from .conversations import ConversationBusy, ConversationLog, Position
 from .state import State
 from .steps import FrameworkStep, OpenStep, Predicate, SingleTry, Span, Work
 
@@ -264,10 +264,10 @@ class AgentRun:
         with entering(outer._replace(names=names)):
             yield
 
-    def begin_turn(self, log: ConversationLog) -> Operation[int]:
-        """Waits until no other task has a turn in the conversation, and returns the log's length at that time."""
+    def begin_turn(self, log: ConversationLog) -> Operation[Position]:
+        """Waits until no other task has a turn in the conversation, and returns the log's position at that time."""
 
-        async def acquire(_: Span) -> int:
+        async def acquire(_: Span) -> Position:
             return await log.begin_turn()
 
         log.run_id = self.id

@@ -101,8 +101,8 @@ class HyphaSession(SessionABC):
 
     async def pop_item(self) -> TResponseInputItem | None:
         async def pop(log: ConversationLog, id: str | None) -> Any:
-            length = await log.append({"removed": 1}, id)
-            return _latest(_history(await log.read(length - 1)), 1)
+            position = await log.append({"removed": 1}, id)
+            return _latest(_history(await log.read(position)), 1)
 
         return next(iter(await self._perform("pop_item", pop)), None)
 
@@ -122,8 +122,8 @@ class _Turn:
         async def new_id(_: Span) -> str:
             return random_id()
 
-        length = await recorder.run.begin_turn(log)
-        return _Turn(log, await recorder.step("internal", "turn_id", new_id), _history(await log.read(length)))
+        position = await recorder.run.begin_turn(log)
+        return _Turn(log, await recorder.step("internal", "turn_id", new_id), _history(await log.read(position)))
 
     def get_items(self, limit: int | None = None) -> Any:
         return _latest(self._items, limit)

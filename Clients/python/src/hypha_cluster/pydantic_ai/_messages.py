@@ -31,8 +31,8 @@ async def begin_turn(run: AgentRun, log: ConversationLog) -> list[ai.ModelMessag
 
 
 async def end_turn(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
-    async def save(_: Span) -> int:
-        return await log.append(ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json"), idempotency_key())
+    async def save(_: Span) -> None:
+        await log.append(ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json"), idempotency_key())
 
     await run.step("internal", "save_messages", save)
     await log.end_turn()
