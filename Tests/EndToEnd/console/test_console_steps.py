@@ -88,7 +88,8 @@ def test_parallel_nodes_show_their_own_steps_and_no_response_and_an_approval_is_
     holder = start(one)
     nodes = [step(name, "a private response", metadata={"span": {"type": "node"}}) for name in ("think#1", "act#1")]
     refund = tool("refund", {"result": {"$": "message", "value": {"content": "paid"}}}) | {"name": "act#1/refund#1", "preview": 'refund({"order": "B42"})'}
-    approval = begin("call", "approve#1", steps=[{"id": "call", "approve": {"question": "Send?"}, "on_fail": "continue"}], preview='approve({"tool": "notify"})', metadata={"listens": True})
+    approval = begin("call", "approve#1", steps=[{"id": "call", "approve": {"question": "Send?"}, "on_fail": "continue"}],
+                     preview='approve({"tool": "notify"})', metadata={"listens": True})
     holder.append(*nodes, refund, model(1) | {"name": "think#1/model#1"}, approval)
     open_run(page, holder, "?operation=think%231")
     expect(page.locator("tr.step")).to_contain_text(["think#1", "timeline", "act#1", "refundorder: B42 → paid", "approvalwaitingReviewnotify"])
