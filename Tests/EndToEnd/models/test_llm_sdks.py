@@ -4,20 +4,18 @@ The SDKs' types are generated from the vendors' API references, so they also jud
 """
 
 import json
-import shutil
 import subprocess
 
 import anthropic.types
 import openai.types.chat
 import openai.types.responses
 import pytest
-import requests
 from anthropic.types.message_create_params import MessageCreateParams
 from openai.types.chat.completion_create_params import CompletionCreateParams
 from pydantic import TypeAdapter
 
 from support import environments
-from support.cluster import PROGRAMS, clean_environment, free_ports, poll
+from support.cluster import PROGRAMS, clean_environment
 from support.gateways import HELLO, anthropic_provider, events, post
 from support.provider import chunk, completion
 
@@ -182,25 +180,6 @@ def test_a_field_without_a_translation_is_refused_by_name(three, kinds, path, mo
 
 def test_a_provider_without_a_translation_is_skipped(three, kinds):
     assert post(three[0], {"model": "either", "seed": 1}).ok and kinds["gpt"].seen[0].body["seed"] == 1 and not kinds["claude"].seen
-
-
-@pytest.fixture(scope="module")
-def llama(tmp_path_factory):
-    """The URL of llama.cpp with SmolLM2-135M-Instruct."""
-    if not shutil.which("llama-server"):
-        pytest.skip("llama-server is not on the PATH")
-    directory, port = tmp_path_factory.mktemp("llama"), free_ports(1)
-    subprocess.run([environments.require("large/gguf"), str(PROGRAMS / "small_gguf.py"), str(directory / "m.gguf")], check=True)
-    with open(directory / "log", "w") as log:
-        # The bias toward the end token keeps so small a model from repeating itself until its context is full.
-        server = subprocess.Popen(["llama-server", "-m", str(directory / "m.gguf"), "--alias", "smol", "--port", str(port), "--temp", "0",
-                                   "--logit-bias", "2+3", "--repeat-penalty", "1.3"], stdout=log, stderr=log)
-    try:
-        poll(lambda: requests.get(f"http://127.0.0.1:{port}/health", timeout=5).ok, 120, "llama.cpp has loaded the model")
-        yield f"http://127.0.0.1:{port}/v1"
-    finally:
-        server.kill()
-        server.wait()
 
 
 @pytest.mark.soak

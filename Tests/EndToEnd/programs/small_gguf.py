@@ -50,7 +50,8 @@ for name, tensor in tensors(fetch("model.safetensors")):
     # llama.cpp interleaves the two halves of each head for its rotary embedding.
     if heads := {"q_proj": config["num_attention_heads"], "k_proj": config["num_key_value_heads"]}.get(name.split(".")[-2]):
         tensor = tensor.reshape(heads, 2, -1, tensor.shape[1]).swapaxes(1, 2).reshape(tensor.shape)
-    writer.add_tensor(names.get_name(name, try_suffixes=(".weight",)), tensor.astype(numpy.float16) if tensor.ndim == 2 else tensor)
+    # The weights stay float32, because portable builds of llama.cpp convert float16 in software.
+    writer.add_tensor(names.get_name(name, try_suffixes=(".weight",)), tensor)
 writer.write_header_to_file()
 writer.write_kv_data_to_file()
 writer.write_tensors_to_file()

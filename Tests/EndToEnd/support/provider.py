@@ -42,6 +42,7 @@ class Reply:
     model: str
     text: str = ""
     tool: str | None = None
+    call_id: str = "call_1"
 
     @staticmethod
     def to(body: dict, messages: list[dict], tools: list[tuple[str, dict]], schema: dict | None) -> "Reply":
@@ -73,10 +74,10 @@ def message(content: list[dict], reason: str | None = "end_turn", **usage) -> di
             "stop_sequence": None, "usage": {"input_tokens": 7, "output_tokens": 4, **usage}}
 
 
-def chat(body: dict):
+def chat(body: dict, reply: Reply | None = None):
     tools = [(tool["function"]["name"], tool["function"].get("parameters", {})) for tool in body.get("tools") or []]
-    reply = Reply.to(body, body["messages"], tools, (body.get("response_format") or {}).get("json_schema", {}).get("schema"))
-    call, reason = {"id": "call_1", "type": "function"}, "tool_calls" if reply.tool else "stop"
+    reply = reply or Reply.to(body, body["messages"], tools, (body.get("response_format") or {}).get("json_schema", {}).get("schema"))
+    call, reason = {"id": reply.call_id, "type": "function"}, "tool_calls" if reply.tool else "stop"
     whole = completion(reply.text)
     if not body.get("stream"):
         if reply.tool:
@@ -120,7 +121,7 @@ def responses(body: dict):
     reply = Reply.to(body, items, tools, (body.get("text") or {}).get("format", {}).get("schema"))
     part = {"type": "output_text", "text": reply.text, "annotations": []}
     item = {"id": "i1", "status": "completed"} | (
-        {"type": "function_call", "call_id": "call_1", "name": reply.tool, "arguments": reply.text} if reply.tool
+        {"type": "function_call", "call_id": reply.call_id, "name": reply.tool, "arguments": reply.text} if reply.tool
         else {"type": "message", "role": "assistant", "content": [part]})
     usage = {"input_tokens": 1_000, "output_tokens": 200, "total_tokens": 1_200,
              "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0}, "output_tokens_details": {"reasoning_tokens": 0}}

@@ -35,6 +35,11 @@ def _record(order: str, effect: str):
         ledger.write(f"{effect} {os.getpid()}\n")
 
 
+def large_receipt(order: str) -> str:
+    """5 MB of text."""
+    return random.Random(order).randbytes(2_000_000).hex(" ", 2) + "."
+
+
 def lookup(order: str) -> str:
     """Looks up an order."""
     _record(order, "lookup")
@@ -44,7 +49,7 @@ def lookup(order: str) -> str:
 def refund(order: str) -> str:
     """Pays the refund for an order."""
     _record(order, "refund")
-    return random.Random(order).randbytes(2_000_000).hex(" ", 2) + "." if _file(order, "large").exists() else "paid"
+    return large_receipt(order) if _file(order, "large").exists() else "paid"
 
 
 def notify(order: str) -> str:
