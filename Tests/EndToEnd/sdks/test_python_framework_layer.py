@@ -313,6 +313,33 @@ def test_turns_do_not_interleave(cluster, conversation):
     assert client.result(last.id, timeout=30) == [1]
 
 
+@pytest.mark.parametrize("kind", ["execution", "task"])
+def test_a_retried_turn_does_not_block_the_turn_behind_which_it_queues(cluster, kind):
+    client, is_retried = cluster.client, threading.Event()
+
+    @agent(name=f"retried-{kind}", durable=True)
+    def turn(text: str):
+        assert text == "first" or is_retried.wait(60)
+        run, log = AgentRun.begin("a"), ConversationLog(kind)
+        run.begin_turn(log).result()
+        if not is_retried.is_set():
+            raise NonRetryableError("down")
+        tool(run, "save", lambda: block(log.append(text, idempotency_key()))).result()
+
+    def start(text):
+        if kind == "task":
+            return client.post_task(text, input=text, to=turn.name, conversation=kind).id
+        return client.start(turn, text, conversation=kind).id
+
+    cluster.serve(turn)
+    first = start("first")
+    eventually(lambda: getattr(client, kind)(first).status == "failed", "the first turn has failed")
+    start("second")
+    client.request("POST", f"/api/{kind}s/{first}/retry", {})
+    is_retried.set()
+    eventually(lambda: block(ConversationLog(kind, client).read()) == ["second", "first"], "both turns are stored")
+
+
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_model_steps_are_counted_once_and_store_prompts_only_on_request(cluster, is_recorded):
     prompt = [{"role": "user", "content": "a secret"}]

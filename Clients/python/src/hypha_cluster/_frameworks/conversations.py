@@ -248,4 +248,6 @@ class ConversationLog:
                 f"the task {holder['task']} has begun a turn in the conversation {self.id}. If it has failed, retry it, "
                 f"or let this agent see that with the grant `read task` ({error.message})"
             ) from None
-        return task.get("incarnation") != holder["incarnation"] or TaskInfo.model_validate(task).has_ended
+        info = TaskInfo.model_validate(task)
+        # A holder that queues for its key has failed and was retried. It may be waiting for this task.
+        return task.get("incarnation") != holder["incarnation"] or info.has_ended or info.key_holder_id is not None
