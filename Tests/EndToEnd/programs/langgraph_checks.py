@@ -327,6 +327,20 @@ def test_a_cancellation_stops_the_graph_and_frees_its_thread(run):
     assert run.invoke(graph, {}, config).result() == {"notes": ["second"]} and effects["second"] == 1
 
 
+def test_the_turn_after_a_cancelled_interrupt_has_a_result_for_each_tool_call(run):
+    def sign() -> str:
+        """Asks."""
+        return interrupt("Sure?")
+
+    graph, config = durable(create_agent(Model(), [refund, notify, sign])), new_thread()
+    run.invoke(graph, plan("notify refund+sign"), config).waiting()
+    run.client.cancel(run.id)
+    run.ended("cancelled")
+    messages = run.invoke(graph, plan(""), config).result()["messages"]
+    assert [it.type for it in messages] == ["human", "ai", "tool", "ai", "tool", "tool", "human", "ai"]
+    assert [(it.tool_call_id, it.status) for it in messages[4:6]] == [("refund3", "success"), ("sign3", "error")]
+
+
 def test_a_refusal_by_the_model_is_not_tried_again(run):
     class Refusing(Model):
         def _reply(self, messages):

@@ -25,7 +25,7 @@ from .._values import Duration
 from ..errors import Cancelled
 from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
-from ._messages import with_message_ids
+from ._messages import with_message_ids, with_tool_results
 from ._models import install_cache
 from ._steps import PLACE, RUNTIME, Node, Place, Subgraph, Tool
 from ._tables import INTERRUPT
@@ -160,7 +160,16 @@ class _Call:
         if self._is_root:
             await self._turn.begin()
             self.graph.checkpointer, self._options["durability"] = self._turn.tables, "sync"
+            if self._turn.uses_inbox and type(self._input) is dict:
+                self._close_interrupted_turn()
         self._input = with_message_ids(self._input, self.graph.channels, self._turn.seed + self._place.run.name)
+
+    def _close_interrupted_turn(self) -> None:
+        """A turn that was cancelled or has failed leaves the thread at its last interrupt."""
+        last = self._turn.tables.interrupted(self._config)
+        if last is not None:
+            state = self.graph.get_state(last.config).values
+            self._input = with_tool_results(self._input, self.graph.channels, state, last.pending_writes or [])
 
     def start(self, method: Any) -> Any:
         return method(self._input, self._config, **self._options)

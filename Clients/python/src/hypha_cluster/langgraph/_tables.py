@@ -136,6 +136,14 @@ class Tables(Saver):
             address = (namespace, id) if id else self._latest(namespace)
             return self._tuple(address) if address in self.checkpoints else None
 
+    def interrupted(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """The checkpoint from which a call of the root graph continues, if that has an interrupt."""
+        id = get_checkpoint_id(config)
+        address = ("", id) if id else self._latest()
+        if address is None or all(it["channel"] != INTERRUPT for it in self._writes.get(address, {}).values()):
+            return None
+        return self._tuple(address)
+
     def list(
         self,
         config: RunnableConfig | None,
