@@ -576,6 +576,18 @@ def test_retry_and_fork_replace_their_turn(world):
     assert history(session) == []
 
 
+@both_modes
+def test_the_next_turn_sees_the_finished_tools_of_a_cancelled_one(world, streams):
+    world.script([REFUND], [REFUND, NOTIFY, NOTIFY])
+    world.start(body := reply(support({"needs_approval": True}), streams, session=world.session()), "one")
+    world.approvals(2)
+    world.client.cancel(world.id)
+    eventually(lambda: world.client.execution(world.id).status == "cancelled", "the turn has ended")
+    world.script("Hello")
+    world.result(world.start(body, "two"))
+    assert [it.get("type") or it["content"] for it in world.provider.requests[-1]["input"]] == ["one", *TOOL, *TOOL, "two"]
+
+
 def test_a_turn_waits_for_an_unfinished_one(world):
     world.script([REFUND])
     session = world.session()

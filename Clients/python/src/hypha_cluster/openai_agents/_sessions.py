@@ -23,7 +23,7 @@ from .._frameworks import AgentRun, ConversationLog, Span
 from .._sync import Client
 from .._task import current_task
 from .._values import present, substitute, to_plain
-from ..errors import HyphaError
+from ..errors import Cancelled, HyphaError
 from ._recorder import Recorder, current, resolved
 
 
@@ -158,12 +158,12 @@ class _Turn:
 async def saving_sessions(recorder: Recorder) -> AsyncIterator[None]:
     try:
         yield
-    except Exception:
+        for turn in recorder.sessions.values():
+            await turn.save(recorder)
+    except (Exception, Cancelled):
         for turn in recorder.sessions.values():
             await turn.save_unfinished(recorder)
         raise
-    for turn in recorder.sessions.values():
-        await turn.save(recorder)
 
 
 #: For each session that keeps its items in this process, the steps that have changed it.
