@@ -517,6 +517,27 @@ def test_a_conversation_is_stored_once_with_its_images_and_can_be_deleted(desk):
     assert client.execute(talk, "ann", timeout=60) == "1"
 
 
+@pytest.mark.parametrize("entry", ["run", "run_sync"])
+def test_later_turns_see_the_finished_tools_of_a_cancelled_one(desk, entry):
+    tools = [pay, Tool(pay, name="sign", requires_approval=True)]
+    assistant = clerk([payment(1)], [payment(2), ("sign", {"order": 3})], tools=tools, store_conversations=True)
+
+    async def run(text: str) -> str:
+        return (await assistant.run(text)).output
+
+    desk.serve(run if entry == "run" else lambda text: assistant.run_sync(text).output, durable=True)
+    client, talk = desk.client, desk.definition
+    desk.id = client.start(talk, "one", conversation=entry).id
+    desk.suspended()
+    client.cancel(desk.id)
+    for text in ("two", "three"):
+        seen = client.execute(talk, text, conversation=entry, timeout=60).split(", ")
+        assert seen[:2] == ["paid 1", "paid 2"] and "interrupted" in seen[2] and seen[-1] == text
+    parts = [part for it in asyncio.run(stored_messages(entry, client)) for part in it.parts]
+    assert [it.content for it in parts if it.part_kind == "user-prompt"] == ["one", "two", "three"]
+    assert client.execution(desk.id).status == "cancelled" and effects.count("pay 1") == 1
+
+
 def test_a_stored_conversation_refuses_another_history(desk):
     history, assistant = clerk().run_sync("Hi").all_messages(), clerk(store_conversations=True)
 

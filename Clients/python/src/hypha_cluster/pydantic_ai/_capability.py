@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
+import itertools
 import uuid
 from collections.abc import AsyncIterable, Sequence
 from typing import Any
@@ -11,7 +13,7 @@ from pydantic_ai import AgentRunResult, AgentStreamEvent, DeferredToolRequests, 
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapModelRequestHandler, WrapRunHandler
 from pydantic_ai.durable_exec import BaseDurabilityCapability, conversation_id_from_run_id
-from pydantic_ai.messages import ModelResponse
+from pydantic_ai.messages import ModelMessage, ModelResponse
 from pydantic_ai.models import Model, ModelRequestContext
 
 from .._durable.retry import Retry
@@ -20,9 +22,10 @@ from .._durable.waits import sleep
 from .._frameworks import AgentRun, ConversationLog, check_options
 from .._task import current_task
 from .._values import Duration
+from ..errors import Cancelled
 from ._binding import ENGINE, AgentView, Toolset, durable_toolset
 from ._inbox import Inbox
-from ._messages import begin_turn, end_turn, prompt_text
+from ._messages import begin_turn, end_cancelled_turn, end_turn, prompt_text
 from ._steps import Backend, Context, Steps, other_worker_loop, published
 
 _UNNAMED = "agent"
@@ -65,6 +68,7 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         self._stores_conversations = store_conversations
         #: Only the copy for a run in a task has them.
         self._steps: Steps | None = None
+        self._history: Sequence[ModelMessage] = ()
 
     @property
     def in_durable_context(self) -> bool:
@@ -128,9 +132,21 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         if (log := self._conversation(ctx)) is None:
             return await super().wrap_run(ctx, handler=handler)
         ctx.messages[:] = await begin_turn(self._steps.run, log)
-        result = await super().wrap_run(ctx, handler=handler)
-        await end_turn(self._steps.run, log, result.new_messages())
+        try:
+            result = await super().wrap_run(ctx, handler=handler)
+            await end_turn(self._steps.run, log, result.new_messages())
+        except (Cancelled, asyncio.CancelledError):
+            if current_scope.get().engine.cancellation is not None:
+                own = itertools.dropwhile(lambda it: it.run_id != ctx.run_id, self._history)
+                await end_cancelled_turn(self._steps.run, log, list(own))
+            raise
         return result
+
+    async def before_node_run(self, ctx: Context, *, node: Any) -> Any:
+        if self._steps is not None:
+            # The run appends to another list than the one that `wrap_run` receives.
+            self._history = ctx.messages
+        return await super().before_node_run(ctx, node=node)
 
     def _conversation(self, ctx: Context) -> ConversationLog | None:
         if not self._stores_conversations:

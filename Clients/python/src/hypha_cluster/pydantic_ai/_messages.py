@@ -5,15 +5,18 @@ An entry of a conversation's log has the messages that one run has added.
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from pydantic_ai import messages as ai
 
 from .._client import AsyncClient
-from .._durable.steps import idempotency_key
+from .._durable.scope import is_replaying
 from .._frameworks import AgentRun, ConversationLog, Span
 from .._sync import Client
+from ..errors import HyphaError
 
 
 async def stored_messages(conversation_id: str, client: Client | AsyncClient | None = None) -> list[ai.ModelMessage]:
@@ -30,12 +33,27 @@ async def begin_turn(run: AgentRun, log: ConversationLog) -> list[ai.ModelMessag
     return _messages(await log.read(await run.begin_turn(log)))
 
 
+async def _append(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
+    await log.append(ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json"), f"{run.id}/{len(messages)}")
+
+
 async def end_turn(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
     async def save(_: Span) -> None:
-        await log.append(ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json"), idempotency_key())
+        await _append(run, log, messages)
 
     await run.step("internal", "save_messages", save)
     await log.end_turn()
+
+
+async def end_cancelled_turn(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
+    """Lets later turns see the tools that have run. It must not hide the cancellation."""
+    if not messages or is_replaying():
+        return
+    if isinstance(last := messages[-1], ai.ModelRequest) or last.tool_calls:
+        # Pydantic AI then answers the open tool calls in the next run.
+        messages = [*messages[:-1], dataclasses.replace(last, state="interrupted")]
+    with contextlib.suppress(HyphaError):
+        await _append(run, log, messages)
 
 
 def prompt_text(content: str | Sequence[ai.UserContent] | None) -> str:
