@@ -168,6 +168,9 @@ class History:
             self.firings.pop(name, None)
             if (removed := self.records.pop(name, None)) is not None:
                 self._note_removal(removed)
+            elif kind == "step" and name not in self.reset:
+                # A fork lists the steps that it has not copied last, so any copied record may have followed them.
+                self._after_removed = [range(self.length)]
             self.reset.add(name)
             if status := entry.get("metadata", {}).get("original_status"):
                 self._originals[name] = Record(entry | {"status": status}, self.length, self._writing_version)
