@@ -142,6 +142,4 @@ def test_every_security_claim_names_tests_that_exist():
 
 
 def test_the_readme_is_short():
-    before, example, after = re.split(r"(?ms)^(## A durable agent\n.*?)(?=^## )", (ROOT / "README.md").read_text())
-    assert len((before + after).splitlines()) < 150
-    assert len(example.splitlines()) < 45
+    assert len((ROOT / "README.md").read_text().splitlines()) < 150
