@@ -183,6 +183,22 @@ def test_a_retry_runs_work_that_recorded_steps_wait_for():
     assert repeated(function, "a", version="2") == ["mail:a", "ship:a"]
 
 
+def test_a_fork_runs_work_that_copied_steps_wait_for():
+    def function():
+        with ThreadPoolExecutor(1) as pool:
+            wait(futures := submit(pool, ship_and_mail, "ab"))
+            do("progress").result()
+            return [it.result() for it in futures]
+
+    (original, ending), fork = failed(function, "a"), Execution()
+    for entry in original.entries:
+        if entry["name"] not in ending.operations:
+            fork.append(entry)
+    fork.retry(ending)
+    fork.replayed(function, version="2")
+    assert fork.begun == ["ship:a#1", "mail:a#1"]
+
+
 def test_a_replay_keeps_the_order_of_a_retry_with_limited_concurrency():
     async def function():
         slots, order = asyncio.Semaphore(2), []
