@@ -16,7 +16,7 @@ from benchmarks.agent_run import agent_run
 from support.cluster import ROOT, hypha_binary, poll
 from support.console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, region, tab, visit
 
-PICTURES = {("overview", "light"): "console-light", ("overview", "dark"): "console-dark", ("execution", "light"): "console-execution-light"}
+PICTURES = {("overview", "light"): "console-light", ("execution", "light"): "console-execution-light"}
 
 
 @contextlib.contextmanager
@@ -50,11 +50,9 @@ def save(page, name: str):
 def simulator_report(folder: Path):
     report = folder.resolve() / "run.html"
     subprocess.run([Path(hypha_binary()).with_name("simulate"), "partition", "--nodes", "5", "--split", "2/3", "--report", report], check=True)
-    with launch() as browser:
-        for scheme in ("light", "dark"):
-            with tab(browser, viewport=DESKTOP, color_scheme=scheme) as page:
-                page.goto(report.as_uri())
-                save(page, f"simulator-{scheme}")
+    with launch() as browser, tab(browser, viewport=DESKTOP) as page:
+        page.goto(report.as_uri())
+        save(page, "simulator-light")
 
 
 def agent_picture():
