@@ -102,6 +102,34 @@ def test_parallel_nodes_show_their_own_steps_and_no_response_and_an_approval_is_
     expect(page.locator("tr.step").last).to_contain_text("approvalrejected")
 
 
+def test_tool_calls_show_their_outcomes_and_no_records_of_the_integrations(page, one):
+    def ended(name: str, outcome: str, value=None, **fields) -> dict:
+        return tool(name, value, {"span": {"type": "tool", "name": name, "outcome": outcome}}, **fields)
+
+    holder = start(one)
+    holder.append(
+        ended("pay", "approval_required", {"kind": "approval_required"}), ended("erase", "denied", kind="marker"),
+        ended("translate", "delegated", kind="marker"), tool("notify", {"result": None, "kind": "tool_return"}),
+        model(1) | {"name": "translate#1/model#1"}, tool("look", {"result": {"kind": "tool-return", "return_value": "found"}}),
+        step("check", {"output": "polite", "verdict": False}, metadata={"span": {"type": "guardrail"}}),
+        tool("route", {"result": {"$": "Command", "value": {"goto": {"$": "tuple", "value": ["end", 2**60]}}}}))
+    open_run(page, holder, "?operation=look%231")
+    expect(page.locator("tr.step .gist")).to_have_text(["'B42'"] * 3 + ["triage", "'B42'", "'B42' → found", "polite", f"""'B42' → {{"goto":["end",{2**60}]}}"""])
+    expect(page.locator("tr.step:not(.good) .badge")).to_have_text(["asked for approval", "denied", "delegated"])
+    expect(page.get_by_role("group", name="Value of the step")).to_have_text("found")
+
+
+def test_attempts_have_distinct_numbers_and_the_one_that_counts_is_open(page, one):
+    holder = Holder.of_step(one)
+    holder.fail(lost=True)
+    holder.take().fail(lost=True)
+    Holder(one, holder.agent).take()
+    holder.complete("Done")
+    open_run(page, holder)
+    expect(page.locator(".attempt summary")).to_contain_text(["Attempt 3 superseded", "Attempt 2 completed", "Attempt 1 failed"])
+    expect(page.locator(".attempt[open]")).to_contain_text("Done")
+
+
 def test_a_failed_step_opens_at_the_end_of_its_traceback_and_is_retried_and_forked(page, one):
     holder = start(one)
     error = {"code": "failed", "message": "no mail server", "traceback": "  in a framework\n" * 200 + "ConnectionError"}
@@ -159,7 +187,7 @@ def test_the_turns_of_a_conversation_are_shown_together(page, one):
 def test_a_span_or_a_prompt_of_any_shape_breaks_no_view(page, one):
     holder, entries = start(one), []
     for odd in "<img/src=x>" + "W" * 300, None, 0, [[None]], {"toString": 1, "length": -1}:
-        span = dict.fromkeys(["name", "agent", "to", "model", "error", "cached_tokens"], odd) | {"recorded": True, "prompt_tokens": 1}
+        span = dict.fromkeys(["name", "agent", "to", "model", "error", "outcome", "cached_tokens"], odd) | {"recorded": True, "prompt_tokens": 1}
         prompt = {"prompt": [odd, {"role": odd}, {"role": "user", "content": odd}], "response": odd}
         for shape, given in (odd, odd), (span | {"type": "model"}, prompt), (span | {"type": "handoff"}, {"prompt": odd}):
             entries.append(step(f"odd{len(entries)}", odd, input=given, metadata={"span": shape, "has_state": True}))

@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 import uuid
 
 import hypha_cluster as sdk
@@ -129,6 +130,17 @@ def test_a_direct_model_call_counts_once_at_the_price_of_its_time(holder, model)
     assert shown(holder, "cost") == 8 == call(holder.node, "GET", "/api/costs/summary")["by_model"][model]["cost"]
 
 
+def test_a_call_has_its_own_cost_unless_the_model_has_a_price_and_a_fork_pays_for_no_copy(one, model):
+    holder = Holder.of_step(one)
+    calls = [(model, 9), ("unpriced", 0.25), ("unpriced", -1), ("unpriced", 1e308), ("unpriced", "7")]
+    holder.append(*(step(f"s{at}", metadata=span(name, at, direct=True, cost=cost)) for at, (name, cost) in enumerate(calls, 1)))
+    holder.complete()
+    assert [found.get("cost") for found in holder.steps()] == [1, 0.25, None, None, None] and shown(holder, "cost") == 1.25
+    call(one, "POST", f"/api/executions/{holder.execution}/fork", {"from": "s2"})
+    holder.take().append(attempt(), step("s2", metadata=span(model, 2, direct=True)))
+    assert [(found.get("cost"), "token_usage" in found) for found in holder.steps()] == [(None, False), (2, True)]
+
+
 def test_invalid_metadata_counts_nothing(holder, model):
     values = [-1, 0.5, 2**62, 1e300, "7", [], None]
     holder.append(*(step(f"s{at}", metadata=span(model, it, direct=True) | {"runs": it, "interrupted": it}) for at, it in enumerate(values)))
@@ -164,6 +176,36 @@ def test_a_conversation_reaches_its_steps_and_filters_the_inbox(one):
     poll(lambda: [group.get("name") for group in call(one, "GET", inbox)] == [None, turn.agent], 10, "two questions are listed")
     start["steps"] = [{"id": "run", "agent_id": turn.agent}]
     assert [one.post("/api/executions?wait_ms=0", start | change).status_code for change in ({}, {"conversation_id": "x"})] == [202, 409]
+
+
+def test_an_approval_has_the_name_and_the_conversation_of_its_caller(one):
+    turn, posted = Holder.of_step(one, {"conversation_id": (conversation := unique())}), Holder.of_task(one)
+    for asking in turn, posted:
+        asking.append(begin("call", "approve", steps=[{"id": "call", "approve": {"question": "Pay?"}}]))
+        asking.suspend()
+    poll(lambda: [it.get("name") for it in call(one, "GET", "/api/approvals")[:2]] == [posted.agent, turn.agent], 10, "both are named")
+    assert [it["name"] for it in call(one, "GET", f"/api/approvals?conversation_id={conversation}")] == [turn.agent]
+
+
+def test_writes_to_work_that_was_read_from_the_disk_report_their_true_outcome(secured):
+    cluster = secured(flags=["--documents-bytes", "1MiB"])
+    operator, bob = cluster.operator, cluster.agent("bob")
+    writes = [("executions", "retry", {}, 200), ("executions", "fork", {"from": "pay"}, 201), ("executions", "cancel", {}, 409),
+              ("executions", "resume", {}, 409), ("tasks", "retry", {}, 200)]
+    for kind, verb, _, _ in writes:
+        work = {"id": kind + verb, "input": "word " * 4_000}
+        if kind == "tasks":
+            operator.ok("POST", "/api/tasks", work | {"description": "work", "created_by": "bob", "assigned_to": ["bob"]})
+        else:
+            operator.ok("POST", "/api/agents/bob/execute?wait_ms=0", work)
+        [task] = bob.ok("POST", "/api/tasks/claim", {"wait_ms": 20_000})
+        bob.ok("POST", f"/api/tasks/{task['id']}/journal", {"token": task["token"], "after": None, "entries": [step("pay")]})
+        bob.ok("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"], "retry": False, "error": DOWN})
+    poll(lambda: cluster[0].metric("hypha_documents_bytes") < 20_000, 60, "the inputs leave the memory")
+    assert {operator.ok("GET", f"/api/{kind}/{kind}{verb}")["status"] for kind, verb, _, _ in writes} == {"failed"}
+    # A node drops a blob from its memory within three seconds, but keeps the execution that it has parsed.
+    time.sleep(3.5)
+    assert [operator.request("POST", f"/api/{kind}/{kind}{verb}/{verb}", body).status_code for kind, verb, body, _ in writes] == [it[3] for it in writes]
 
 
 def test_lists_and_prompts_keep_their_content_and_their_grants_on_the_disk(secured):
@@ -216,3 +258,31 @@ def test_the_commands_show_steps_costs_and_warnings(one, model):
             assert re.search(line, text), text
         assert not re.search("diagnosis|treatment", text)
         assert "user: my diagnosis\n  response: your treatment\n" in run(*command, "--prompts")
+
+
+def test_the_command_shows_the_journals_of_elements_and_the_failed_ones_first(one):
+    holder = Holder.of_step(one, {"input": list(range(22))}, for_each="input")
+    for number in range(22):
+        holder.append(step("pay", metadata={"span": {"type": "tool", "outcome": "denied"}}))
+        if number == 0:
+            assert re.search(rf"{holder.id}\n.*\npay +tool +denied", succeeded(hypha("execution", holder.execution, "--node", one.url)))
+        if number < 21:
+            holder.complete()
+            holder.take()
+    holder.fail(retry=False, error=DOWN)
+    call(one, "GET", f"/api/executions/{holder.execution}?wait_ms=20000")
+    text = succeeded(hypha("execution", holder.execution, "--node", one.url))
+    tasks = re.findall(r"(\S+)\nOPERATION", text)
+    assert (tasks[0], len(set(tasks))) == (holder.id, 20) and "20 of 22 elements" in text
+
+
+def test_the_command_nests_parallel_steps_and_shows_results_and_the_end_of_a_traceback(one):
+    holder, tool = Holder.of_step(one), {"span": {"type": "tool", "agent": "clerk"}}
+    holder.append(step("a#1"), step("b#1"), step("b#1/pay#1", {"output": "paid"}, metadata=tool),
+                  step("a#1/look#1", {"result": {"$": "message", "value": {"content": "found"}}}, metadata=tool))
+    message = "StepFailed: c#1: ValueError: no"
+    holder.fail(retry=False, error={"step": "c#1", "type": "ValueError", "message": message, "traceback": "a frame\n" * 100 + "the cause"})
+    call(one, "GET", f"/api/executions/{holder.execution}?wait_ms=20000")
+    text = succeeded(hypha("execution", holder.execution, "--node", one.url))
+    assert re.search(r"\na#1 .*\na#1/look#1 +clerk +tool .* found\nb#1 .*\nb#1/pay#1 .* paid\n", text), text
+    assert re.search(rf"\n{message}\n.*--json.*\n(a frame\n){{29}}the cause\n", text), text

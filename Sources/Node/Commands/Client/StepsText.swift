@@ -26,11 +26,11 @@ extension ClientOptions {
     func stepsText(of task: String, showsPrompts: Bool) async throws -> String {
         let items = try await client.items("/api/tasks/\(task)/steps").items
         guard !json else { return items.map(line).joined() }
-        let steps = items.map(RecordedStep.init).filter { !$0.isBookkeeping }
+        let steps = RecordedStep.nested(items.map(RecordedStep.init).filter { !$0.isBookkeeping })
         guard !steps.isEmpty else { return "" }
         var table = Table(
-            ["OPERATION", "KIND", "STATUS", "MS", "TOKENS", "USD", "NOTES", "ARGUMENTS", "ERROR"],
-            rightAligned: [3, 4, 5])
+            ["OPERATION", "AGENT", "KIND", "STATUS", "MS", "TOKENS", "USD", "NOTES", "ARGUMENTS", "RESULT"],
+            rightAligned: [4, 5, 6])
         for step in steps { table.add(step.cells) }
         guard showsPrompts else { return table.text }
         var prompts = ""
@@ -51,12 +51,39 @@ private struct RecordedStep {
     /// The name is not truncated, because `hypha execution fork` needs it.
     var cells: [String] {
         [
-            name, cell(.string(kind)), cell(item["status"]), duration, cell(item["token_usage"]?["total_tokens"]),
-            costText(of: item), notes, cell(item["preview"]), cell(item["error"]?["message"] ?? span["error"]),
+            name, cell(span["agent"]), cell(.string(kind)), status, duration,
+            cell(item["token_usage"]?["total_tokens"]), costText(of: item), notes, cell(item["preview"]),
+            (item["error"]?["message"] ?? span["error"]).map { "error: " + cell($0) } ?? cell(toolResult),
         ]
     }
 
+    /// Each step is followed by those inside it. In the journal, those of parallel steps are interleaved.
+    static func nested(_ steps: [Self]) -> [Self] {
+        let positions = Dictionary(zip(steps.map { $0.name[...] }, steps.indices)) { first, _ in first }
+        let paths = steps.enumerated().map { position, step -> [Int] in
+            guard step.item["superseded"] == nil, case let name = step.name else { return [position] }
+            let ends = name.indices.filter { name[$0] == "/" || name[$0...].hasPrefix(".retry") }
+            return ends.compactMap { positions[name[..<$0]] } + [position]
+        }
+        return steps.indices.sorted { paths[$0].lexicographicallyPrecedes(paths[$1]) }.map { steps[$0] }
+    }
+
+    /// The integrations record it among the data that a replay needs.
+    private var toolResult: JSONValue? {
+        guard span["type"]?.string == "tool", span["outcome"] == nil, var record = item["value"] else { return nil }
+        if ["has_state", "wrapped"].contains(where: { item["metadata"]?[$0] == .bool(true) }) {
+            record = record["value"] ?? .null
+        }
+        let result = ["output", "text", "result", "command"].compactMap { record[$0] }.first ?? record
+        if let tag = result["$"]?.string { return tag == "message" ? result["value"]?["content"] : result["value"] }
+        return result["kind"]?.string == "tool-return" ? result["return_value"] : result
+    }
+
     private var name: String { item["name"]?.plain ?? "" }
+
+    private var status: String {
+        cell(item["status"]?.string == "completed" ? span["outcome"] ?? item["status"] : item["status"])
+    }
 
     private var kind: String {
         guard let type = span["type"]?.string else { return cell(item["kind"]) }
@@ -68,6 +95,7 @@ private struct RecordedStep {
     private var duration: String {
         let times = ["started_at", "recorded_at"].compactMap { item[$0]?.string.flatMap { ISOTime.milliseconds($0) } }
         guard times.count == 2, item["status"]?.string != "open", !isCopy else { return "" }
+        if item["kind"]?.string == "marker", span["outcome"] != nil { return "" }
         return "\(times[1] - min(times[0], times[1]))"
     }
 

@@ -140,23 +140,50 @@ struct ExecutionCommand: AsyncCommand {
         let run = try await client.request(.get, path)
         await Self.show(run, options)
         guard !options.json else { return }
-        for step in run["steps"]?.elements ?? [] where step["agent_id"]?.string != nil && step["elements"] == nil {
+        for step in run["steps"]?.elements ?? [] {
             guard let task = step["task_id"]?.string else { continue }
-            // A fork has no task for a result that it has copied.
-            guard step["started_at"]?.string != nil || step["status"]?.string != "completed" else { continue }
+            guard let count = step["elements"]?.wholeNumber else {
+                printOutput(try await journal(of: task))
+                continue
+            }
+            let failed = (step["failed_elements"]?.elements ?? []).compactMap(\.wholeNumber)
+            let shown = (failed + (0..<count).filter { !failed.contains($0) }).prefix(Self.maximumElements)
+            var text = ""
+            for index in shown { text += try await journal(of: "\(task).\(index)") }
+            if !text.isEmpty, count > shown.count {
+                text += "\n\(shown.count) of \(count) elements; use `hypha tasks \(printable(task)).INDEX --steps`\n"
+            }
+            printOutput(text)
+        }
+    }
+
+    /// The most elements of a `for_each` whose journals are shown. Failed ones come first.
+    private static let maximumElements = 20
+
+    /// The recorded steps of a task under its id; empty if there are none.
+    private func journal(of task: String) async throws -> String {
+        do {
             let text = try await options.stepsText(of: task, showsPrompts: showsPrompts)
-            if !text.isEmpty { printOutput("\n\(printable(task))\n" + text) }
+            return text.isEmpty ? "" : "\n\(printable(task))\n" + text
+        } catch let error as APIError where error.status == 404 {
+            // There is no task for an element that has not begun, or for a result that a fork has copied.
+            return ""
         }
     }
 
     /// The exception that has failed or paused an execution, with its traceback.
     private static func failure(of run: JSONValue) -> [String] {
         guard let failure = run["failure"], failure != .null else { return [] }
-        let traceback = failure["traceback"]?.string?.split(separator: "\n").map { String($0) } ?? []
+        let lines = failure["traceback"]?.string?.split(separator: "\n").map { String($0) } ?? []
+        let note = lines.count > tracebackLines ? ["… use --json to see the earlier lines of the traceback"] : []
+        let traceback = note + lines.suffix(tracebackLines)
         // The last line of a failed execution already has the message.
         guard failure["type"] != nil || run["completed_at"]?.string == nil else { return traceback }
-        // The Python SDK begins its messages with the type.
+        // The Python SDK begins its messages with the type, or with `StepFailed`, the step and the type.
         let message = failure["message"]?.string
+        if let message, let step = failure["step"]?.string, message.hasPrefix("StepFailed: \(step)") {
+            return [message] + traceback
+        }
         let type = failure["type"]?.string.flatMap { message?.hasPrefix($0) == true ? nil : $0 }
         return [[failure["step"]?.string, type, message].compactMap { $0 }.joined(separator: ": ")] + traceback
     }
@@ -166,7 +193,7 @@ struct ExecutionCommand: AsyncCommand {
         printOutput(options.json ? line(run) : text(of: run.overwritten(by: ["output": output])))
     }
 
-    private static let width = 40
+    private static let width = 40, tracebackLines = 30
 
     /// Formats an execution with a timeline of its steps and the reasons why it is waiting.
     static func text(of run: JSONValue) -> String {

@@ -6,8 +6,12 @@ import ModelAPI
 package struct ReportedCall: Equatable, JSONRecord {
     /// The most calls that one report or one attempt at a task may list.
     package static let maximumCount = 1_000
+    /// In dollars. The limit keeps sums finite.
+    private static let costRange = 0.0...1_000_000
 
     private var model: Name = "unknown", tokens = TokenUsage()
+    /// In dollars, according to the worker's library.
+    private var ownCost: Double?
 
     package static let fields: [JSONField<Self>] = [.field("model", \.model, .name), .inline(\.tokens)]
 
@@ -20,11 +24,14 @@ package struct ReportedCall: Equatable, JSONRecord {
         tokens = TokenUsage(promptTokens: prompt, completionTokens: count("completion_tokens") ?? 0)
         (tokens.cachedTokens, tokens.cacheWriteTokens) = (count("cached_tokens") ?? 0, count("cache_write_tokens") ?? 0)
         if let name = object["model"]?.string, (1...Name.maximumBytes).contains(name.utf8.count) { model = Name(name) }
+        if let cost = object["cost"]?.double, Self.costRange ~= cost { ownCost = cost }
     }
 
-    /// The call with its cost at the current price.
+    /// The call with its cost at the current price, or with its own cost if the model has no price.
     package func priced(_ tx: borrowing Transaction) throws(NodeError) -> Usage {
-        Usage(model: model, tokens, price: try Price.of(model, tx))
+        var usage = Usage(model: model, tokens, price: try Price.of(model, tx))
+        usage.cost = usage.cost ?? ownCost
+        return usage
     }
 }
 
@@ -39,7 +46,7 @@ package struct Usage: Equatable, JSONRecord {
     package private(set) var model: Name = "unknown"
     package private(set) var promptTokens = 0, completionTokens = 0, cachedTokens = 0
     /// In dollars; nil if the model had no price.
-    package private(set) var cost: Double?
+    package fileprivate(set) var cost: Double?
 
     private static let count = JSONType<Int>.integer(0...maximum)
     package static let fields: [JSONField<Self>] = [

@@ -57,7 +57,7 @@ extension TaskRecord {
                 if history.interruptions[step] != nil {
                     (.repeatedStep, "was interrupted and ran again, so it may have had its effect twice")
                 } else if suspects.contains(step) {
-                    (.repeatedStep, "was next when an attempt was interrupted, so it may have run twice")
+                    (.repeatedStep, "follows an interrupted attempt, which may or may not have already run it")
                 } else {
                     (.abandonedStep, "was abandoned, but may have had its effect")
                 }

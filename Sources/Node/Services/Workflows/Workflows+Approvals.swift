@@ -45,14 +45,14 @@ extension PendingApproval {
 extension Workflows {
     /// The part of the inbox that belongs to one execution or posted task.
     struct Approvals: JSONView {
-        let execution: Execution?, pending: [PendingApproval]
+        let execution: Execution?, name: Name?, pending: [PendingApproval]
 
         static let schemaName: String? = "PendingApprovals"
         static let fields: [JSONField<Self>] = [
             .computed("execution_id", \.execution?.id, .optional(.anyName), "Null for a posted task."),
             .computed("parent_id", \.execution?.parent?.execution, .optional(.anyName)).omittingNull,
             .computed("workflow", \.execution?.terms.workflow, .optional(.anyName)),
-            .computed("name", \.execution?.title, .optional(.anyName), "The `name` of the execution.").omittingNull,
+            .computed("name", \.name, .optional(.anyName), "That of the execution, or of its caller.").omittingNull,
             .computed("approvals", \.pending, .list(of: .record), "The first 100."),
         ]
     }
@@ -71,7 +71,7 @@ extension Workflows {
             case .task(let task):
                 let questions = try tx.with(Tasks.self) { try $0.pendingQuestions(ofPosted: task.id, $1) }
                 let pending = questions.prefix(most).map { PendingApproval($0, of: task, slice, meter) }
-                return pending.isEmpty ? nil : Approvals(execution: nil, pending: pending)
+                return pending.isEmpty ? nil : Approvals(execution: nil, name: nil, pending: pending)
             case .execution(let id, let steps):
                 guard let execution = try? execution(id, for: tx.caller, tx) else { return nil }
                 var pending = execution.pendingApprovals(slice, meter)
@@ -80,9 +80,19 @@ extension Workflows {
                     let questions = (record?.pendingQuestions(at: tx.nowMs) ?? []).prefix(most - pending.count)
                     pending += questions.map { PendingApproval($0, of: task, slice, meter) }
                 }
-                return pending.isEmpty ? nil : Approvals(execution: execution, pending: pending)
+                guard !pending.isEmpty else { return nil }
+                let name = (try? callerName(of: execution, tx)) ?? execution.title
+                return Approvals(execution: execution, name: name, pending: pending)
             }
         }
+    }
+
+    /// An approval in a function is a call without an agent, so it takes the name of the work that has made it.
+    private mutating func callerName(of execution: Execution, _ tx: borrowing Transaction) throws(NodeError) -> Name? {
+        guard let link = execution.parent, link.call != nil, execution.workflow.soleAgent == nil else { return nil }
+        if let parent = link.execution { return try findUnlessMoved(parent, tx)?.title }
+        guard tx.may(.read, .task, link.task) else { return nil }
+        return try tasks?.service.posted(link.task, tx)?.record.attempts.last?.agent
     }
 
     /// The executions and tasks of a page, the newest first.
@@ -92,9 +102,15 @@ extension Workflows {
         let tasks = Dictionary(grouping: tx.reading(Tasks.self) { $0.askingTasks }, by: \.execution)
         var found: [(created: HybridTimestamp, asker: Asker)] = []
         for id in index.asking.union(tasks.keys.compactMap { $0 }) {
-            guard let entry = index.all[id], query.matches(id, entry, tx), tx.may(.read, .task, entry.workflow) else {
-                continue
+            guard let entry = index.all[id], tx.may(.read, .task, entry.workflow) else { continue }
+            var query = query
+            // A call has no conversation of its own, but a turn waits for its approvals.
+            if query.conversation != nil, let turn = index.all[index.root(of: id)],
+                turn.conversation == query.conversation, tx.may(.read, .task, turn.workflow)
+            {
+                query.conversation = nil
             }
+            guard query.matches(id, entry, tx) else { continue }
             found.append((entry.created, .execution(id, steps: tasks[id] ?? [])))
         }
         for task in tasks[nil] ?? [] {

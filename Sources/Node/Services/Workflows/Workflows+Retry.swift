@@ -65,6 +65,9 @@ extension Workflows {
         if let wait = try Response<ExecutionView>.waitToCreate(.execution, id: nil, concurrencyKey: key, &tx) {
             return wait
         }
+        // A new round is parsed from scratch, and `known` may have outlived its blob in memory. A request can wait for
+        // the blob only until it writes.
+        try tx.prefetchDetails(of: [DocumentKind.execution.name(id)])
         let stamp = try beginRound(of: known, &tx)
         return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
     }

@@ -119,13 +119,9 @@ function questionForm(question) {
       : h("p.note", {}, "Your token can read this question, but not answer it."));
 }
 
-/** An approval in a function is a call without an agent, so it takes the name of the run that has made it. */
-export const useAskerName = ({ kind, parent_id, name }) =>
-  (kind === "approval" && parent_id && use(api`/api/executions/${parent_id}`, { everyMs: 30_000 }).data?.name) || name;
-
 function approvalCard(approval) {
   const id = approval.parent_id ?? approval.execution_id;
-  const [isQuestion, title] = [approval.kind === "question", id ? `${line(useAskerName(approval), 60)} ${shortId(id)}` : `Task ${shortId(approval.task_id)}`];
+  const [isQuestion, title] = [approval.kind === "question", id ? `${line(approval.name, 60)} ${shortId(id)}` : `Task ${shortId(approval.task_id)}`];
   return h("article.card", { key: keyOf(approval), "aria-label": `${isQuestion ? "Question of" : "Approval for"} ${title}` },
     h("header", {},
       h("h2", {}, id ? executionLink(id, title) : link(["tasks", approval.task_id], title)),

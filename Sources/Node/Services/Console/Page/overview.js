@@ -1,7 +1,7 @@
 // The first page: the nodes and their signals, then problems that need a person, and then the activity of the application.
 
 import { api } from "./api.js";
-import { useApprovals, useAskerName } from "./approvals.js";
+import { useApprovals } from "./approvals.js";
 import { barChart } from "./charts.js";
 import { whoSeesWhom } from "./cluster.js";
 import { budgetName, budgetState, today, useBudgets, useCosts } from "./costs.js";
@@ -55,7 +55,7 @@ function attention(failedToday) {
       entry("paused", "bad", href(["executions", run.id]), `${line(run.name, 60)} ${shortId(run.id)}`, line(run.failure.message)), 0, ["executions"], { status: "paused" }),
     some(approvals, (approval) =>
       entry(approval.kind, "warn", href(approval.execution_id ? ["approvals", approval.execution_id] : ["tasks", approval.task_id]),
-        line(useAskerName(approval) ?? `Task ${shortId(approval.task_id)}`, 60), line(approval.question), approval.asked_at), 0, ["approvals"]),
+        line(approval.name ?? `Task ${shortId(approval.task_id)}`, 60), line(approval.question), approval.asked_at), 0, ["approvals"]),
     some(groups.filter(groupProblem), (group) =>
       entry(backlog(group) ? "backlog" : "queue", "warn", href(["groups", group.group]), line(group.group, 60), groupProblem(group)), 0, ["groups"]),
     some(budgets.filter(budgetState), (budget) =>

@@ -36,6 +36,8 @@ const TYPES = new Map(Object.entries({
 const WAITS = ["approval", "question", "receive", "event", "sleep"];
 /** The values of these steps may hold a model's responses. The journal keeps them for replays even if prompts are not recorded. */
 const WITH_MESSAGES = ["model", "node", "handoff", "internal"];
+/** By `span.outcome`: the state of a tool call that is recorded without a result. */
+const OUTCOMES = new Map(Object.entries({ approval_required: "asked for approval", deferred: "deferred", denied: "denied", delegated: "delegated" }));
 /** In the address, it closes the failed step, which is selected by default. */
 const NONE = " ";
 
@@ -50,6 +52,7 @@ function typeOf({ kind, metadata, preview }) {
 
 function stateOf(step, type, task) {
   if (step.superseded) return "superseded";
+  if (step.status === "completed") return OUTCOMES.get(step.metadata?.span?.outcome) ?? "completed";
   if (step.status !== "open") return step.status;
   if (!["open", "claimed", "waiting"].includes(task.status)) return "unfinished";
   return step.error ? "retrying" : WAITS.includes(type) || (step.kind === "step" && task.status === "open") ? "waiting" : "running";
@@ -72,12 +75,29 @@ function titleOf({ name, span, type }) {
   return line((type === "model" && span.model) || span.name || name.replace(/^.*#\d+\/(?=.)/s, ""), 60);
 }
 
-const valueOf = ({ value, metadata }) => (metadata?.has_state || metadata?.wrapped ? value?.value : value);
+/** Removes the type tags with which the LangGraph integration stores values, and reduces a message to its content. */
+function untagged(value) {
+  if (Array.isArray(value)) return value.map(untagged);
+  if (!value || Object.getPrototypeOf(value) !== Object.prototype) return value;
+  if (value.$ === "message") return untagged(value.value?.content || value.value?.tool_calls);
+  if (typeof value.$ === "string" && "value" in value) return untagged(value.value);
+  return Object.fromEntries(Object.entries(value).map(([name, part]) => [name, untagged(part)]));
+}
 
-/** The integrations record a tool's result as `output` or `result`. That of LangGraph is a message. */
-function toolResult(value) {
-  const result = value?.output ?? value?.result ?? value;
-  return result?.$ === "message" ? result.value?.content : result;
+/** The value that the application's code has returned. The integrations record it among the data that a replay needs. */
+function valueOf({ value, metadata, type, span }) {
+  const record = metadata?.has_state || metadata?.wrapped ? value?.value : value;
+  if (!["tool", "guardrail", "node"].includes(type)) return record;
+  if (OUTCOMES.has(span.outcome)) return null;
+  const field = ["output", "text", "result", "command"].find((name) => record?.[name] !== undefined);
+  if (!field) return span.error ? null : record;
+  return untagged(record[field]?.kind === "tool-return" ? record[field].return_value : record[field]);
+}
+
+/** A delegated call is recorded when it begins, and lasts as long as the steps of its agent. */
+function withInnerTime(step, _, all) {
+  const inner = step.state === "delegated" && step.run !== 0 ? all.filter(({ name }) => name.startsWith(`${step.name}/`)) : [];
+  return { ...step, end: Math.max(step.end, ...inner.map(({ end }) => end)) };
 }
 
 /** The steps with their `depth`, each followed by those inside it. In the journal, those of parallel steps are interleaved. */
@@ -184,7 +204,7 @@ function argumentsOf({ preview = "", type }) {
 function gist(step) {
   const [{ type, span }, error] = [step, step.error?.message ?? step.span.error];
   if (error) return h("span.gist.error", {}, line(error));
-  const result = type === "tool" ? toolResult(valueOf(step)) : type === "approval" || WITH_MESSAGES.includes(type) ? null : valueOf(step);
+  const result = type === "approval" || WITH_MESSAGES.includes(type) ? null : valueOf(step);
   return h("span.gist.muted", {}, type === "model" ? line(span.agent ?? "", 60) : separated([argumentsOf(step), result != null && line(result)], " → "));
 }
 
@@ -221,7 +241,7 @@ export function recordedSteps(task, everyMs, { fork, retry, prefix = "", isCard 
   const [operation, page, internal] = ["operation", "steps", "internal"].map((name) => prefix + name);
   const state = useList(path, { limit: STEPS_PER_PAGE, cursor: query[page], everyMs });
   if (state.error) return h("p.muted", {}, `The recorded steps cannot be read: ${state.error.message}`);
-  const all = (state.data ?? []).map((step) => describe(step, task));
+  const all = (state.data ?? []).map((step) => describe(step, task)).map(withInnerTime);
   if (all.length === 0 && !query[page]) return null;
   const selected = query[operation] ?? (task.status === "failed" && task.failure?.step);
   const isElsewhere = selected && selected !== NONE && state.next && !query[page] && !all.some(({ key }) => key === selected);
@@ -229,7 +249,7 @@ export function recordedSteps(task, everyMs, { fork, retry, prefix = "", isCard 
   const routine = all.filter((step) => step.type === "internal" && step.state === "completed" && step.key !== selected);
   const steps = query[internal] ? all : all.filter((step) => !routine.includes(step));
   const [{ place, isShortened }, hasUsage] = [timeScale(steps), steps.some((step) => step.token_usage)];
-  const counts = [...TYPES].map(([type, [noun]]) => [steps.filter((step) => step.type === type).length, noun]).map(([number, noun]) => number && plural(number, noun));
+  const counts = [...TYPES].map(([type, [noun]]) => [steps.filter((step) => step.type === type && step.span.outcome !== "approval_required").length, noun]).map(([number, noun]) => number && plural(number, noun));
   const showsMessages = all.some(({ span }) => span.recorded) || !(state.next || query[page] || all.some(({ type }) => type === "model"));
   const rows = nested(steps).map((step) => {
     const isSelected = step.key === selected;

@@ -48,19 +48,34 @@ const modelCalls = (calls) =>
     "Cost.number": ({ cost }) => (cost === undefined ? muted("no price") : dollars(cost)),
   });
 
-function attemptDetail(task, attempt, logs, isNewest) {
-  const ending = isNewest && ["cancelled", "expired"].includes(task.status) && !task.retry_at ? task.status : "failed";
-  const status = attempt.error ? ending : attempt.ended_at ? "completed" : "running";
-  const own = logs.filter((one) => one.attempt === attempt.attempt && one.agent_id === attempt.agent_id);
+/** The attempts, the newest first. In the API, one that follows a lost worker repeats its number, because a loss uses up no retry. */
+function attemptList(task, logs) {
+  const { attempts } = task;
+  const winner = task.status === "completed" ? attempts.findLastIndex(({ error }) => !error) : -1;
+  const [decisive, owners] = [winner < 0 ? attempts.length - 1 : winner, new Map()];
+  for (const one of logs) {
+    const namesakes = attempts.filter(({ attempt, agent_id }) => one.attempt === attempt && one.agent_id === agent_id);
+    owners.set(one, namesakes.findLast(({ started_at }) => Date.parse(started_at) <= Date.parse(one.created_at)) ?? namesakes[0]);
+  }
+  const statusOf = ({ error, ended_at }, at) => {
+    if (!error) return ended_at ? "completed" : "running";
+    if (at > decisive) return "superseded";
+    return at === decisive && ["cancelled", "expired"].includes(task.status) && !task.retry_at ? task.status : "failed";
+  };
+  return [...attempts.entries()].slice(-MAX_ATTEMPTS).reverse().map(([at, attempt]) =>
+    attemptDetail(task, attempt, logs.filter((one) => owners.get(one) === attempt), { number: attempts[0].attempt + at, status: statusOf(attempt, at), isDecisive: at === decisive }));
+}
+
+function attemptDetail(task, attempt, own, { number, status, isDecisive }) {
   // The SDKs log the traceback of an exception as the attempt's last error.
   const logged = attempt.error && own.find(({ level, message }) => level === "error" && message.includes("\n"));
-  const stack = (attempt.error && isNewest && task.failure?.traceback) || logged?.message;
+  const stack = (attempt.error && isDecisive && task.failure?.traceback) || logged?.message;
   const others = own.filter((one) => one !== logged);
-  return h("details.attempt", { key: attempt.started_at, open: isNewest },
-    h("summary", {}, h("strong", {}, `Attempt ${attempt.attempt}`), " ", badge(status), " ",
+  return h("details.attempt", { key: attempt.started_at, open: isDecisive },
+    h("summary", {}, h("strong", {}, `Attempt ${number}`), " ", badge(status), " ",
       muted(separated([line(attempt.agent_id, 60), clock(attempt.started_at), elapsed(attempt.started_at, attempt.ended_at), attempt.cost && dollars(attempt.cost)]))),
     h("div.stack", {},
-      attempt.error && h(status === "cancelled" ? "p.note" : "p.problem", {}, line(attempt.error, 2_000)),
+      attempt.error && h(["cancelled", "superseded"].includes(status) ? "p.note" : "p.problem", {}, line(attempt.error, 2_000)),
       stack && traceback(stack, "Traceback"),
       status === "completed" && json(task.result, "Output"),
       status === "completed" && task.result_parts?.length > 0 && json(task.result_parts, "Parts of the output"),
@@ -92,7 +107,7 @@ export function taskDetail(id, everyMs, stepOptions) {
       isOpen(task) && task.question != null && question(task),
       task.waiting_for && task.waiting_for !== task.reason && h("p.note", {}, "The task waits: ", line(task.waiting_for, 2_000)),
       hasOwnReason && h(isOpen(task) ? "p.note" : "p.problem", {}, isOpen(task) && "The task waits: ", line(task.reason, 2_000)),
-      task.attempts.slice(-MAX_ATTEMPTS).reverse().map((attempt, at) => attemptDetail(task, attempt, logs.data ?? [], at === 0)),
+      attemptList(task, logs.data ?? []),
       stepOptions && recordedSteps(task, everyMs, stepOptions),
       streamedOutput(task, everyMs),
       logs.error && h("p.muted", {}, `The logs cannot be read: ${logs.error.message}`),

@@ -27,9 +27,9 @@ export const separated = (parts, separator = " · ") => parts.filter(Boolean).fl
 const TONES = new Map(
   Object.entries({
     good: ["completed", "online", "alive", "approved", "answered"],
-    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "silent", "unknown", "undo failed"],
+    bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "denied", "silent", "unknown", "undo failed"],
     warn: ["waiting", "paused", "suspect", "open", "nearly used up", "retrying", "abandoned", "unfinished"],
-    info: ["running", "claimed", "undoing"],
+    info: ["running", "claimed", "undoing", "delegated"],
   }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
 );
 export const tone = (status) => TONES.get(status) ?? "idle";

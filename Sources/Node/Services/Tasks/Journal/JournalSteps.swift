@@ -58,11 +58,14 @@ struct JournalSteps {
         }
         let entry = operation.entry
         tx.meter.charge(steps: 30 + (entry.value?.valueCount ?? 0) + (entry.input?.valueCount ?? 0))
-        var item = Item(operation: operation, isSuperseded: isSuperseded, usage: try usage(of: entry, tx))
+        var item = Item(operation: operation, isSuperseded: isSuperseded)
+        // The original execution has paid for the steps that a fork has copied.
+        let isCopy = operation.run == 0
+        if !isCopy { item.usage = try usage(of: entry, tx) }
         guard !isSuperseded else { return item }
         item.isReplayed = operation.run < latestRun && (entry.status == .completed || entry.status == .failed)
         (item.tries, item.warning) = (line.history.tries(of: entry), warnings[entry.name]?.first)
-        if let child = entry.child, let totals = source?.totals(ofChild: child, tx) {
+        if !isCopy, let child = entry.child, let totals = source?.totals(ofChild: child, tx) {
             (item.usage, item.warning) = (totals.usage, totals.warnings.first)
         }
         return item
