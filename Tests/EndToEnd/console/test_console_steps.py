@@ -150,8 +150,25 @@ def test_a_failed_step_opens_at_the_end_of_its_traceback_and_is_retried_and_fork
     expect(region(page, "Recorded step notify#1")).to_have_count(0)
     click(page, "notify", "link")
     click(page, "Fork from this step")
+    expect(page.get_by_role("dialog")).to_contain_text("Steps that runnotify#1 and the later stepsReused resultsthe steps before it")
     click(page, "Start the fork")
     expect(rows).to_contain_text(["refundcopied"])
+
+
+def test_the_steps_follow_a_change_of_the_status_without_waiting_for_their_next_refresh(page, one):
+    holder = start(one)
+    holder.append(tool("refund"))
+    holder.fail(retry=False)
+    call(one, "GET", f"/api/executions/{holder.execution}?wait_ms=20000")
+    page.clock.set_fixed_time(now := time.time())
+    open_run(page, holder)
+    expect(page.locator("tr.step")).to_have_count(1)
+    call(one, "POST", f"/api/executions/{holder.execution}/retry")
+    holder.take().append(tool("notify"))
+    holder.complete()
+    # The status is read every second, and the steps of finished work every ten.
+    page.clock.set_fixed_time(now + 2)
+    expect(page.locator("tr.step")).to_have_count(2)
 
 
 def test_a_long_wait_does_not_shrink_the_bars_and_a_step_on_a_later_page_is_found(page, one):
@@ -180,6 +197,8 @@ def test_the_turns_of_a_conversation_are_shown_together(page, one):
     click(page.get_by_role("article").first, "Show steps", "link")
     expect(region(page, "Recorded steps")).to_contain_text("lookup'B42' → Where is B42?")
     assert violations(page) == []
+    call(one, "POST", f"/api/executions/{holder.execution}/fork", {"from": "lookup#1"})
+    expect(page.get_by_role("article").last.get_by_role("link", name="fork of")).to_have_attribute("href", f"#/executions/{holder.execution}")
     Holder.of_task(one, input="Thanks", conversation_id=conversation).complete("Goodbye")
     expect(page.get_by_role("article").last.get_by_role("group")).to_have_text(["Thanks", "Goodbye"])
 

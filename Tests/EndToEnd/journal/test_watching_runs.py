@@ -281,7 +281,8 @@ def test_the_command_nests_parallel_steps_and_shows_results_and_the_end_of_a_tra
     holder.append(step("a#1"), step("b#1"), step("b#1/pay#1", {"output": "paid"}, metadata=tool),
                   step("a#1/look#1", {"result": {"$": "message", "value": {"content": "found"}}}, metadata=tool))
     message = "StepFailed: c#1: ValueError: no"
-    holder.fail(retry=False, error={"step": "c#1", "type": "ValueError", "message": message, "traceback": "a frame\n" * 100 + "the cause"})
+    traceback = "a frame\n" * 100 + "the cause\nThe above exception was the direct cause of the following exception:\n" + "the SDK\n" * 50
+    holder.fail(retry=False, error={"step": "c#1", "type": "ValueError", "message": message, "traceback": traceback})
     call(one, "GET", f"/api/executions/{holder.execution}?wait_ms=20000")
     text = succeeded(hypha("execution", holder.execution, "--node", one.url))
     assert re.search(r"\na#1 .*\na#1/look#1 +clerk +tool .* found\nb#1 .*\nb#1/pay#1 .* paid\n", text), text

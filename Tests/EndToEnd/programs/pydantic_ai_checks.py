@@ -34,7 +34,7 @@ from pydantic_ai import (
     ToolCallPart,
     UserError,
 )
-from pydantic_ai.capabilities import Hooks, LocalWorkspace, ModelFallback, RetryOnModelErrors
+from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, LocalWorkspace, ModelFallback, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelOverloadedError
 from pydantic_ai.external_events import wait_for_external_event
 from pydantic_ai.mcp import MCPToolset
@@ -548,6 +548,44 @@ def test_a_stored_conversation_refuses_another_history(desk):
 
     desk.start(run)
     assert "pass conversation_id=" in desk.result()
+
+
+def spans(desk, type):
+    found = (it.get("metadata", {}).get("span", {}) | {"preview": it.get("preview")} for it in json.loads(desk.steps()))
+    return [it for it in found if it.get("type") == type]
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_the_steps_tell_a_payment_from_a_request_for_approval_and_from_a_denial(desk, streams):
+    def careful(ctx: RunContext, order: int) -> str:
+        if not ctx.tool_call_approved:
+            raise ApprovalRequired
+        return pay(order)
+
+    def decide(_, requests):
+        return requests.build_results(approvals={it.tool_call_id: it.tool_name == "careful" for it in requests.approvals})
+
+    async def run():
+        assistant = clerk([("careful", {"order": 1})], [payment(2)], tools=[careful, Tool(pay, requires_approval=True)],
+                          capabilities=[HandleDeferredToolCalls(decide)], inbox=False)
+        if not streams:
+            return (await assistant.run("Hi")).output
+        async with assistant.run_stream("Hi") as result:
+            return await result.get_output()
+
+    desk.start(run)
+    assert desk.result().startswith("paid 1")
+    assert [(it["preview"], it.get("outcome")) for it in spans(desk, "tool")] == [
+        ('careful({"order": 1})', "approval_required"), ('careful({"order": 1})', None), ('pay({"order": 2})', "denied")]
+
+
+def test_a_direct_call_has_the_cost_that_pydantic_ai_reports(desk):
+    async def run():
+        model = FunctionModel(lambda *_: ModelResponse([TextPart("Hi")], provider_name="openai"), model_name="gpt-4o")
+        return float((await Agent(model, capabilities=[HyphaDurability()]).run("Hi")).usage.cost)
+
+    desk.start(run)
+    assert 0 < desk.result() == spans(desk, "model")[0]["cost"] == desk.client.task(f"{desk.id}:run").cost
 
 
 def test_an_image_from_a_tool_moves_to_a_blob(desk):

@@ -175,8 +175,11 @@ struct ExecutionCommand: AsyncCommand {
     private static func failure(of run: JSONValue) -> [String] {
         guard let failure = run["failure"], failure != .null else { return [] }
         let lines = failure["traceback"]?.string?.split(separator: "\n").map { String($0) } ?? []
-        let note = lines.count > tracebackLines ? ["… use --json to see the earlier lines of the traceback"] : []
-        let traceback = note + lines.suffix(tracebackLines)
+        // Python prints a step's exception before the `StepFailed` that it has caused.
+        let isWrapped = failure["message"]?.string?.hasPrefix("StepFailed: ") == true
+        let end = isWrapped ? lines.lastIndex { $0.hasPrefix("The above exception was the direct cause") } : nil
+        let shown = Array(lines[..<(end ?? lines.count)].suffix(tracebackLines))
+        let traceback = (shown.count < lines.count ? ["… use --json to see the whole traceback"] : []) + shown
         // The last line of a failed execution already has the message.
         guard failure["type"] != nil || run["completed_at"]?.string == nil else { return traceback }
         // The Python SDK begins its messages with the type, or with `StepFailed`, the step and the type.

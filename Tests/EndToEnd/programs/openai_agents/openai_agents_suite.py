@@ -446,6 +446,7 @@ def test_approvals_wait_in_the_inbox_without_a_worker(world, mode):
     kim.reject(rejected, "Too much")
     assert sorted(world.result().removeprefix("Result: ").split(" | ")) == ["Too much", "amount=5", "amount=70"]
     assert (effects, len(world.provider.requests), len(history(options["session"]))) == (["refund 5", "refund 70"], 2, 8)
+    assert [it.get("outcome") for it in world.spans("tool")] == [None, "denied", None]
 
 
 @both_modes
@@ -463,7 +464,10 @@ def test_a_sub_agent_has_steps_and_approvals(world, streams):
         world.client.approve(world.approvals()[0])
     assert world.result() == ["Result: Result: sent | amount=5 | amount=6", ["paid", "paid"]]
     assert (effects, len(world.provider.requests)) == (["notify", "refund 5", "refund 6"], 6)
-    assert {it["agent"] for it in world.spans("tool")} == {"clerk"}
+    assert [(it["agent"], it.get("outcome")) for it in world.spans("tool")] == [
+        ("support", "delegated"), ("clerk", None), *[("support", "resumed"), ("clerk", None)] * 2]
+    outer, inner = [it for it in world.steps() if it["metadata"].get("span", {}).get("type") == "tool"][:2]
+    assert outer["preview"] == 'delegate({"input": "Pay"})' and inner["name"].startswith(outer["name"] + "/")
 
 
 @both_modes

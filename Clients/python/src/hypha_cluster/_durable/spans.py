@@ -10,6 +10,8 @@ from .._values import present, substitute, to_plain, truncate
 from .pending import Request
 
 SpanType = Literal["model", "tool", "handoff", "guardrail", "node", "internal"]
+#: Why a tool call has no result.
+Outcome = Literal["approval_required", "deferred", "denied", "delegated", "resumed"]
 
 #: An entry has 4 KiB of metadata, which a failure needs too.
 _MAX_TEXT_BYTES = 200

@@ -24,7 +24,7 @@ from .._durable.pending import Pending, Request
 from .._durable.retry import Retry
 from .._durable.scope import Key, Names, Scope, current_scope, entering, escape
 from .._durable.signals import current_owner, running_loop
-from .._durable.spans import SpanType, describe_span
+from .._durable.spans import Outcome, SpanType, describe_span
 from .._durable.steps import unique_name
 from .._loop import block
 from .._task import BaseTask, current_task
@@ -256,13 +256,32 @@ class AgentRun:
         return self._create(lambda: waits.ask(content, timeout=timeout, name=name, key=key, compare=False))
 
     @contextlib.contextmanager
-    def scope(self, name: str, key: Key | None = None) -> Iterator[None]:
-        """Gives code of the application that runs outside steps a scope, so that its operations need no keys."""
+    def scope(self, name: str, key: Key | None = None) -> Iterator[str]:
+        """Gives code that runs outside steps a scope, so that its operations need no keys. Yields its name."""
         outer = self._place()
         names = Names(f"{outer._replace(is_managed=True).next_name(name, key)}/", outer.names, True)
         names.is_vacant = True
         with entering(outer._replace(names=names)):
-            yield
+            yield names.path[:-1]
+
+    def note_call(self, scope: str, outcome: Outcome, tool: str, arguments: Any, agent: str) -> None:
+        """Shows a scope as a tool call. A replay does not depend on this marker."""
+        engine, request = self._scope.engine, Request("marker", scope)
+        describe_span(request, type="tool", name=tool, agent=agent, outcome=outcome)
+        entry = {
+            "name": scope,
+            "kind": "marker",
+            "status": "completed",
+            "metadata": request.annotations | {"optional": True},
+        }
+        shown = preview(tool, [canonical(arguments, False)])
+        with engine.lock:
+            if engine.ending is None and scope not in engine.history.records:
+                engine.writer.defer(entry | {"preview": shown})
+
+    def note_denial(self, tool: str, arguments: Any, key: Key, agent: str) -> None:
+        with self.scope(f"{tool}.denied", key) as scope:
+            self.note_call(scope, "denied", tool, arguments, agent)
 
     def begin_turn(self, log: ConversationLog) -> Operation[Position]:
         """Waits until no other task has a turn in the conversation, and returns the log's position at that time."""

@@ -19,7 +19,7 @@ from .._durable.interface import Entry, Evicted
 from .._durable.pending import Pending
 from .._durable.retry import Retry
 from .._durable.scope import Scope, current_scope
-from .._durable.spans import describe_span, record_prompt
+from .._durable.spans import Outcome, describe_span, record_prompt
 from .._durable.steps import ONE_TRY, Step, timestamp
 from .._task import BaseTask
 from .._values import dump, is_simple_tree, present, to_plain
@@ -47,6 +47,7 @@ class Span:
     error: str | None = None
     #: The agent that a handoff has chosen.
     to: str | None = None
+    outcome: Outcome | None = None
 
     def __init__(self, task: BaseTask, pending: Pending, scope: Scope, attempt: int) -> None:
         self._task, self._pending, self._frame = task, pending, scope.frame
@@ -57,13 +58,21 @@ class Span:
         self.is_recording = pending.engine.settings.records_prompts
 
     def usage(
-        self, model: str, prompt_tokens: int, completion_tokens: int, cached_tokens: int = 0, base_url: object = None
+        self,
+        model: str,
+        prompt_tokens: int,
+        completion_tokens: int,
+        cached_tokens: int = 0,
+        base_url: object = None,
+        cost: float | None = None,
     ) -> None:
         """The node counts a `direct` call with the step's outcome. The gateway has counted any other."""
         nodes = self._task._attempt.transport.nodes
         is_direct = self._frame.gateway_calls == self._gateway_calls and not nodes.serves_models(f"{base_url}/")
         tokens = {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens, "cached_tokens": cached_tokens}
-        describe_span(self._pending.request, model=model, direct=is_direct or None, **tokens)
+        describe_span(
+            self._pending.request, model=model, direct=is_direct or None, cost=cost if is_direct else None, **tokens
+        )
 
     def record(self, prompt: Sequence[Mapping[str, Any]], response: Any) -> None:
         if self.is_recording:
@@ -162,7 +171,7 @@ class FrameworkStep(Step):
 
     def _end_try(self) -> None:
         if self.span is not None:
-            describe_span(self._pending.request, error=self.span.error, to=self.span.to)
+            describe_span(self._pending.request, error=self.span.error, to=self.span.to, outcome=self.span.outcome)
 
     def _success(self, value: Any) -> Entry:
         self._end_try()

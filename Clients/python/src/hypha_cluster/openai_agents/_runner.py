@@ -111,6 +111,7 @@ class _Run:
                 state.approve(item)
             else:
                 state.reject(item, rejection_message=rejection_reason(decision))
+                recorder.run.note_denial(item.name or "tool", _arguments(item), recorder.turn, item.agent.name)
         # The state has newer values.
         for name in ("context", "previous_response_id", "conversation_id"):
             self._options.pop(name, None)

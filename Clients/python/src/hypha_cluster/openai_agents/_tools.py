@@ -15,6 +15,7 @@ from agents import AsyncComputer, Computer, ComputerProvider, FunctionTool, Mode
 from agents.tool import set_function_tool_failure_error_function
 from agents.tool_context import ToolContext
 
+from .._durable.spans import Outcome
 from .._frameworks import Span
 from . import _internals
 from ._guardrails import durable_guardrails
@@ -132,7 +133,10 @@ async def _run_agent(
     """A sub-agent is a scope and not a step, so a replay rebuilds its pending approvals, its events and its usage."""
     key, name = outer.key(context.tool_call_id), _internals.sub_agent(tool).name
     recorder = Recorder(outer.run, outer.retry, name, outer.context)
-    with outer.run.scope(tool.qualified_name, key), recording(recorder):
+    with outer.run.scope(tool.qualified_name, key) as scope, recording(recorder):
+        # The SDK repeats the call after each approval inside it.
+        outcome: Outcome = "delegated" if scope.endswith("#1") else "resumed"
+        outer.run.note_call(scope, outcome, tool.qualified_name, parsed(arguments), outer.agent)
         async with saving_sessions(recorder):
             return await _internals.invoke_tool(tool, context, arguments)
 

@@ -146,6 +146,8 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         if self._steps is not None:
             # The run appends to another list than the one that `wrap_run` receives.
             self._history = ctx.messages
+        if self._steps is not None and AbstractAgent.is_model_request_node(node):
+            self._steps.note_denials(node.request, ctx)
         return await super().before_node_run(ctx, node=node)
 
     def _conversation(self, ctx: Context) -> ConversationLog | None:

@@ -22,12 +22,14 @@ from pydantic_core import to_jsonable_python
 
 from .._durable.retry import Retry
 from .._durable.scope import current_scope
+from .._durable.spans import Outcome
 from .._frameworks import AgentRun, Span
 from ._messages import response_text, transcript
 
 Context = RunContext[Any]
 Declaration = durable.DurableOperation[Any, Any, Any]
 
+_OUTCOMES: dict[str, Outcome] = {"approval_required": "approval_required", "call_deferred": "deferred"}
 _span: contextvars.ContextVar[Span] = contextvars.ContextVar("hypha_cluster.pydantic_ai.span")
 
 
@@ -69,6 +71,14 @@ class Steps:
                 payload = await self._run_internal(operation, params, ctx)
         return operation.result_codec.load(payload)
 
+    def note_denials(self, request: ai.ModelRequest, ctx: Context) -> None:
+        """A denied call appears only in the next request to the model, whichever capability has denied it."""
+        for part in request.parts:
+            if isinstance(part, ai.ToolReturnPart) and part.outcome == "denied":
+                calls = (call for it in reversed(ctx.messages) for call in it.parts if isinstance(call, ai.ToolCallPart))
+                arguments = next((it.args_as_dict() for it in calls if it.tool_call_id == part.tool_call_id), {})
+                self.run.note_denial(part.tool_name, arguments, ctx.run_step, self.agent)
+
     def _options(self, ctx: Context, error_hook: str | None = None) -> dict[str, Any]:
         """An agent that handles errors itself, as with a fallback model, receives the first one."""
 
@@ -86,8 +96,8 @@ class Steps:
             request, loop = _execute(operation, params, span), other_worker_loop()
             result = await (asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, loop)) if loop else request)
             response = result if isinstance(result, ai.ModelResponse) else result.response
-            usage, url = response.usage, response.provider_url
-            span.usage(response.model_name or model, usage.input_tokens, usage.output_tokens, usage.cache_read_tokens, url)
+            tokens = response.usage.input_tokens, response.usage.output_tokens, response.usage.cache_read_tokens
+            span.usage(response.model_name or model, *tokens, response.provider_url, _cost(response))
             if span.is_recording:
                 span.record(prompt=transcript(prompt), response=response_text(response))
             return operation.result_codec.dump(result)
@@ -99,6 +109,7 @@ class Steps:
             before = copy.copy(ctx.usage)
             payload: Any = operation.result_codec.dump(await _execute(operation, params, span))
             span.error = payload.get("message") or "; ".join(it["msg"] for it in payload.get("errors", ())) or None
+            span.outcome = _OUTCOMES.get(payload.get("kind"))
             before.tool_calls = ctx.usage.tool_calls
             return payload if ctx.usage == before else payload | {"run_usage": durable.JSON_CODEC.dump(RunUsage, ctx.usage)}
 
@@ -123,6 +134,15 @@ async def _execute(operation: Declaration, params: Any, span: Span) -> Any:
             return await operation.handler(params)
     finally:
         _span.reset(token)
+
+
+def _cost(response: ai.ModelResponse) -> float | None:
+    """The provider's figure, or else the estimate that Pydantic AI adds after the step."""
+    try:
+        return float(response.cost().total_price if response.usage.cost is None else response.usage.cost)
+    except Exception:
+        # A missing or broken price must not repeat a call that was paid for.
+        return None
 
 
 def _name(operation: Declaration, params: Any) -> str:

@@ -25,6 +25,7 @@ function turn(section, work, query) {
     h("div.bubble.asked", { role: "group", "aria-label": "Input" }, show(whole, ({ input, description }) => content(input ?? description ?? null))),
     h("header.title", {},
       h("h2", {}, link([section, work.id], line(work.name ?? work.attempts?.at(-1)?.agent_id ?? shortId(work.id), 60))), workBadge(work),
+      work.fork_of && link(["executions", work.fork_of], `fork of ${shortId(work.fork_of)}`),
       muted(separated([clock(start), work.completed_at && elapsed(start, work.completed_at), work.token_usage && plural(work.token_usage.total_tokens, "token"), work.cost !== undefined && dollars(work.cost)])),
       taskId && h("a", { href: hrefWith({ turn: isOpened ? null : work.id, operation: null, steps: null }), "aria-expanded": String(isOpened) }, isOpened ? "Hide steps" : "Show steps")),
     isOpened && taskId && show(useTask(taskId, 2_000), (task) => recordedSteps(task, 2_000) ?? h("p.muted", {}, "This turn has no recorded steps.")),

@@ -8,7 +8,7 @@ import { graph, timeline } from "./graph.js";
 import { SKIP_CLEANUP, cleanupNote, costOf, failureDetail, isCleaningUp, usageFacts, warningList, workBadge } from "./journal.js";
 import { go, href, hrefWith } from "./routes.js";
 import { recordedSteps } from "./steps.js";
-import { use, useGrant, useList, useWorkList, write } from "./store.js";
+import { followStatus, use, useGrant, useList, useWorkList, write } from "./store.js";
 import { concurrencyKey, logLines, taskDetail, useTask } from "./tasks.js";
 import {
   agentLink, badge, button, card, confirm, conversationLink, empty, executionLink, facts, field, filters, heading, invalid, json, jsonField, link, muted,
@@ -63,14 +63,15 @@ function fork(execution, step, { part, operation } = {}) {
   // A repeated click starts no second execution.
   const id = newId();
   const reused = reusedSteps(execution, step);
-  const names = (steps) => steps.map((one) => one.id).join(", ") || "none";
+  const names = (steps, first) => [first, ...steps.map((one) => one.id)].filter(Boolean).join(", ") || "none";
+  const again = execution.steps.filter((one) => !reused.includes(one) && !(operation && one.id === step));
   confirm({
     title: `Fork from ${line(operation ?? step, 80)}`,
     action: "Start the fork",
     body: [
       h("p", {}, "This starts a new execution. Approvals are requested again, also those of child workflows. ",
         operation ? "The outcomes that were recorded before this step are reused." : "A step that runs again repeats all of its recorded steps."),
-      facts({ "Steps that run": names(execution.steps.filter((one) => !reused.includes(one))), "Reused results": names(reused) }),
+      facts({ "Steps that run": names(again, operation && `${line(operation, 200)} and the later steps`), "Reused results": names(reused, operation && "the steps before it") }),
       !operation && jsonField("Input", "input", parseExactly(execution.text).input),
     ],
     async run(values) {
@@ -273,6 +274,7 @@ function summary(execution) {
 export function executionView(id, query) {
   const state = use(api`/api/executions/${id}`, { everyMs: 1_000 });
   const execution = state.data && { ...state.data, text: state.text };
+  if (execution) followStatus(execution);
   const section = [link(["executions"], "Executions"), execution && link(["executions"], line(execution.name, 60), { [isAgentRun(execution) ? "agent_id" : "workflow"]: execution.name })];
   // The details of a finished execution can still change, for example when a partition heals.
   const everyMs = execution && isOver(execution) ? 10_000 : 1_000;

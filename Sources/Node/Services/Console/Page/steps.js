@@ -37,7 +37,7 @@ const WAITS = ["approval", "question", "receive", "event", "sleep"];
 /** The values of these steps may hold a model's responses. The journal keeps them for replays even if prompts are not recorded. */
 const WITH_MESSAGES = ["model", "node", "handoff", "internal"];
 /** By `span.outcome`: the state of a tool call that is recorded without a result. */
-const OUTCOMES = new Map(Object.entries({ approval_required: "asked for approval", deferred: "deferred", denied: "denied", delegated: "delegated" }));
+const OUTCOMES = new Map(Object.entries({ approval_required: "asked for approval", deferred: "deferred", denied: "denied", delegated: "delegated", resumed: "resumed" }));
 /** In the address, it closes the failed step, which is selected by default. */
 const NONE = " ";
 
@@ -96,7 +96,7 @@ function valueOf({ value, metadata, type, span }) {
 
 /** A delegated call is recorded when it begins, and lasts as long as the steps of its agent. */
 function withInnerTime(step, _, all) {
-  const inner = step.state === "delegated" && step.run !== 0 ? all.filter(({ name }) => name.startsWith(`${step.name}/`)) : [];
+  const inner = ["delegated", "resumed"].includes(step.state) && step.run !== 0 ? all.filter(({ name }) => name.startsWith(`${step.name}/`)) : [];
   return { ...step, end: Math.max(step.end, ...inner.map(({ end }) => end)) };
 }
 
@@ -249,7 +249,7 @@ export function recordedSteps(task, everyMs, { fork, retry, prefix = "", isCard 
   const routine = all.filter((step) => step.type === "internal" && step.state === "completed" && step.key !== selected);
   const steps = query[internal] ? all : all.filter((step) => !routine.includes(step));
   const [{ place, isShortened }, hasUsage] = [timeScale(steps), steps.some((step) => step.token_usage)];
-  const counts = [...TYPES].map(([type, [noun]]) => [steps.filter((step) => step.type === type && step.span.outcome !== "approval_required").length, noun]).map(([number, noun]) => number && plural(number, noun));
+  const counts = [...TYPES].map(([type, [noun]]) => [steps.filter((step) => step.type === type && !["approval_required", "resumed"].includes(step.span.outcome)).length, noun]).map(([number, noun]) => number && plural(number, noun));
   const showsMessages = all.some(({ span }) => span.recorded) || !(state.next || query[page] || all.some(({ type }) => type === "model"));
   const rows = nested(steps).map((step) => {
     const isSelected = step.key === selected;

@@ -111,12 +111,24 @@ export function useGrant(grant) {
 
 export const useViewer = () => use(api`/api/access/me`, { everyMs: 5_000 });
 
+function reload() {
+  for (const resource of resources.values()) if (resource.fetch) load(resource);
+}
+
+/** Reloads the page's data when the status of some work changes, because its details would contradict it until their next refresh. */
+export function followStatus({ id, status, completed_at }) {
+  const state = `${status} ${completed_at}`;
+  const seen = useHandle(`status ${id}`, () => ({ state }));
+  if (seen.state !== state) reload();
+  seen.state = state;
+}
+
 /** Sends a write, and then reloads all that the page shows. */
 export async function write(method, path, body, headers) {
   try {
     return (await request(method, path, { body, headers })).data;
   } finally {
-    for (const resource of resources.values()) if (resource.fetch) load(resource);
+    reload();
   }
 }
 

@@ -29,7 +29,7 @@ const TONES = new Map(
     good: ["completed", "online", "alive", "approved", "answered"],
     bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "denied", "silent", "unknown", "undo failed"],
     warn: ["waiting", "paused", "suspect", "open", "nearly used up", "retrying", "abandoned", "unfinished"],
-    info: ["running", "claimed", "undoing", "delegated"],
+    info: ["running", "claimed", "undoing", "delegated", "resumed"],
   }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
 );
 export const tone = (status) => TONES.get(status) ?? "idle";
