@@ -2,10 +2,8 @@
 
 import asyncio
 import base64
-import collections
 import dataclasses
 import datetime
-import itertools
 import json
 import operator
 import random
@@ -15,15 +13,14 @@ from typing import Annotated, Any, TypedDict
 
 import pydantic
 import pytest
-from hypha_cluster import Retry, agent, idempotency_key, step, workflow
-from hypha_cluster._client import conversation_place
-from hypha_cluster.langgraph import Checkpointer, Store, _threads, durable
-from hypha_cluster.testing import LocalCluster, eventually
+from hypha_cluster import Retry, agent, step, workflow
+from hypha_cluster.langgraph import Checkpointer, Store, _internals, durable
+from hypha_cluster.testing import eventually
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
-from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, AIMessageChunk, HumanMessage, RemoveMessage
-from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
+from langchain_core import caches
+from langchain_core.globals import get_llm_cache, set_llm_cache
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
@@ -33,175 +30,30 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.config import get_stream_writer
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode, ToolRuntime, create_react_agent, tools_condition
+from langgraph.prebuilt import ToolNode, ToolRuntime, create_react_agent
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, interrupt
 
-TWICE = Retry(2, first=0)
-#: The effects of the current test, and how often each has yet to fail.
-effects, failures = collections.Counter(), collections.Counter()
-numbers = itertools.count()
+from programs.langgraph_fixtures import (
+    TWICE,
+    Model,
+    Notes,
+    Runner,
+    chain,
+    effect,
+    effects,
+    failures,
+    handmade,
+    latest,
+    new_thread,
+    notify,
+    noting,
+    plan,
+    refund,
+    stored,
+)
 
-
-def effect(name):
-    if failures[name]:
-        failures[name] -= 1
-        raise ConnectionError(f"{name} is down")
-    effects[name] += 1
-    return name
-
-
-def refund(order: str = "") -> str:
-    """Pays."""
-    assert "/refund:" in idempotency_key()
-    return step(effect, "refund" + order).result()
-
-
-def notify() -> str:
-    """Sends mail."""
-    return effect("notify")
-
-
-class Model(BaseChatModel):
-    """Follows the user's plan, such as `a+b:7 c`, and then repeats the tools' results. `+` joins parallel calls."""
-
-    _llm_type = "scripted"
-
-    def bind_tools(self, tools, **_):
-        return self
-
-    def _reply(self, messages):
-        effect("model")
-        turn = messages[max(index for index, it in enumerate(messages) if it.type == "human"):]
-        plan, done = turn[0].text.split(), sum(it.type == "ai" for it in turn)
-        parts = [it.partition(":") for it in plan[done].split("+")] if done < len(plan) else []
-        calls = [{"name": name, "args": {"order": order} if order else {}, "id": f"{name}{len(messages)}"} for name, _, order in parts]
-        text = "" if calls else " ".join(["done", *(it.text for it in turn if it.type == "tool")])
-        return {"content": text, "tool_calls": calls, "usage_metadata": {"input_tokens": 3, "output_tokens": 2, "total_tokens": 5}}
-
-    def _generate(self, messages, *_, **__):
-        return ChatResult(generations=[ChatGeneration(message=AIMessage(**self._reply(messages)))])
-
-    def _stream(self, messages, *_, **__):
-        reply = self._reply(messages)
-        yield ChatGenerationChunk(message=AIMessageChunk(reply["content"][:2]))
-        yield ChatGenerationChunk(message=AIMessageChunk(**reply | {"content": reply["content"][2:]}))
-
-
-def handmade(model, tools, **options):
-    builder = StateGraph(MessagesState).add_node("model", lambda state: {"messages": model.invoke(state["messages"])})
-    builder.add_node(ToolNode(tools, **options)).add_edge(START, "model").add_edge("tools", "model")
-    return builder.add_conditional_edges("model", tools_condition).compile()
-
-
-class Notes(TypedDict):
-    notes: Annotated[list, operator.add]
-
-
-def chain(*nodes, state=Notes, **options):
-    return StateGraph(state).add_sequence([(f"n{i}", it) for i, it in enumerate(nodes)]).add_edge(START, "n0").compile(**options)
-
-
-def noting(name):
-    return lambda _: {"notes": [effect(name)]}
-
-
-def plan(text):
-    return {"messages": [("user", text)]}
-
-
-def new_thread():
-    return {"configurable": {"thread_id": str(uuid.uuid4())}}
-
-
-class Runner:
-    """Runs a function as a plain or async workflow that is replayed at its end, and after each `answer`."""
-
-    def __init__(self, cluster, is_async):
-        self.cluster, self.client, self.is_async, self.workers, self.results = cluster, cluster.client, is_async, [], []
-
-    async def call(self, graph, method, *args, **options):
-        if not self.is_async:
-            result = getattr(graph, method)(*args, **options)
-            return list(result) if method in ("stream", "get_state_history") else result
-        result = getattr(graph, f"a{method}")(*args, **options)
-        return [it async for it in result] if hasattr(result, "__aiter__") else await result
-
-    def start(self, function, **options):
-        name = f"flow{next(numbers)}"
-
-        async def concurrent() -> None:
-            self.results.append(await function())
-            if len(self.results) == 1:
-                self.cluster.crash(after=name)
-            await step(int, name=name)
-
-        def plain() -> None:
-            try:
-                concurrent().send(None)
-            except StopIteration:
-                return
-
-        self.flow = workflow(name=name, **options)(concurrent if self.is_async else plain)
-        self.workers.append(self.cluster.serve(self.flow))
-        self.results.clear()
-        self.id = self.client.start(self.flow, None).id
-        return self
-
-    def invoke(self, graph, *args, **options):
-        return self.start(lambda: self.call(graph, "invoke", *args, **options))
-
-    def ended(self, status):
-        found = eventually(lambda: (it := self.client.execution(self.id)).status in (status, "completed", "failed", "paused") and it, "the end")
-        assert found.status == status, str(found)[:1400]
-        return found
-
-    def result(self):
-        self.ended("completed")
-        assert len(self.results) > 1 and self.results[-1] == self.results[-2]
-        return self.results[-1]
-
-    def text(self):
-        return self.result()["messages"][-1].text
-
-    def waiting(self):
-        return self.cluster.wait_for_approval(self.id)
-
-    def answer(self, choose):
-        asked = self.waiting()
-        eventually(lambda: self.client.task(asked.task_id).status == "open", "the suspension")
-        self.cluster.crash(after=asked.step)
-        self.client.answer(asked, choose(asked.question))
-        return self
-
-    def steps(self, type):
-        found = self.client.paginate(f"/api/tasks/{self.id}:run/steps")
-        return [it for it in found if it.get("metadata", {}).get("span", {}).get("type") == type]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
-        yield cluster
-
-
-@pytest.fixture(params=["plain", "async"])
-def run(cluster, request):
-    effects.clear()
-    failures.clear()
-    yield (runner := Runner(cluster, request.param == "async"))
-    for worker in runner.workers:
-        worker.stop()
-
-
-def stored(client, config):
-    namespace, prefix = conversation_place(config["configurable"]["thread_id"])
-    return client.request("GET", f"/api/context/{namespace}", params={"prefix": prefix, "limit": 1000})
-
-
-def latest(client, config):
-    _threads._cache.clear()
-    return Checkpointer(client).get(config)["channel_values"]
+pytest_plugins = ["programs.langgraph_fixtures"]
 
 
 def test_conformance(cluster):
@@ -247,6 +99,43 @@ def test_the_framework_still_handles_the_errors_of_tools(run):
     run.cluster.crash(before_record="tools")
     graph = create_agent(Model(), [notify], middleware=[ToolRetryMiddleware(initial_delay=0)])
     assert run.invoke(durable(graph, retry=Retry(1)), plan("notify")).text() == "done notify" and effects["notify"] == 1
+
+
+def test_a_tool_whose_error_was_handled_does_not_run_again(run):
+    bare, failures["notify"] = handmade(Model(), [notify], handle_tool_errors=True), 1
+    tools = bare.nodes["tools"].bound
+    before = dict(vars(tools)), dict(tools.tools_by_name)
+    run.cluster.crash(before_record="tools")
+    assert "ConnectionError('notify is down')" in run.invoke(durable(bare), plan("notify")).text() and not effects["notify"]
+    assert (vars(tools), tools.tools_by_name) == before
+
+
+@pytest.mark.parametrize(("wrap", "requests"), [(durable, 2), (lambda it: it, 4)])
+def test_a_wrapped_model_replays_the_calls_that_bypass_the_global_cache(run, wrap, requests):
+    model, failures["mail"] = wrap(Model(cache=False)), 1
+
+    def node(_):
+        return {"notes": ["".join(it.text for it in model.stream(" ")), model.invoke(" ").text, effect("mail")]}
+
+    async def async_node(_):
+        return {"notes": ["".join([it.text async for it in model.astream(" ")]), (await model.ainvoke(" ")).text, effect("mail")]}
+
+    assert run.invoke(durable(chain(async_node if run.is_async else node), retry=TWICE), {}).result()["notes"] == ["done", "done", "mail"]
+    assert effects["model"] == len(run.steps("model")) == requests
+
+
+def test_the_global_cache_of_the_application_is_only_wrapped_for_a_replay(run, request):
+    def node(_):
+        Model().invoke("a"), Model().invoke("a")
+        seen.append(get_llm_cache() is cache)
+        effect("mail")
+
+    seen, failures["mail"] = [], 1
+    set_llm_cache(cache := caches.InMemoryCache())
+    request.addfinalizer(lambda: set_llm_cache(None))
+    run.invoke(durable(chain(node), retry=TWICE), {}).result()
+    assert seen == [True, False] and get_llm_cache() is cache
+    assert [it["metadata"]["span"].get("prompt_tokens") for it in run.steps("model")] == [3, None]
 
 
 def test_a_node_keeps_its_retry_policy_and_its_finished_model_calls(run):
@@ -324,7 +213,7 @@ def test_a_cancellation_stops_the_graph_and_frees_its_thread(run):
 
     graph, config = durable(chain(cancel, noting("second"))), new_thread()
     run.invoke(graph, {"notes": ["old"]}, config).ended("cancelled")
-    assert run.invoke(graph, {}, config).result() == {"notes": ["second"]} and effects["second"] == 1
+    assert run.invoke(graph, {}, config).result() == {"notes": ["old", "second"]} and effects["second"] == 1
 
 
 def test_the_turn_after_a_cancelled_interrupt_has_a_result_for_each_tool_call(run):
@@ -348,55 +237,6 @@ def test_a_refusal_by_the_model_is_not_tried_again(run):
 
     run.invoke(durable(create_agent(Refusing(), []), retry=TWICE), plan("")).ended("failed")
     assert effects == {"model": 1}
-
-
-def test_a_fork_replaces_its_turn(run):
-    config = new_thread()
-    run.invoke(durable(chain(noting("a"), lambda _: {"notes": [effect("b"), effects["b"]]})), {}, config).result()
-    run.id = run.client.fork(run.id, run.steps("node")[1]["name"]).id
-    run.ended("completed")
-    assert run.results[-1]["notes"] == latest(run.client, config)["notes"] == ["a", "b", 2] and effects["a"] == 1
-
-
-def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
-    config, gates, entered = new_thread(), [threading.Event(), threading.Event()], []
-
-    def slow(_):
-        entered.append(side := len(entered))
-        assert gates[side].wait(100)
-        return {"notes": [side]}
-
-    graph = durable(chain(slow))
-
-    @workflow
-    def split() -> list:
-        return graph.invoke({}, config)["notes"]
-
-    other = new_thread()
-
-    @workflow
-    def talk(text: str) -> str:
-        return "".join(durable(chain(lambda _: {"notes": [text.upper()]})).invoke({"notes": [text]}, other)["notes"])
-
-    with LocalCluster(tmp_path, 2) as cluster:
-        clients = [it.client() for it in cluster.nodes]
-        cluster.serve(split, talk, at=cluster.nodes[0])
-        clients[0].execute(talk, "a", timeout=60)
-        id = clients[0].start(split, None).id
-        eventually(lambda: entered, "the first side")
-        cluster.partition(cluster.nodes[:1])
-        cluster.serve(split, talk, at=cluster.nodes[1])
-        eventually(lambda: len(entered) == 2, "the second side", 90)
-        for side, client in enumerate(clients):
-            gates[side].set()
-            assert client.result(id) == [side]
-            client.execute(talk, "bc"[side], timeout=60)
-        cluster.heal()
-        eventually(lambda: clients[0].result(id) == clients[1].result(id), "the merge")
-        eventually(lambda: all(latest(it, config)["notes"] == it.result(id) for it in clients), "the same thread")
-        eventually(lambda: all(latest(it, other)["notes"] == list("aAcC") for it in clients), "the later head")
-        eventually(lambda: str(stored(clients[0], other)).count("/tip/") == str(stored(clients[1], other)).count("/tip/") == 2, "both tips")
-        assert [clients[0].execute(talk, it, timeout=60) for it in "de"] == ["aAbBcCdD", "aAbBcCdDeE"]
 
 
 # Graphs
@@ -600,6 +440,16 @@ def test_streamed_text_reaches_the_output_once(run):
     assert "".join(run.client.task_output(f"{run.id}:run")) == "done notifydone"
 
 
+def test_a_replay_streams_the_responses_that_a_node_has_not_returned(run):
+    graph = durable(chain(lambda _: {"notes": [Model(tags=[it]).invoke(" ").text for it in ("poem", "joke")]}))
+
+    async def function():
+        parts = await run.call(graph, "stream", {}, stream_mode="messages")
+        return "".join(it.text for it, about in parts if (about["langgraph_node"], about["tags"]) == ("n0", ["poem"]))
+
+    assert run.start(function).result() == "done"
+
+
 def test_a_reader_that_stops_early_keeps_the_progress(run):
     graph, config = durable(chain(noting("a"), noting("b"))), new_thread()
 
@@ -681,6 +531,13 @@ def test_the_store_agrees_with_that_of_langgraph(cluster):
     assert exercise(store := Store(cluster.client, index=index)) == exercise(InMemoryStore(index=index))
     store.put(("brief",), "k", {"a": 1}, ttl=0.002)
     eventually(lambda: store.get(("brief",), "k", refresh_ttl=False) is None, "the expiry")
+
+
+def test_a_change_in_the_internals_of_langgraph_is_named(monkeypatch):
+    monkeypatch.setattr("langgraph._internal._constants.CONFIG_KEY_CALL", "other")
+    monkeypatch.delattr(ToolNode, "_execute_tool_sync")
+    with pytest.raises(RuntimeError, match="changed __pregel_call, ToolNode._execute_tool_sync; upgrade"):
+        _internals.verify()
 
 
 def test_mistakes():

@@ -10,9 +10,8 @@ from langgraph.cache.base import BaseCache
 
 from .._durable.signals import running_loop
 from .._frameworks import AgentRun, Span, drive
-from ._codec import Codec
+from ._codec import Codec, short_digest
 from ._io import step_body
-from ._models import short_digest
 
 
 def with_recorded_cache(graph: Any, run: AgentRun, codec: Codec) -> Any:

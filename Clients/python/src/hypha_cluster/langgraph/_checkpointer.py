@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from langchain_core.runnables import RunnableConfig
@@ -16,13 +16,13 @@ from .._frameworks import block, cluster_client, on_io_loop
 from .._loop import iterate
 from .._sync import Client
 from ._codec import Codec
-from ._tables import Address, Rows, Saver, Tables
-from ._threads import Thread, thread_ids
+from ._tables import Address, Saver, Tables
+from ._threads import Snapshot, Thread, thread_ids
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: Parallel nodes would otherwise compete for the head of their thread. Only the I/O loop uses it.
+#: Each write to a thread builds on the previous one. Only the I/O loop uses it.
 _locks: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
 
 
@@ -51,33 +51,34 @@ class Checkpointer(Saver):
 
     async def _read(self, id: object) -> Tables:
         thread = Thread(str(id), self._client)
-        return Tables(thread.id, Codec(self.serde), await on_io_loop(thread.rows(await on_io_loop(thread.head()))))
+        return await on_io_loop(thread.load(self._codec, await on_io_loop(thread.snapshot())))
 
-    async def _change(self, id: object, change: Callable[[Tables], Rows | None], replaces: bool = False) -> None:
+    async def _change(self, id: object, change: Callable[[Thread, Snapshot], Coroutine[Any, Any, T]]) -> T:
         thread = Thread(str(id), self._client)
 
-        async def locked() -> None:
+        async def locked() -> T:
             async with _locks.setdefault(thread.id, asyncio.Lock()):
-                await thread.change(lambda rows: change(Tables(thread.id, self._codec, rows)), replaces=replaces)
+                return await change(thread, await thread.snapshot())
 
-        await on_io_loop(locked())
+        return await on_io_loop(locked())
 
     async def _add(self, config: RunnableConfig, write: Callable[[Tables], T]) -> T:
-        results = []
+        async def change(thread: Thread, snapshot: Snapshot) -> T:
+            await thread.require_space(snapshot["position"])
+            result = write(tables := await thread.load(self._codec, snapshot))
+            if tables.added:
+                await thread.save(tables)
+            return result
 
-        def change(tables: Tables) -> Rows | None:
-            results.append(write(tables))
-            return tables.added or None
+        return await self._change(config["configurable"]["thread_id"], change)
 
-        await self._change(config["configurable"]["thread_id"], change)
-        return results[-1]
+    async def _keep(self, id: str, choose: Callable[[Tables], Collection[Address | None]]) -> None:
+        async def change(thread: Thread, snapshot: Snapshot) -> None:
+            kept = choose(tables := await thread.load(self._codec, snapshot))
+            if len(kept) < len(tables.checkpoints):
+                await thread.rewrite(tables.rows(kept.__contains__))
 
-    async def _keep(self, id: str, choose: Callable[[Tables], set[Address]]) -> None:
-        def change(tables: Tables) -> Rows | None:
-            kept = choose(tables)
-            return tables.rows(kept.__contains__) if len(kept) < len(tables.checkpoints) else None
-
-        await self._change(id, change, replaces=True)
+        await self._change(id, change)
 
     async def _thread_ids(self) -> Sequence[str]:
         async def collect(client: AsyncClient) -> Sequence[str]:
@@ -131,7 +132,8 @@ class Checkpointer(Saver):
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         rows = (await self._read(source_thread_id)).rows(lambda _: True)
-        await self._change(target_thread_id, lambda _: rows or None)
+        if rows:
+            await self._change(target_thread_id, lambda thread, _: thread.rewrite(rows))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         if strategy not in ("keep_latest", "delete"):
@@ -142,7 +144,7 @@ class Checkpointer(Saver):
             if strategy == "delete":
                 await self.adelete_thread(id)
             else:
-                await self._keep(id, lambda tables: set({it[0]: it for it in tables.checkpoints}.values()))
+                await self._keep(id, lambda tables: {tables.latest(namespace) for namespace, _ in tables.checkpoints})
 
     def list(self, config: RunnableConfig | None, **options: Any) -> Iterator[CheckpointTuple]:
         return iterate(self._bound().alist(config, **options))

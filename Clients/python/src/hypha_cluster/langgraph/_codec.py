@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import hashlib
+import json
 import math
 import sys
 from collections.abc import Iterator
@@ -23,8 +25,23 @@ from pydantic import BaseModel
 from ..errors import NonRetryableError
 
 _RECORDS: dict[str, Any] = {it.__name__: it for it in (Command, Interrupt, Overwrite, entrypoint.final)}
+_CONTAINERS = dict, list
 #: The fields of a message that are empty by default.
 _OPTIONAL = {"additional_kwargs", "response_metadata", "name", "id", "invalid_tool_calls", "usage_metadata"}
+
+
+def short_digest(value: Any) -> str:
+    text = json.dumps(value, default=lambda it: getattr(it, "__name__", type(it).__name__), skipkeys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def _message_fields(message: BaseMessage) -> dict[str, Any]:
+    return {key: it for key, it in (vars(message) | (message.model_extra or {})).items() if it or key not in _OPTIONAL}
+
+
+def is_encoded_as(message: BaseMessage, plain: Any) -> bool:
+    """Much faster than encoding it. It misses the messages that contain other types than those of JSON."""
+    return type(plain) is dict and plain.get("value") == _message_fields(message) and plain.get("$") == "message"
 
 
 def _subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
@@ -81,7 +98,7 @@ class Codec:
     def _encode_model(self, model: BaseModel) -> Any:
         name, fields = f"{type(model).__module__}:{type(model).__qualname__}", vars(model) | (model.model_extra or {})
         if isinstance(model, BaseMessage):
-            given = {key: self.encode(it) for key, it in fields.items() if it or key not in _OPTIONAL}
+            given = {key: self.encode(it) for key, it in _message_fields(model).items()}
             return {"$": "message", "class": name, "value": given}
         return {"$": "model", "class": name, "value": self.encode(fields), "set": sorted(model.model_fields_set)}
 
@@ -103,7 +120,7 @@ class Codec:
         if type(plain) is not dict:
             return plain
         if (tag := plain.get("$")) is None:
-            return {key: self.decode(it) for key, it in plain.items()}
+            return {key: self.decode(it) if type(it) in _CONTAINERS else it for key, it in plain.items()}
         value = self.decode(plain["value"])
         match tag:
             case "message":

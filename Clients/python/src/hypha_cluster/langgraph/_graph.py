@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal, TypeVar, cast
 
-from langchain_core.runnables import RunnableConfig
+from langchain_core.language_models import BaseChatModel
+from langchain_core.runnables import RunnableConfig, RunnableSerializable
 from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.constants import START
+from langgraph.constants import CONFIG_KEY_CHECKPOINTER, START
 from langgraph.errors import NodeCancelledError
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
@@ -25,13 +27,14 @@ from .._values import Duration
 from ..errors import Cancelled
 from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
-from ._messages import with_message_ids, with_tool_results
-from ._models import install_cache
-from ._steps import PLACE, RUNTIME, Node, Place, Subgraph, Tool
-from ._tables import INTERRUPT
+from ._internals import INTERRUPT, copy_tool_node, intercept_tools, is_inside_graph
+from ._messages import with_completions, with_message_ids
+from ._responses import replaying_model
+from ._steps import PLACE, Node, Place, Subgraph, arun_tool, run_tool
 from ._turn import Options, Turn
 
-G = TypeVar("G", bound=Pregel[Any, Any, Any, Any])
+G = TypeVar("G", bound=Pregel[Any, Any, Any, Any] | BaseChatModel)
+_STOPS = Exception, GeneratorExit, Cancelled, asyncio.CancelledError
 
 
 def durable(
@@ -48,15 +51,20 @@ def durable(
     In a task, a call with a `thread_id` keeps its checkpoints in the cluster.
 
     Args:
-        graph: A compiled graph, an agent from `create_agent`, or an `@entrypoint`.
+        graph: A compiled graph, an agent from `create_agent`, or an `@entrypoint`. Or, without options, a chat model
+            that has a `cache` setting or whose `stream` a node calls, so that those calls are replayed too.
         name: For its steps; by default that of the graph.
         interrupts: With `inbox`, a call waits for the answers. With `return`, its caller passes `Command(resume=…)`.
         approvers: The agents that may decide the requests of `HumanInTheLoopMiddleware`.
         approval_timeout: After it, an approval is rejected, and a question raises `TimeoutError`.
         retry: For nodes without a retry policy or an error handler; `Retry()` by default.
     """
+    if isinstance(graph, BaseChatModel):
+        return cast(G, replaying_model(graph))
     if not isinstance(graph, Pregel):
-        raise TypeError(f"graph: expected a compiled graph such as builder.compile(), found {type(graph).__name__}")
+        raise TypeError(
+            f"graph: expected a compiled graph such as builder.compile(), or a chat model, found {type(graph).__name__}"
+        )
     if interrupts not in ("inbox", "return"):
         raise ValueError(f"interrupts: expected inbox or return, found {interrupts!r}")
     check_options(retry, approvers)
@@ -86,23 +94,31 @@ def _copy_as(kind: type, graph: object) -> Any:
     return result
 
 
-def _wrap_tools(graph: Any) -> None:
-    """Includes the graphs that LangGraph has found in the code of nodes."""
+def _with_tool_steps(runnable: Any) -> Any:
+    """Returns a copy of a `ToolNode`, which may be inside wrappers such as `with_fallbacks`."""
+    if isinstance(runnable, ToolNode):
+        intercept_tools(runnable := copy_tool_node(runnable), run_tool, arun_tool)
+    for field in ("bound", "runnable"):
+        if isinstance(runnable, RunnableSerializable) and (inner := vars(runnable).get(field)) is not None:
+            return runnable.model_copy(update={field: _with_tool_steps(inner)})
+    return runnable
+
+
+def _add_tool_steps(graph: Any) -> None:
+    """For a graph that LangGraph has found in the code of a node. That code would not call a copy."""
     for node in getattr(graph, "nodes", {}).values():
         runnable = node.bound
         while (inner := getattr(runnable, "bound", None) or getattr(runnable, "runnable", None)) is not None:
             runnable = inner
         if isinstance(runnable, ToolNode):
-            tools: dict[str, Any] = runnable.tools_by_name
-            tools.update({name: Tool(it) for name, it in tools.items() if type(it) is not Tool})
+            intercept_tools(runnable, run_tool, arun_tool)
         for subgraph in node.subgraphs:
-            _wrap_tools(subgraph)
+            _add_tool_steps(subgraph)
 
 
 def _instrumented(graph: Any) -> Any:
     if isinstance(graph, _Durable):
         return graph._plain()
-    _wrap_tools(graph)
     result = _copy_as(type(graph), graph)
     result.nodes = {}
     for name, node in graph.nodes.items():
@@ -111,7 +127,11 @@ def _instrumented(graph: Any) -> Any:
             bound = Subgraph(_instrumented(bound), name)
         elif name != START:
             policies = node.retry_policy or graph.retry_policy
-            bound = Node(bound, name, graph.channels, "node", policies, node.error_handler_node is not None)
+            for subgraph in node.subgraphs:
+                _add_tool_steps(subgraph)
+            bound = Node(
+                _with_tool_steps(bound), name, graph.channels, "node", policies, node.error_handler_node is not None
+            )
         result.nodes[name] = node.copy({"bound": bound, "writers": list(node.writers)})
     if isinstance(graph, CompiledStateGraph):
         _wrap_routers(result)
@@ -144,7 +164,7 @@ class _Call:
         self.graph, self._input, self._options = graph._plain(), input, options
         self._config: Any = dict(config or {})
         given, inherited = graph._configurable(config), graph._inherited(config)
-        self._is_root = RUNTIME not in inherited
+        self._is_root = not is_inside_graph(inherited)
         thread_id = given.get("thread_id") if self._is_root and self.graph.checkpointer is not False else None
         run = graph._begin([thread_id, input], options.get("context"))
         is_resumed = isinstance(input, Command) and input.resume is not None
@@ -154,22 +174,26 @@ class _Call:
         defaults = {"thread_id": self._turn.thread_id} if self._is_root and thread_id is None else {}
         self._config["configurable"] = defaults | self._config.get("configurable", {}) | {PLACE: self._place}
         self.graph = with_recorded_cache(self.graph, run, self._turn.codec)
-        install_cache()
 
     async def begin(self) -> None:
         if self._is_root:
             await self._turn.begin()
             self.graph.checkpointer, self._options["durability"] = self._turn.tables, "sync"
-            if self._turn.uses_inbox and type(self._input) is dict:
-                self._close_interrupted_turn()
+            self._complete_stopped_turn()
         self._input = with_message_ids(self._input, self.graph.channels, self._turn.seed + self._place.run.name)
 
-    def _close_interrupted_turn(self) -> None:
-        """A turn that was cancelled or has failed leaves the thread at its last interrupt."""
-        last = self._turn.tables.interrupted(self._config)
-        if last is not None:
-            state = self.graph.get_state(last.config).values
-            self._input = with_tool_results(self._input, self.graph.channels, state, last.pending_writes or [])
+    def _complete_stopped_turn(self) -> None:
+        tables, codec = self._turn.tables, self._turn.codec
+        if (address := tables.stopped(self._config)) is None:
+            return
+
+        def completion(channel: str) -> Any:
+            # Only the graph can read a `DeltaChannel`.
+            config = {"configurable": {"thread_id": self._turn.thread_id, "checkpoint_id": address[1]}}
+            history = self.graph.get_state(config).values.get(channel)
+            return codec.decode(tables.completion(address, channel, codec.encode(history))) if type(history) is list else []
+
+        self._input = with_completions(self._input, self.graph.channels, completion)
 
     def start(self, method: Any) -> Any:
         return method(self._input, self._config, **self._options)
@@ -188,11 +212,10 @@ class _Call:
         return True
 
     async def stop(self, error: BaseException) -> None:
-        """A caller that has stopped reading keeps the progress. A failure leaves the thread as it was."""
         if self._is_root and isinstance(error, GeneratorExit):
             await self._turn.save_early()
         elif self._is_root:
-            self._turn.fail()
+            await self._turn.save_failure()
         if isinstance(error, NodeCancelledError) and isinstance(error.__cause__, Cancelled):
             raise error.__cause__ from None
 
@@ -243,7 +266,7 @@ class _Durable:
             try:
                 with contextlib.closing(call.start(call.graph.stream)) as chunks:
                     yield from filter(call.shows, chunks)
-            except (Exception, GeneratorExit) as error:
+            except _STOPS as error:
                 drive(call.stop(error))
                 raise
             if not drive(call.resume()):
@@ -262,7 +285,7 @@ class _Durable:
                     async for chunk in chunks:
                         if call.shows(chunk):
                             yield chunk
-            except (Exception, GeneratorExit) as error:
+            except _STOPS as error:
                 await call.stop(error)
                 raise
             if not await call.resume():
@@ -273,7 +296,7 @@ class _Durable:
     def _access(self, config: RunnableConfig, blocking_method: str | None = None) -> Turn | None:
         """None outside a task, and when a parent graph passes its own checkpointer."""
         given = self._configurable(config)
-        if current_task() is None or given.get("thread_id") is None or "__pregel_checkpointer" in given:
+        if current_task() is None or given.get("thread_id") is None or CONFIG_KEY_CHECKPOINTER in given:
             return None
         if blocking_method is not None:
             self._refuse_event_loop(blocking_method)

@@ -1,4 +1,4 @@
-"""Gives messages their ids before they are recorded, and results to abandoned tool calls.
+"""Gives messages their ids before they are recorded, and adds those of a stopped turn to the next input.
 
 LangGraph would choose random ids in each replay, so a recorded `RemoveMessage` or edit would miss its message.
 """
@@ -9,16 +9,14 @@ import copy
 import dataclasses
 import itertools
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import BaseMessage, convert_to_messages
 from langgraph.channels import LastValue
 from langgraph.graph import add_messages
 from langgraph.types import Command, Overwrite
 from pydantic import BaseModel
-
-_NO_RESULT = "The turn was stopped before a result of this call was stored."
 
 
 def _converts_messages(channel: Any) -> bool:
@@ -27,37 +25,25 @@ def _converts_messages(channel: Any) -> bool:
     return module == add_messages.__module__ or type(channel).__name__ == "TranscriptChannel"
 
 
-def _listed(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [value]
+def _has_fields(value: Any) -> bool:
+    return (isinstance(value, BaseModel) or dataclasses.is_dataclass(value)) and hasattr(value, "__dict__")
 
 
-def _unanswered(history: list[Any]) -> list[Any]:
-    """The tool calls at the end of a history that have no result."""
-    answered = set()
-    for message in reversed(history):
-        if not isinstance(message, ToolMessage):
-            return [it for it in message.tool_calls if it["id"] not in answered] if isinstance(message, AIMessage) else []
-        answered.add(message.tool_call_id)
-    return []
-
-
-def with_tool_results(input: dict[str, Any], channels: Mapping[str, Any], state: Any, writes: list[Any]) -> dict[str, Any]:
-    """Answers the open tool calls of an interrupted state, because providers refuse a history with those.
-
-    LangGraph discards the pending `writes`, which have the results of the tools that ran beside the interrupted one.
-    """
+def with_completions(input: Any, channels: Mapping[str, Any], completion: Callable[[str], list[Any]]) -> Any:
+    """Puts the messages that complete a channel's history before the user's new ones."""
+    if not isinstance(input, Command) and _has_fields(input):
+        input = copy.copy(input)
+        vars(input).update(with_completions(vars(input), channels, completion))
+    if type(input) is not dict:
+        return input
     completed = dict(input)
-    for key, history in state.items() if isinstance(state, dict) else ():
-        is_replaced = isinstance(channels.get(key), LastValue) or isinstance(input.get(key), Overwrite)
-        if is_replaced or key not in input or key not in channels or not (calls := _unanswered(_listed(history))):
-            continue
-        given = _listed(input[key])
-        # Other messages are the application's own repair.
-        if all(it.type in ("human", "system") for it in convert_to_messages(given)):
-            written = [it for _, channel, value in writes if channel == key for it in _listed(value)]
-            finished = {it.tool_call_id: it for it in written if isinstance(it, ToolMessage)}
-            stopped = [ToolMessage(_NO_RESULT, tool_call_id=it["id"], name=it["name"], status="error") for it in calls]
-            completed[key] = [finished.get(it.tool_call_id, it) for it in stopped] + given
+    for key, value in input.items():
+        is_appended = key in channels and not isinstance(channels[key], LastValue) and not isinstance(value, Overwrite)
+        if is_appended and (added := completion(key)):
+            given = value if isinstance(value, list) else [value]
+            # Other messages are the application's own repair.
+            if all(it.type in ("human", "system") for it in convert_to_messages(given)):
+                completed[key] = added + given
     return completed
 
 
@@ -85,7 +71,7 @@ def with_message_ids(update: Any, channels: Mapping[str, Any], seed: str) -> Any
             return [visit(it) for it in value]
         if type(value) is dict:
             return {key: identify(it, _converts_messages(channels.get(key))) for key, it in value.items()}
-        if (isinstance(value, BaseModel) or dataclasses.is_dataclass(value)) and hasattr(value, "__dict__"):
+        if _has_fields(value):
             value = copy.copy(value)
             vars(value).update(visit(vars(value)))
         return value

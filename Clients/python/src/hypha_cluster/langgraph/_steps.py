@@ -1,7 +1,7 @@
 """Runs nodes, routers, tools and the tasks of the functional API as steps.
 
-Only a node is tried again. The exception of a tool or task reaches LangGraph unchanged, because a `ToolNode`, middleware or
-the calling code may handle it. If none does, the node's next try replays the finished ones and repeats the others.
+Only a node is tried again. An error that a `ToolNode` handles is its tool's recorded result. Other exceptions of tools and
+tasks reach middleware and the calling code unchanged. The node's next try replays the finished ones and repeats the others.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from typing import Any
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import patch_config, var_child_runnable_config
-from langchain_core.tools import BaseTool
 from langgraph.config import get_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, GraphRecursionError, ParentCommand, is_invalid_resume
+from langgraph.prebuilt.tool_node import ToolCallRequest
 from langgraph.types import Command, RetryPolicy, interrupt
 
 from .._durable.scope import current_scope
@@ -33,16 +33,14 @@ from .._frameworks import AgentRun, Span, drive, is_refusal
 from .._frameworks.state import State
 from .._values import present
 from ..errors import NonRetryableError, StepFailed
+from . import _internals
 from ._cache import with_recorded_cache
+from ._codec import short_digest
 from ._io import step_body
 from ._messages import with_message_ids
-from ._models import ModelCalls, current_calls, short_digest
+from ._models import ModelCalls, current_calls, stream_responses
 from ._turn import Turn
 
-#: The keys under which LangGraph passes a node its runtime, the answers to its interrupts, and the function that starts a
-#: task. It does not export these names.
-RUNTIME, _SCRATCHPAD, _CALL = "__pregel_runtime", "__pregel_scratchpad", "__pregel_call"
-_RESUMING = "__pregel_resuming"
 PLACE = "__hypha_place"
 
 Work = Callable[[RunnableConfig], Awaitable[Any]]
@@ -90,24 +88,23 @@ class _Try:
 
     def __init__(self, place: Place, span: Span, config: RunnableConfig, is_tool: bool) -> None:
         self.place, self._turn, self._span = place, place.turn, span
-        self.scope, given = current_scope.get(), config["configurable"]
+        self.scope = current_scope.get()
         # A node's code need not be deterministic, so its next try may skip any operation.
         self.scope.names.is_optional = True
-        self._namespace, self._runtime, scratchpad = given.get("checkpoint_ns"), given[RUNTIME], given[_SCRATCHPAD]
+        self._namespace, self._runtime = config["configurable"].get("checkpoint_ns"), _internals.runtime_of(config)
         #: The steps inside it track the context separately, because its own record has to include their changes.
         self.state = None if self._runtime.context is None else State(self._runtime.context)
         self._events: list[Any] = []
         self._interrupts = 0
         self._shares_answers = is_tool and not self._turn.uses_inbox
-        self._counter = scratchpad.interrupt_counter if self._shares_answers else itertools.count().__next__
-        scratchpad = dataclasses.replace(scratchpad, interrupt_counter=self._count_interrupt)
+        self._counter = _internals.interrupt_counter(config) if self._shares_answers else itertools.count().__next__
+        config = _internals.with_interrupt_counter(config, self._count_interrupt)
         if self._turn.uses_inbox:
             ids = itertools.takewhile(self._turn.answers.__contains__, map(self._interrupt_id, itertools.count()))
-            scratchpad = dataclasses.replace(scratchpad, resume=[self._turn.answers[it] for it in ids])
-        changes = {_SCRATCHPAD: scratchpad, RUNTIME: self._runtime.override(stream_writer=self._write)}
-        if _CALL in given and not is_tool:
-            changes[_CALL] = functools.partial(_start_task, given[_CALL])
-        self.config = patch_config(config, configurable=changes)
+            config = _internals.with_answers(config, [self._turn.answers[it] for it in ids])
+        if not is_tool:
+            config = _internals.with_task_wrapper(config, _task_as_step)
+        self.config = _internals.with_stream_writer(config, self._write)
         self.tasks: dict[str, itertools.count[int]] = {}
 
     def _count_interrupt(self) -> int:
@@ -124,12 +121,13 @@ class _Try:
 
     async def perform(self, work: Work) -> dict[str, Any]:
         """Returns the step's value. A step has its own copy of the context variables."""
-        turn, namespace = self._turn, self.config["metadata"].get("langgraph_checkpoint_ns")
-        current_calls.set(calls := ModelCalls(self.place.run, turn.codec, self._span, namespace))
+        turn = self._turn
+        current_calls.set(calls := ModelCalls(self.place.run, turn.codec, self._span, self.config))
         _current_try.set(self)
         var_child_runnable_config.set(self.config)
         try:
-            outcome = {"result": (result := await work(self.config))}
+            with calls:
+                outcome = {"result": (result := await work(self.config))}
             if isinstance(result, ToolMessage) and result.status == "error":
                 self._span.error = str(result.text)
         except ParentCommand as error:
@@ -145,7 +143,10 @@ class _Try:
             raise
         await calls.record_remaining()
         used = self._interrupts if self._shares_answers else 0
-        return {**turn.codec.encode(outcome), **present(events=self._events or None, used_answers=used or None)}
+        return {
+            **turn.codec.encode(outcome),
+            **present(events=self._events or None, responses=calls.streamed_responses or None, used_answers=used or None),
+        }
 
     def _forget_last_response(self) -> None:
         """No try could succeed with a response that cannot be parsed. It stays if a step or a person has acted on it."""
@@ -171,9 +172,12 @@ _current_try: contextvars.ContextVar[_Try | None] = contextvars.ContextVar("hyph
 
 
 def _result(value: dict[str, Any], turn: Turn, config: RunnableConfig, is_replayed: bool) -> Any:
+    if (outer := current_calls.get()) is not None:
+        outer.streamed_responses += value.get("responses", ())
     if is_replayed:
+        stream_responses(value.get("responses", []), config, turn.codec)
         for event in value.get("events", ()):
-            config["configurable"][RUNTIME].stream_writer(turn.codec.decode(event))
+            _internals.runtime_of(config).stream_writer(turn.codec.decode(event))
         for _ in range(value.get("used_answers", 0)):
             interrupt(None)
     if "command" in value:
@@ -183,20 +187,6 @@ def _result(value: dict[str, Any], turn: Turn, config: RunnableConfig, is_replay
 
 
 # Nodes
-
-
-def _rewound(config: RunnableConfig) -> RunnableConfig:
-    """LangGraph finds the checkpoints of a node's tasks and subgraphs by counting, so each try has to count from 0."""
-    for counter in ("call_counter", "subgraph_counter"):
-        object.__setattr__(config["configurable"][_SCRATCHPAD], counter, itertools.count().__next__)
-    return patch_config(config, configurable={_RESUMING: True})
-
-
-def _is_one_tool_call(input: Any) -> bool:
-    match input:
-        case [{"type": "tool_call"}] | {"__type": "tool_call_with_context"}:
-            return True
-    return False
 
 
 def _applies(policy: RetryPolicy, error: Exception) -> bool:
@@ -228,7 +218,7 @@ class Node(Runnable[Any, Any]):
         return await self._run(place, input, config, lambda it: self.inner.ainvoke(input, it, **kwargs))
 
     async def _run(self, place: Place, input: Any, config: RunnableConfig, work: Work) -> Any:
-        turn, runtime, (position, index) = place.turn, config["configurable"][RUNTIME], _position(config)
+        turn, runtime, (position, index) = place.turn, _internals.runtime_of(config), _position(config)
         identity, has_run = f"{place.run.name}/{self.label}:{place.prefix or ''}{position}", False
         if place.prefix is None and turn.context is None and runtime.context is not None:
             turn.context = runtime.context
@@ -245,8 +235,8 @@ class Node(Runnable[Any, Any]):
 
         async def body(span: Span) -> Any:
             nonlocal has_run
-            attempt = _Try(place, span, _rewound(config) if has_run else config, is_tool=False)
-            has_run, attempt.has_one_tool_call = True, _is_one_tool_call(input)
+            attempt = _Try(place, span, _internals.rewound(config) if has_run else config, is_tool=False)
+            has_run, attempt.has_one_tool_call = True, _internals.is_one_tool_call(input)
             return await attempt.perform(identified) | present(answers=answers)
 
         def is_pause(error: Exception) -> bool:
@@ -328,58 +318,34 @@ async def _inner_step(
         state=outer.state,
         is_pause=lambda error: isinstance(error, GraphBubbleUp),
     )
+    if has_run and type == "tool":
+        await outer.place.turn.save_progress()
     return _result(value, outer.place.turn, config, not has_run)
 
 
-class Tool:
-    """Takes the place of a tool in a `ToolNode`. Outside a turn it only calls the original."""
-
-    def __init__(self, tool: BaseTool) -> None:
-        self._tool = tool
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_tool"), name)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> Any:
-        return type(self._tool)
-
-    @functools.cached_property
-    def _parameters(self) -> set[str]:
-        """Those that the model supplies."""
-        return set(self._tool.args)
-
-    def _outer(self, input: Any, config: RunnableConfig | None) -> _Try | None:
-        is_call = isinstance(input, dict) and input.get("type") == "tool_call"
-        return _current_try.get() if is_call and place_of(config) else None
-
-    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        if config is None or (outer := self._outer(input, config)) is None or running_loop():
-            return self._tool.invoke(input, config, **kwargs)
-        return drive(self._record(outer, input, config, _plain(lambda it: self._tool.invoke(input, it, **kwargs))))
-
-    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        if config is None or (outer := self._outer(input, config)) is None:
-            return await self._tool.ainvoke(input, config, **kwargs)
-        return await self._record(outer, input, config, lambda it: self._tool.ainvoke(input, it, **kwargs))
-
-    async def _record(self, outer: _Try, call: dict[str, Any], config: RunnableConfig, work: Work) -> Any:
-        # Providers repeat and omit the ids of calls.
-        arguments = {name: it for name, it in call["args"].items() if name in self._parameters}
-        is_direct = config["configurable"]["checkpoint_ns"] == outer.config["configurable"]["checkpoint_ns"]
-        key = short_digest([call.get("id"), arguments, is_direct or _position(config)])
-        if not (is_direct and outer.has_one_tool_call):
-            # A replayed tool starts no subgraph, so a shared count would give its checkpoints to the next tool.
-            counter = itertools.count(int(short_digest([self._tool.name, key]), 16)).__next__
-            scratchpad = dataclasses.replace(config["configurable"][_SCRATCHPAD], subgraph_counter=counter)
-            config = patch_config(config, configurable={_SCRATCHPAD: scratchpad})
-        return await _inner_step(outer, "tool", self._tool.name, key, arguments, config, work)
+def run_tool(request: ToolCallRequest, config: RunnableConfig, execute: Callable[[RunnableConfig], Any]) -> Any:
+    return execute(config) if running_loop() else drive(arun_tool(request, config, _plain(execute)))
 
 
-def _start_task(start: Callable[..., Any], function: Any, *args: Any, **kwargs: Any) -> Any:
+async def arun_tool(request: ToolCallRequest, config: RunnableConfig, work: Work) -> Any:
+    if place_of(config) is None or (outer := _current_try.get()) is None or request.tool is None:
+        return await work(config)
+    call, name = request.tool_call, request.tool.name
+    is_direct = config["configurable"]["checkpoint_ns"] == outer.config["configurable"]["checkpoint_ns"]
+    # Providers repeat and omit the ids of calls. Middleware may add hidden arguments, such as credentials.
+    parameters = request.tool.args
+    arguments = {name: it for name, it in call["args"].items() if name in parameters}
+    key = short_digest([call.get("id"), arguments, is_direct or _position(config)])
+    if not (is_direct and outer.has_one_tool_call):
+        # A replayed tool starts no subgraph, so a shared count would give its checkpoints to the next tool.
+        config = _internals.with_subgraphs_from(config, int(short_digest([name, key]), 16))
+    return await _inner_step(outer, "tool", name, key, arguments, config, work)
+
+
+def _task_as_step(function: Any) -> Any:
     """Like LangGraph, this recognizes tasks by the order of their calls."""
     if (outer := _current_try.get()) is None:
-        return start(function, *args, **kwargs)
+        return function
     name = getattr(function, "__name__", "task")
     key = str(next(outer.tasks.setdefault(name, itertools.count(1))))
 
@@ -391,4 +357,4 @@ def _start_task(start: Callable[..., Any], function: Any, *args: Any, **kwargs: 
     def run(*args: Any, **kwargs: Any) -> Any:
         return drive(_inner_step(outer, "node", name, key, None, get_config(), _plain(lambda _: function(*args, **kwargs))))
 
-    return start(run_async if inspect.iscoroutinefunction(function) else run, *args, **kwargs)
+    return run_async if inspect.iscoroutinefunction(function) else run

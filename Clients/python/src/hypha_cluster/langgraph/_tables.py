@@ -11,6 +11,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
@@ -24,14 +25,19 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.types import Interrupt
 
-from ._codec import Codec
+from .._values import present
+from ._branches import Branches, Writer
+from ._codec import Codec, is_encoded_as, short_digest
+from ._histories import completion, identity, is_message
+from ._internals import INTERRUPT, is_state_channel, transcript_change
 
 #: The name of a table, the parts of a key, and a value.
 Row = list[Any]
 Rows = list[Row]
 #: A namespace and the id of a checkpoint.
 Address = tuple[str, str]
-INTERRUPT = "__interrupt__"
+#: In the configuration of a merged checkpoint, its heads. LangGraph passes it back with the next checkpoint.
+_MERGED = "__hypha_merged"
 
 
 def _namespace(config: RunnableConfig) -> str:
@@ -49,34 +55,59 @@ class Saver(BaseCheckpointSaver[str]):
 
 
 class Tables(Saver):
-    """The latest checkpoint is the last one added, because the clocks in their ids come from several machines."""
+    """The values in its tables are never changed in place, so that copies can share them."""
+
+    #: The entry of the thread's log that was loaded or saved last.
+    last_entry: str | None = None
+    writer: Writer | None = None
+    #: If a task has run on both sides of a partition, the passes in the journal that counts.
+    recorded_passes: Sequence[str] = ()
 
     def __init__(self, thread: str, codec: Codec, rows: Iterable[Row] = ()) -> None:
         super().__init__(codec)
         self._thread, self._lock = thread, threading.RLock()
+        #: In the order of their arrival, because the clocks in their ids come from several machines.
         self.checkpoints: dict[Address, Any] = {}
+        self._heads: dict[str, list[str]] = {}
+        #: For a checkpoint that shows the merge of several heads, the versions of its channels.
+        self._merges: dict[Address, dict[str, Any]] = {}
         self._values: dict[tuple[str, str, str], Any] = {}
         self._writes: dict[Address, dict[tuple[str, int], Any]] = {}
         self._items: dict[str, tuple[str, Any]] = {}
-        self._successors: dict[str, list[str]] = {}
+        self._successors: dict[str, tuple[str, ...]] = {}
+        #: For a checkpoint at which an unfinished turn was saved, the results of that turn's tools.
+        self._results: dict[Address, Any] = {}
+        self.load(rows)
+        #: The rows that have yet to be saved.
+        self.added: Rows = []
+        #: The new interrupts of the root graph.
+        self.interrupts: dict[str, Interrupt] = {}
+
+    def load(self, rows: Iterable[Row], entry: str | None = None) -> None:
+        self.last_entry = entry
         for row in rows:
             self._apply(row)
-        #: The rows and the root graph's interrupts that were added since then.
-        self.added: Rows = []
-        self.interrupts: dict[str, Interrupt] = {}
+
+    def copy(self, codec: Codec) -> Tables:
+        result = Tables(self._thread, codec)
+        vars(result).update({name: it.copy() for name, it in vars(self).items() if type(it) is dict})
+        result.last_entry = self.last_entry
+        return result
 
     def _apply(self, row: Row) -> None:
         match row:
             case "item", id, previous, value:
                 self._items[id] = previous, value
-                self._successors.setdefault(previous, []).append(id)
+                self._successors[previous] = *self._successors.get(previous, ()), id
             case "value", namespace, channel, version, value:
                 self._values[namespace, channel, version] = value
             case "write", namespace, id, task, index, value:
-                self._writes.setdefault((namespace, id), {})[task, index] = value
-            case "checkpoint", namespace, id, value:
-                self.checkpoints.pop((namespace, id), None)
+                self._writes[namespace, id] = self._writes.get((namespace, id), {}) | {(task, index): value}
+            case "results", namespace, id, value:
+                self._results[namespace, id] = value
+            case "checkpoint", namespace, id, value, replaced:
                 self.checkpoints[namespace, id] = value
+                self._heads[namespace] = [it for it in self._heads.get(namespace, ()) if it not in (id, *replaced)] + [id]
 
     def _add(self, *row: Any) -> None:
         self._apply([*row])
@@ -89,7 +120,19 @@ class Tables(Saver):
             return plain
         if len(plain) < 3 or (isinstance(plain[0], dict) and plain[0].get("$") == "Send"):
             return [self._share(it) for it in plain]
-        last = ""
+        return self._chain(plain)
+
+    def _store(self, value: Any) -> Any:
+        """Encodes only the messages that follow a known beginning of a history."""
+        last, length = "", 0
+        for message in value if type(value) is list else ():
+            known = self._successors.get(last, ()) if isinstance(message, BaseMessage) else ()
+            if (id := next((it for it in known if is_encoded_as(message, self._items[it][1])), None)) is None:
+                break
+            last, length = id, length + 1
+        return self._chain(self._codec.encode(value[length:]), last) if length else self._share(self._codec.encode(value))
+
+    def _chain(self, plain: Row, last: str = "") -> Any:
         for value in plain:
             id = next((it for it in self._successors.get(last, ()) if self._items[it][1] == value), None)
             if id is None:
@@ -113,36 +156,40 @@ class Tables(Saver):
     def _config(self, namespace: str, id: str) -> RunnableConfig:
         return {"configurable": {"thread_id": self._thread, "checkpoint_ns": namespace, "checkpoint_id": id}}
 
+    def _checkpoint(self, address: Address) -> Any:
+        return self.checkpoints[address]["checkpoint"] | present(channel_versions=self._merges.get(address))
+
     def _channels(self, address: Address) -> dict[str, tuple[str, str, str]]:
         """The keys of a checkpoint's values."""
-        versions = self._codec.decode(self.checkpoints[address]["checkpoint"]["channel_versions"])
+        versions = self._codec.decode(self._checkpoint(address)["channel_versions"])
         return {name: key for name, it in versions.items() if (key := (address[0], name, str(it))) in self._values}
 
-    def _tuple(self, address: Address) -> CheckpointTuple:
-        stored, decode = self.checkpoints[address], self._codec.decode
-        values = {name: decode(self._expand(self._values[key])) for name, key in self._channels(address).items()}
+    def _state(self, address: Address) -> dict[str, Any]:
+        return {name: self._expand(self._values[key]) for name, key in self._channels(address).items()}
+
+    def _pending(self, address: Address) -> Rows:
         writes = sorted(self._writes.get(address, {}).items(), key=lambda it: (it[1]["path"], it[0]))
+        return [[task, it["channel"], self._expand(it["value"])] for (task, _), it in writes]
+
+    def _tuple(self, address: Address) -> CheckpointTuple:
+        stored, decode, config = self.checkpoints[address], self._codec.decode, self._config(*address)
+        if address in self._merges:
+            config["configurable"][_MERGED] = self._heads[address[0]]
         return CheckpointTuple(
-            self._config(*address),
-            decode(stored["checkpoint"]) | {"channel_values": values},
+            config,
+            decode(self._checkpoint(address)) | {"channel_values": decode(self._state(address))},
             decode(stored["metadata"]),
             self._config(address[0], stored["parent"]) if stored["parent"] else None,
-            [(task, it["channel"], decode(self._expand(it["value"]))) for (task, _), it in writes],
+            [(task, channel, decode(value)) for task, channel, value in self._pending(address)],
         )
 
-    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        namespace, id = _namespace(config), get_checkpoint_id(config)
-        with self._lock:
-            address = (namespace, id) if id else self._latest(namespace)
-            return self._tuple(address) if address in self.checkpoints else None
+    def _address(self, config: RunnableConfig) -> Address | None:
+        latest, id = self.latest(_namespace(config)), get_checkpoint_id(config)
+        return (_namespace(config), id) if id else latest
 
-    def interrupted(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """The checkpoint from which a call of the root graph continues, if that has an interrupt."""
-        id = get_checkpoint_id(config)
-        address = ("", id) if id else self._latest()
-        if address is None or all(it["channel"] != INTERRUPT for it in self._writes.get(address, {}).values()):
-            return None
-        return self._tuple(address)
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        with self._lock:
+            return self._tuple(address) if (address := self._address(config)) in self.checkpoints else None
 
     def list(
         self,
@@ -152,7 +199,7 @@ class Tables(Saver):
         before: RunnableConfig | None = None,
         limit: int | None = None,
     ) -> Iterator[CheckpointTuple]:
-        given, addresses = (config or {}).get("configurable", {}), [*self.checkpoints]
+        given, addresses = (config or {}).get("configurable", {}), self._history()
         if before and (end := get_checkpoint_id(before)):
             ids = [id for _, id in addresses]
             addresses = addresses[: ids.index(end)] if end in ids else [it for it in addresses if it[1] < end]
@@ -172,19 +219,31 @@ class Tables(Saver):
     ) -> RunnableConfig:
         namespace, parent, encode = _namespace(config), get_checkpoint_id(config), self._codec.encode
         with self._lock:
+            heads = self._heads.get(namespace, [])
+            merged = [it for it in config["configurable"].get(_MERGED, ()) if it in heads and it != parent]
+            if merged:
+                self.latest(namespace)
             for channel, value in checkpoint["channel_values"].items():
-                if channel not in new_versions:
+                version = new_versions.get(channel, checkpoint["channel_versions"].get(channel))
+                if channel not in new_versions and (not merged or (namespace, channel, str(version)) in self._values):
                     continue
-                if type(value).__name__ == "_TranscriptWrite":
+                if (change := transcript_change(value)) is not None:
                     # A transcript's channel also restores itself from a list.
-                    kept = self._values[self._channels((namespace, parent or ""))[channel]] if value.base else []
-                    plain = self._expand(kept)[: value.base] + [encode(it.value) for it in value.entries]
+                    kept = self._state((namespace, parent or ""))[channel][: change[0]] if change[0] else []
+                    shared = self._share(kept + encode(change[1]))
                 else:
-                    plain = encode(value)
-                self._add("value", namespace, channel, str(new_versions[channel]), self._share(plain))
+                    shared = self._store(value)
+                self._add("value", namespace, channel, str(version), shared)
             rest = {key: it for key, it in checkpoint.items() if key != "channel_values"}
             stored = {"checkpoint": rest, "metadata": get_checkpoint_metadata(config, metadata), "parent": parent}
-            self._add("checkpoint", namespace, checkpoint["id"], encode(stored))
+            origin = present(merged=merged or None, writer=self.writer and [*self.writer])
+            self._add(
+                "checkpoint",
+                namespace,
+                checkpoint["id"],
+                encode(stored) | origin,
+                [parent, *merged] if parent in heads else heads,
+            )
         return self._config(namespace, checkpoint["id"])
 
     def put_writes(
@@ -195,7 +254,7 @@ class Tables(Saver):
             for position, (channel, value) in enumerate(writes):
                 index = WRITES_IDX_MAP.get(channel, position)
                 if index < 0 or (task_id, index) not in self._writes.get(address, ()):
-                    stored = {"channel": channel, "value": self._share(self._codec.encode(value)), "path": task_path}
+                    stored = {"channel": channel, "value": self._store(value), "path": task_path}
                     self._add("write", *address, task_id, index, stored)
                 if channel == INTERRUPT and not address[0] and isinstance(value, Sequence):
                     self.interrupts.update({it.id: it for it in value if isinstance(it, Interrupt)})
@@ -215,30 +274,89 @@ class Tables(Saver):
     ) -> None:
         self.put_writes(config, writes, task_id, task_path)
 
-    def _latest(self, namespace: str = "") -> Address | None:
-        return next((it for it in reversed(self.checkpoints) if it[0] == namespace), None)
+    # Branches
 
-    def _lists(self) -> dict[str, Row]:
-        keys = self._channels(address) if (address := self._latest()) else {}
-        values = {name: self._expand(self._values[key]) for name, key in keys.items() if not name.startswith("__pregel")}
-        return {name: it for name, it in values.items() if isinstance(it, list)}
+    def _branches(self, namespace: str) -> Branches:
+        return Branches(
+            {id: it for (other, id), it in self.checkpoints.items() if other == namespace},
+            lambda id: self._state((namespace, id)),
+            lambda id, channel, history: self.completion((namespace, id), channel, history),
+            self.recorded_passes,
+        )
 
-    def merge(self, base: Tables, other: Tables, other_base: Tables) -> Rows:
-        """Inserts the elements that another line has appended to its lists, at the point where the lines have parted."""
-        if (address := self._latest()) is None:
+    def competing_tasks(self) -> set[str]:
+        """The tasks that have written different checkpoints in several branches."""
+        if len(heads := self._heads.get("", ())) < 2:
+            return set()
+        branches = self._branches("")
+        lines = [branches.ancestors(it) for it in heads]
+        tasks = [{it.task for it in branches.writers(line - set.intersection(*lines)).values()} for line in lines]
+        return {task for index, own in enumerate(tasks) for other in tasks[:index] for task in own & other}
+
+    def latest(self, namespace: str = "") -> Address | None:
+        """Merges the heads, if there are several."""
+        heads = self._heads.get(namespace, ())
+        for id in heads:
+            if len(heads) == 1 or (namespace, id) in self._merges:
+                return namespace, id
+        if not heads:
+            return None
+        merged = self._branches(namespace).merge(heads)
+        address = namespace, merged.head
+        own, versions = self._state(address), dict(self._checkpoint(address)["channel_versions"])
+        for name, value in merged.values.items():
+            if is_state_channel(name) and (name not in own or own[name] != value):
+                versions[name] = f"{versions.get(name, '000000001.')}{short_digest(heads)}"
+                self._add("value", namespace, name, versions[name], self._share(value))
+        self._merges[address] = versions
+        return address
+
+    def _history(self) -> Sequence[Address]:
+        """From the oldest to the latest, without the attempts that their task has repeated before anything built on them."""
+        latest = {self.latest(it) for it in self._heads}
+        passes = {it: Writer(*stored["writer"]) for it, stored in self.checkpoints.items() if "writer" in stored}
+        kept = {
+            *{(it.turn, it.task): it for it in passes.values()}.values(),
+            *(passes.get(it) for it in latest if it and not it[0]),
+        }
+        for address, stored in self.checkpoints.items():
+            if (parent := passes.get((address[0], stored["parent"]))) != passes.get(address):
+                kept.add(parent)
+        return sorted(
+            (it for it in self.checkpoints if it not in passes or passes[it] in kept), key=self._merges.__contains__
+        )
+
+    # Unfinished turns
+
+    def put_results(self, results: Row) -> None:
+        with self._lock:
+            if (address := self.latest()) is not None:
+                self._add("results", *address, self._chain(results))
+
+    def stopped(self, config: RunnableConfig) -> Address | None:
+        """The checkpoint from which a call continues, if a turn has stopped there or was interrupted."""
+        if (address := self._address(config)) is None or address[1] not in self._heads.get(address[0], ()):
+            return None
+        return address if address in self._results or any(it[1] == INTERRUPT for it in self._pending(address)) else None
+
+    def completion(self, address: Address, channel: str, history: Row) -> Row:
+        """LangGraph discards the work of an unfinished superstep when it gets a new input. This returns its messages."""
+        if not history or not is_message(history[-1]):
             return []
-        stored, ours, our_bases, their_bases = self.checkpoints[address], self._lists(), base._lists(), other_base._lists()
-        versions = dict(stored["checkpoint"]["channel_versions"])
-        for name, theirs in other._lists().items():
-            own, start, their_start = ours.get(name, []), our_bases.get(name, []), their_bases.get(name, [])
-            if own[: len(start)] == start and theirs[: len(their_start)] == their_start:
-                # An earlier merge may have added a message already.
-                messages = [it for it in own if isinstance(it, dict) and it.get("$") == "message"]
-                added = [it for it in theirs[len(their_start) :] if it not in messages]
-                versions[name] = f"{versions.get(name, '000000001.')}{secrets.token_hex(2)}"
-                self._add("value", "", name, versions[name], self._share(start + added + own[len(start) :]))
-        self._add("checkpoint", *address, stored | {"checkpoint": stored["checkpoint"] | {"channel_versions": versions}})
-        return self.added
+
+        def written(address: Address) -> Row:
+            values = [value for _, name, value in self._pending(address) if name == channel]
+            return [it for value in values for it in (value if isinstance(value, list) else [value])]
+
+        known, found = [*map(identity, history)], written(address)
+        for inner in [(namespace, heads[-1]) for namespace, heads in self._heads.items()]:
+            if self.checkpoints[inner]["metadata"].get("parents", {}).get(address[0]) == address[1]:
+                own = self._state(inner).get(channel)
+                if isinstance(own, list) and [*map(identity, own[: len(known)])] == known:
+                    found += own[len(known) :] + written(inner)
+        new = {identity(it): it for it in found if is_message(it) and it["value"]["type"] != "remove"}
+        pending = [it for id, it in new.items() if id not in known]
+        return completion(history, pending, self._expand(self._results.get(address, [])))
 
     def rows(self, keeps: Callable[[Address], bool]) -> Rows:
         """The rows of some checkpoints, and of the ancestors from which a `DeltaChannel` rebuilds their values."""
@@ -246,11 +364,14 @@ class Tables(Saver):
         for address, stored in reversed(self.checkpoints.items()):
             if address in kept and stored["metadata"].get("counters_since_delta_snapshot"):
                 kept.add((address[0], stored["parent"]))
-        for address in filter(kept.__contains__, self.checkpoints):
+        for address in filter(kept.__contains__, self._history()):
             for key in self._channels(address).values():
                 if key not in copy._values:
                     copy._add("value", *key, copy._share(self._expand(self._values[key])))
             for place, write in self._writes.get(address, {}).items():
                 copy._add("write", *address, *place, write | {"value": copy._share(self._expand(write["value"]))})
-            copy._add("checkpoint", *address, self.checkpoints[address])
+            if address in self._results:
+                copy._add("results", *address, copy._chain(self._expand(self._results[address])))
+            stored = self.checkpoints[address] | {"checkpoint": self._checkpoint(address)}
+            copy._add("checkpoint", *address, stored, copy._heads.get(address[0], []))
         return copy.added

@@ -1,15 +1,20 @@
 """One call of a graph in a task.
 
-The journal is the source of truth. A turn records the commit at which it has found its thread, and LangGraph works on a
+The journal is the source of truth. A turn records a snapshot of its thread, and LangGraph works on a
 copy of that in memory. A replay runs the graph again from there, with the recorded results of its nodes. So a retry or a
 fork never meets a checkpoint that is ahead of its journal.
 
 A *pass* runs the graph until it ends or is interrupted. The step `checkpoint` then stores its checkpoints, and the next pass
 begins with those. An interrupted node stays open, so the steps inside it are replayed when it runs again.
+
+A pass also stores its progress after each tool and when it fails, so that the next turn knows its effects. Those writes are
+not steps, which would count as cleanup and prevent a retry. A replay never reads them, and its own checkpoints replace them.
 """
 
 from __future__ import annotations
 
+import asyncio
+import secrets
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,14 +22,20 @@ from typing import Any, Literal
 
 from langgraph.types import Command, Interrupt
 
+from .._durable.history import Record
 from .._durable.retry import Retry
 from .._durable.scope import current_scope
 from .._frameworks import AgentRun, Span, rejection_reason, unpack
+from .._task import current_task
 from .._values import Duration, present
+from ..errors import HyphaError, NonRetryableError
+from ._branches import Writer
 from ._checkpointer import Checkpointer
+from ._codec import short_digest
+from ._histories import tool_results
 from ._io import request, step_body
 from ._tables import Rows, Tables
-from ._threads import Thread
+from ._threads import Snapshot, Thread
 
 
 @dataclass(frozen=True)
@@ -37,23 +48,32 @@ class Options:
     checkpointer: Checkpointer
 
 
-#: By the engine of a function and by thread, the commit and the checkpoints of a call that has failed. The function may
-#: catch the exception, and resume the graph with the input None.
-_unfinished: weakref.WeakKeyDictionary[object, dict[str, tuple[str | None, Tables]]] = weakref.WeakKeyDictionary()
+#: By the engine of a function and by thread, the checkpoints of a failed call that are not stored, with their idempotency
+#: key. The function may catch the exception, and resume the graph with the input None.
+_unsaved: weakref.WeakKeyDictionary[object, dict[str, tuple[Tables, str]]] = weakref.WeakKeyDictionary()
+#: By the engine of a function, the recorded ids of the threads that a replay names differently, as with `uuid4()`.
+_recorded_ids: weakref.WeakKeyDictionary[object, dict[str, str]] = weakref.WeakKeyDictionary()
+#: The thread has space for this many entries of one turn beyond its limit.
+_MAX_PROGRESS_ENTRIES = 500
 
 
 class Turn:
     tables: Tables
+    _snapshot: Snapshot
     #: The graph's context object, once LangGraph has converted it.
     context: Any = None
 
     def __init__(self, run: AgentRun, options: Options, thread_id: object, uses_inbox: bool = False) -> None:
         self.run, self.options, self.uses_inbox = run, options, uses_inbox
         self.codec, self._engine = options.checkpointer._codec, current_scope.get().engine
-        self._thread = None if thread_id is None else Thread(str(thread_id), options.checkpointer._client)
-        self.thread_id = self._thread.id if self._thread else run.id
+        self._thread = None if thread_id is None else self._open(str(thread_id))
+        self.thread_id = run.id if thread_id is None else str(thread_id)
         self.seed = run.name
-        self._commit: str | None = None
+        task = current_task()
+        assert task is not None
+        self._task, self._saving = task, asyncio.Lock()
+        self._saved_passes: list[str] = []
+        self._progress_entries = 0
         #: Without a thread, the journal holds the checkpoints of interrupted passes.
         self._rows: Rows = []
         self._passes = 0
@@ -65,40 +85,92 @@ class Turn:
         #: The refusals by models, which another try would not change.
         self.refusals: list[BaseException] = []
 
+    def _open(self, id: str) -> Thread:
+        thread = Thread(_recorded_ids.get(self._engine, {}).get(id, id), self.options.checkpointer._client)
+        thread.run_id = self.run.id
+        return thread
+
+    async def _save_earlier_calls(self) -> None:
+        """Those are the streams that the function has dropped, and a call whose failure it has caught."""
+        await current_scope.get().await_generators()
+        if (unsaved := _unsaved.get(self._engine, {}).pop(self.thread_id, None)) is None or self._thread is None:
+            return
+        if self._engine.settings.runs_steps:
+            await request(self._thread.save(*unsaved))
+        else:
+            self._rows += unsaved[0].rows(lambda _: True)
+
     async def begin(self) -> None:
         if self._thread is not None:
-            # An earlier stream that the function has dropped stores its checkpoints first.
-            await current_scope.get().await_generators()
+            await self._save_earlier_calls()
             found: Any = await self.run.begin_turn(self._thread)
-            self._commit, self.seed = found["commit"], found["seed"]
+            self._snapshot, self.seed = found["snapshot"], found["turn"]
         await self._load()
 
     async def read(self) -> None:
         """Loads the thread without waiting for a turn."""
 
-        async def head(_: Span) -> str | None:
-            return await request(self._thread.head()) if self._thread else None
+        async def snapshot(_: Span) -> Snapshot | None:
+            return await request(self._thread.snapshot()) if self._thread else None
 
-        await current_scope.get().await_generators()
-        self._commit = await self.run.step("internal", "state", step_body(head))
+        await self._save_earlier_calls()
+        self._snapshot = await self.run.step("internal", "state", step_body(snapshot))
         await self._load()
 
     async def _load(self) -> None:
-        commit, tables = _unfinished.get(self._engine, {}).get(self.thread_id, (None, None))
-        if tables is not None and commit == self._commit:
-            self.tables = tables
-        elif self._thread is None or not self._engine.settings.runs_steps:
+        if self._thread is None or not self._engine.settings.runs_steps:
             self.tables = Tables(self.thread_id, self.codec, self._rows)
         else:
-            self.tables = Tables(self.thread_id, self.codec, await request(self._thread.rows(self._commit)))
+            if self._snapshot["thread"] != self._thread.id:
+                _recorded_ids.setdefault(self._engine, {})[self.thread_id] = self._snapshot["thread"]
+                self._thread = self._open(self.thread_id)
+            self.tables = await request(self._thread.load(self.codec, self._snapshot, self._saved_passes))
+            self.tables.writer = Writer(self.seed, self._task.id, secrets.token_hex(8))
         self._passes += 1
         record = self._engine.history.records.get(f"{self.run.name}/checkpoint#{self._passes}")
         self.paused = unpack(record.entry["value"].get("paused", {})) if record and record.status == "completed" else {}
 
-    def fail(self) -> None:
-        if self._thread is not None:
-            self.tables.interrupts.clear()
-            _unfinished.setdefault(self._engine, {})[self.thread_id] = self._commit, self.tables
+    def _finished_steps(self) -> list[Record]:
+        with self._engine.lock:
+            records = self._engine.history.records.values()
+            return [it for it in records if it.status == "completed" and it.name.startswith(f"{self.run.name}/")]
+
+    def _note_results(self) -> list[Any]:
+        """They come from the journal, because a replay does not enter a node that has failed."""
+        tools = [it for it in self._finished_steps() if it.metadata.get("span", {}).get("type") == "tool"]
+        results = [found for it in tools for found in unpack(tool_results(it.entry.get("value"))[-1:])]
+        self.tables.put_results(results)
+        return results
+
+    async def _append(self, idempotency_key: str | None = None) -> None:
+        assert self._thread is not None
+        async with self._saving:
+            await self._thread.save(self.tables, idempotency_key)
+
+    async def _try_append(self, idempotency_key: str | None = None) -> bool:
+        """Its failure must not pass for that of a tool, or hide that of the graph."""
+        try:
+            await request(self._append(idempotency_key))
+        except (HyphaError, NonRetryableError) as error:
+            self._task.log(f"the progress of this turn was not stored in the thread {self.thread_id}: {error}", "warn")
+            return False
+        return True
+
+    async def save_progress(self) -> None:
+        """No code runs after a forced cancellation or the loss of the last attempt's worker."""
+        if self._thread is not None and self._progress_entries < _MAX_PROGRESS_ENTRIES:
+            self._progress_entries += 1
+            self._note_results()
+            await self._try_append()
+
+    async def save_failure(self) -> None:
+        if self._thread is None or self._engine.ending is not None or self._engine.is_evicted:
+            return
+        key = short_digest([self.seed, [(it.name, it.position) for it in self._finished_steps()]])
+        # A model would refuse all later turns too, if such an input stayed in the thread.
+        is_refused = not self._note_results() and bool(self.refusals)
+        if is_refused or not self._engine.settings.runs_steps or not await self._try_append(key):
+            _unsaved.setdefault(self._engine, {})[self.thread_id] = self.tables, key
 
     async def save(self, result: Any = None, *, may_continue: bool = False) -> dict[str, Any]:
         """Ends a pass, and returns its record."""
@@ -106,19 +178,22 @@ class Turn:
         interrupts = list(tables.interrupts.values()) if self.uses_inbox and may_continue else []
 
         async def store(_: Span) -> dict[str, Any]:
-            commit = await request(thread.commit(tables.added, self._commit, self.run.id)) if thread else None
-            if thread is not None and commit and not interrupts:
-                await request(thread.mark_tip(commit))
-                await request(thread.end_turn())
+            if thread is not None:
+                if tables.interrupts:
+                    self._note_results()
+                await request(self._append())
+                if not interrupts:
+                    await request(thread.end_turn())
             rows = tables.added if interrupts and thread is None else None
             asked = self.codec.encode(interrupts) or None
-            return present(commit=commit, rows=rows, paused=self.paused or None, interrupts=asked, result=result)
+            saved = {"pass": tables.writer.pass_id} if tables.writer else {}
+            return saved | present(rows=rows, paused=self.paused or None, interrupts=asked, result=result)
 
         if thread is None and not tables.interrupts:
             return {}
         saved: dict[str, Any] = await self.run.step("internal", "checkpoint", step_body(store))
-        _unfinished.get(self._engine, {}).pop(self.thread_id, None)
-        self._commit = saved.get("commit")
+        if thread is not None:
+            self._saved_passes.append(saved["pass"])
         self._rows += saved.get("rows", tables.added)
         return saved
 
@@ -126,6 +201,7 @@ class Turn:
         """The reader of a stream may have stopped because of a failure, so a retry need not stop here."""
         with self.run.scope("stop"):
             current_scope.get().names.is_optional = True
+            self._note_results()
             await self.save()
 
     async def next_input(self) -> Command[Any] | None:

@@ -1,0 +1,153 @@
+"""Everything that this package needs from LangGraph beyond its public interface. `verify` checks it on import."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import importlib.metadata
+import inspect
+import itertools
+import pkgutil
+import types
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import patch_config
+from langgraph.prebuilt import ToolNode
+
+INTERRUPT = "__interrupt__"
+_RUNTIME, _SCRATCHPAD, _CALL, _RESUMING = "__pregel_runtime", "__pregel_scratchpad", "__pregel_call", "__pregel_resuming"
+_TOOL_METHODS = "_execute_tool_sync", "_execute_tool_async"
+
+
+def _find(name: str) -> Any:
+    try:
+        return pkgutil.resolve_name(f"langgraph.{name}")
+    except (ImportError, AttributeError):
+        return None
+
+
+_MESSAGE_STREAM = _find("pregel._messages:StreamMessagesHandler")
+
+
+def verify() -> None:
+    constants = getattr(_find("_internal._constants"), "__dict__", {}).values()
+    fields = getattr(_find("_internal._scratchpad:PregelScratchpad"), "__dataclass_fields__", ())
+    changed = [it for it in (INTERRUPT, _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING) if it not in constants]
+    changed += [it for it in ("resume", "interrupt_counter", "call_counter", "subgraph_counter") if it not in fields]
+    changed += [] if _MESSAGE_STREAM else ["StreamMessagesHandler"]
+    for name in _TOOL_METHODS:
+        method = getattr(ToolNode, name, lambda: None)
+        if list(inspect.signature(method).parameters) != ["self", "request", "input_type", "config"]:
+            changed.append(f"ToolNode.{name}")
+    if changed:
+        raise RuntimeError(
+            f"hypha_cluster.langgraph does not support langgraph {importlib.metadata.version('langgraph')}, "
+            f"which has changed {', '.join(changed)}; upgrade hypha-cluster, "
+            "or install langgraph 1.3 and langgraph-prebuilt 1.2"
+        )
+
+
+verify()
+
+# Channels
+
+
+def is_state_channel(name: str) -> bool:
+    """The others determine the next nodes."""
+    return not name.startswith(("__pregel", "__start__", "branch:", "join:"))
+
+
+def transcript_change(value: Any) -> tuple[int, list[Any]] | None:
+    """A `TranscriptChannel` passes a checkpointer only the number of the elements that it keeps, and the new ones."""
+    return (value.base, [it.value for it in value.entries]) if type(value).__name__ == "_TranscriptWrite" else None
+
+
+# The configuration of a node
+
+
+def is_inside_graph(configurable: Mapping[str, Any]) -> bool:
+    return _RUNTIME in configurable
+
+
+def streams_messages(handler: object) -> bool:
+    return isinstance(handler, _MESSAGE_STREAM)
+
+
+def runtime_of(config: RunnableConfig) -> Any:
+    return config["configurable"][_RUNTIME]
+
+
+def with_stream_writer(config: RunnableConfig, write: Callable[[Any], None]) -> RunnableConfig:
+    return patch_config(config, configurable={_RUNTIME: runtime_of(config).override(stream_writer=write)})
+
+
+def with_task_wrapper(config: RunnableConfig, wrap: Callable[[Any], Any]) -> RunnableConfig:
+    """Replaces the function of each `@task` that the node starts."""
+
+    def start(function: Any, *args: Any, **kwargs: Any) -> Any:
+        return config["configurable"][_CALL](wrap(function), *args, **kwargs)
+
+    return patch_config(config, configurable={_CALL: start}) if _CALL in config["configurable"] else config
+
+
+def _with_scratchpad(config: RunnableConfig, **changes: Any) -> RunnableConfig:
+    return patch_config(
+        config, configurable={_SCRATCHPAD: dataclasses.replace(config["configurable"][_SCRATCHPAD], **changes)}
+    )
+
+
+def interrupt_counter(config: RunnableConfig) -> Any:
+    return config["configurable"][_SCRATCHPAD].interrupt_counter
+
+
+def with_interrupt_counter(config: RunnableConfig, count: Callable[[], int]) -> RunnableConfig:
+    return _with_scratchpad(config, interrupt_counter=count)
+
+
+def with_answers(config: RunnableConfig, answers: list[Any]) -> RunnableConfig:
+    return _with_scratchpad(config, resume=answers)
+
+
+def with_subgraphs_from(config: RunnableConfig, number: int) -> RunnableConfig:
+    return _with_scratchpad(config, subgraph_counter=itertools.count(number).__next__)
+
+
+def rewound(config: RunnableConfig) -> RunnableConfig:
+    """LangGraph finds the checkpoints of a node's tasks and subgraphs by counting, so each try has to count from 0."""
+    for counter in ("call_counter", "subgraph_counter"):
+        object.__setattr__(config["configurable"][_SCRATCHPAD], counter, itertools.count().__next__)
+    return patch_config(config, configurable={_RESUMING: True})
+
+
+# Tools
+
+
+def is_one_tool_call(input: Any) -> bool:
+    match input:
+        case [{"type": "tool_call"}] | {"__type": "tool_call_with_context"}:
+            return True
+    return False
+
+
+def copy_tool_node(node: ToolNode) -> ToolNode:
+    result = copy.copy(node)
+    for name, value in vars(node).items():
+        if inspect.ismethod(value) and value.__self__ is node:
+            setattr(result, name, types.MethodType(value.__func__, result))
+    return result
+
+
+def intercept_tools(node: ToolNode, plain: Callable[..., Any], asynchronous: Callable[..., Any]) -> None:
+    """The functions receive a request, its configuration, and a function that runs the tool with a configuration.
+
+    The public `wrap_tool_call` cannot be added to an existing node, and would change which exceptions the node handles.
+    """
+
+    def execute(intercept: Callable[..., Any], method: Any, request: Any, input_type: str, config: RunnableConfig) -> Any:
+        return intercept(request, config, functools.partial(method, node, request, input_type))
+
+    for name, intercept in zip(_TOOL_METHODS, (plain, asynchronous), strict=True):
+        setattr(node, name, functools.partial(execute, intercept, getattr(type(node), name)))
