@@ -93,7 +93,7 @@ def journal_cache() -> Iterator[None]:
 
 
 def _chunk(generations: list[Any]) -> ChatGenerationChunk:
-    fields = {name: it for name, it in generations[0].message if name != "type"} | {"chunk_position": "last"}
+    fields: Any = {name: it for name, it in generations[0].message if name != "type"} | {"chunk_position": "last"}
     return ChatGenerationChunk(message=AIMessageChunk(**fields), generation_info=generations[0].generation_info)
 
 
