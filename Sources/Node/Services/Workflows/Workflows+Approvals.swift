@@ -92,7 +92,7 @@ extension Workflows {
         guard let link = execution.parent, link.call != nil, execution.workflow.soleAgent == nil else { return nil }
         if let parent = link.execution { return try findUnlessMoved(parent, tx)?.title }
         guard tx.may(.read, .task, link.task) else { return nil }
-        return try tasks?.service.posted(link.task, tx)?.record.attempts.last?.agent
+        return try tasks?.service.posted(link.task, tx)?.record.decision?.agent
     }
 
     /// The executions and tasks of a page, the newest first.
