@@ -21,6 +21,7 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddl
 from langchain_core import caches
 from langchain_core.globals import get_llm_cache, set_llm_cache
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langchain_openai import ChatOpenAI
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
@@ -74,6 +75,8 @@ def test_retry_continues_at_the_tool_that_has_failed(run, build):
     failures["notify"], config = 3, new_thread()
     run.invoke(durable(build(Model(), [refund, notify]), retry=TWICE), plan("refund+notify"), config)
     assert "notify is down" in str(run.ended("failed"))
+    traceback = run.client.task(f"{run.id}:run").failure.traceback
+    assert any("raise ConnectionError" in it for it in traceback.splitlines()[-40:]), traceback
     assert sorted(it["status"] for it in run.steps("tool")) == ["completed", "failed"]
     run.client.retry(run.id)
     assert run.text() == "done refund notify" and effects == {"model": 2, "refund": 1, "notify": 1}
@@ -122,6 +125,30 @@ def test_a_wrapped_model_replays_the_calls_that_bypass_the_global_cache(run, wra
 
     assert run.invoke(durable(chain(async_node if run.is_async else node), retry=TWICE), {}).result()["notes"] == ["done", "done", "mail"]
     assert effects["model"] == len(run.steps("model")) == requests
+
+
+def test_a_wrapped_model_of_a_provider_replays_its_stream(cluster):
+    requests, failures["mail"] = [], 1
+    cluster.stub_model(lambda messages: requests.append(messages) or "Hello")
+    model = durable(ChatOpenAI(model="default", base_url=f"{cluster.urls[0]}/v1", api_key="hypha:stream")).bind_tools([notify])
+
+    async def node(_):
+        return {"notes": ["".join([it.text async for it in model.astream("Hi")]), effect("mail")]}
+
+    assert Runner(cluster, True).invoke(durable(chain(node), retry=TWICE), {}).result() == {"notes": ["Hello", "mail"]}
+    assert len(requests) == 1
+
+
+def test_a_batch_keeps_the_responses_before_its_failure(run):
+    class Flaky(Model):
+        def _reply(self, messages):
+            return {"content": effect(messages[0].text)}
+
+    def node(_):
+        return {"notes": [it[0].text for it in Flaky().generate([[HumanMessage(it)] for it in "abc"]).generations]}
+
+    failures["b"] = 1
+    assert run.invoke(durable(chain(node), retry=TWICE), {}).result()["notes"] == list(effects.elements()) == list("abc")
 
 
 def test_the_global_cache_of_the_application_is_only_wrapped_for_a_replay(run, request):
@@ -437,6 +464,7 @@ def test_streamed_text_reaches_the_output_once(run):
     assert run.start(function, record_prompts=True).result() == ("notifydone notify", ["progress"])
     models = run.steps("model")
     assert [it["metadata"]["span"]["recorded"] for it in models] == [True] * 3
+    assert [it["input"]["response"] for it in models] == ["notify({})", "done notify", "done"]
     assert "".join(run.client.task_output(f"{run.id}:run")) == "done notifydone"
 
 

@@ -10,7 +10,7 @@ from hypha_cluster.langgraph._codec import Codec
 from hypha_cluster.testing import LocalCluster, eventually, serving
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
-from langchain_core.messages import HumanMessage
+from langchain_core.messages import HumanMessage, RemoveMessage
 from langgraph.graph import MessagesState
 from langgraph.types import interrupt
 
@@ -58,6 +58,31 @@ def test_a_cancelled_turn_is_in_the_history(run, force):
     run.client.cancel(run.id, force=force)
     run.ended("cancelled")
     assert outline(run.invoke(graph, plan(""), config).result()) == "user refund+notify? refund ! user done"
+
+
+def test_a_tool_that_finishes_after_a_cancellation_is_in_the_history(run):
+    def pay() -> str:
+        """Is cancelled while it runs."""
+        run.client.cancel(eventually(lambda: getattr(run, "id", None), "the start"))
+        return "paid"
+
+    graph, config = durable(create_agent(Model(), [refund, pay])), new_thread()
+    run.invoke(graph, plan("refund pay"), config).ended("cancelled")
+    assert outline(run.invoke(graph, plan(""), config).result()) == "user refund? refund pay? paid user done"
+
+
+@pytest.mark.parametrize(("removed", "expected"), [(2, "user refund? refund notify? notify done user done"), (7, "done user done")])
+def test_a_retry_after_an_approval_merges_with_a_trimmed_history(run, removed, expected):
+    review, config, failures["notify"] = HumanInTheLoopMiddleware({"refund": True}), new_thread(), 1
+    graph = durable(create_agent(Model(), [refund, notify], middleware=[review], checkpointer=Checkpointer(run.client)), retry=Retry(1))
+    graph.invoke(plan(""), config)
+    run.client.approve(run.invoke(graph, plan("refund notify"), config).waiting())
+    failed = run.ended("failed").id
+    messages = run.invoke(graph, plan(""), config).result()["messages"]
+    graph.update_state(config, {"messages": [RemoveMessage(it.id) for it in messages[:removed]]}, "model")
+    run.client.retry(failed)
+    run.client.result(failed, timeout=60)
+    assert outline(latest(run.client, config)) == expected
 
 
 def test_a_missing_result_names_the_finished_tools_of_a_sub_agent(run):

@@ -144,6 +144,12 @@ def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     return fields, shapes
 
 
+def _last_lines(text: str) -> str:
+    data = text.encode(errors="replace")
+    ending = data[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+    return ending if len(data) <= _MAX_TRACEBACK_BYTES else ending.partition("\n")[2] or ending
+
+
 def describe(error: BaseException, code: str) -> dict[str, Any]:
     """A failed operation passes on the type and the fields of its original exception."""
     name, text = type(error).__name__, _text(error)
@@ -156,7 +162,7 @@ def describe(error: BaseException, code: str) -> dict[str, Any]:
             details["step"] = origin.operations[0]
     is_plain = type(error) is NonRetryableError or isinstance(error, Cancelled)
     message = text if is_plain else f"{name}: {text}".removesuffix(": " * (not text))
-    ending = format_error(error).encode(errors="replace")[-_MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+    ending = _last_lines(format_error(error))
     return {"code": code, "message": truncate(message or name, _MAX_MESSAGE_BYTES), "traceback": ending} | details
 
 

@@ -24,7 +24,7 @@ from .._durable.signals import running_loop
 from .._frameworks import AgentRun, check_options, drive
 from .._task import current_task
 from .._values import Duration
-from ..errors import Cancelled
+from ..errors import Cancelled, StepFailed
 from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
 from ._internals import INTERRUPT, copy_tool_node, intercept_tools, is_inside_graph
@@ -218,6 +218,9 @@ class _Call:
             await self._turn.save_failure()
         if isinstance(error, NodeCancelledError) and isinstance(error.__cause__, Cancelled):
             raise error.__cause__ from None
+        if isinstance(error, StepFailed):
+            # Its cause shows where the node has failed. The frames of LangGraph's loop would bury that.
+            raise error.with_traceback(None)
 
 
 class _Durable:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import enum
+import json
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -35,6 +36,14 @@ def _readable(message: BaseMessage) -> dict[str, Any]:
     return {"role": _ROLES.get(message.type, message.type), "content": message.content} | (
         {"tool_calls": calls} if calls else {}
     )
+
+
+def _response_text(message: BaseMessage) -> str:
+    calls = (
+        f"{it['name']}({json.dumps(it['args'], ensure_ascii=False, default=str)})"
+        for it in getattr(message, "tool_calls", ())
+    )
+    return "\n".join(filter(None, [message.text, *calls]))
 
 
 class _State(enum.Enum):
@@ -93,7 +102,7 @@ class _Call:
             cached = usage.get("input_token_details", {}).get("cache_read") or 0
             span.usage(model, usage.get("input_tokens", 0), usage.get("output_tokens", 0), cached)
         if message is not None and span.is_recording:
-            span.record([_readable(it) for it in self.prompt], _readable(message))
+            span.record([_readable(it) for it in self.prompt], _response_text(message))
         await step.finish(self.owner.codec.encode(list(self.outcome)))
 
 
