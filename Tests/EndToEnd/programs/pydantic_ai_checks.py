@@ -14,7 +14,7 @@ import pytest
 from fastmcp.client.transports import StdioTransport
 from hypha_cluster import Retry, agent, idempotency_key, now, step, workflow
 from hypha_cluster.errors import ExecutionFailed
-from hypha_cluster.pydantic_ai import HyphaDurability, stored_messages
+from hypha_cluster.pydantic_ai import HyphaDurability
 from hypha_cluster.testing import LocalCluster, eventually, model_server
 from pydantic import BaseModel
 from pydantic_ai import (
@@ -26,15 +26,16 @@ from pydantic_ai import (
     DeferredToolRequests,
     FunctionToolset,
     ModelHTTPError,
+    ModelRequest,
     ModelResponse,
     ModelRetry,
     RunContext,
+    SystemPromptPart,
     TextPart,
     Tool,
     ToolCallPart,
-    UserError,
 )
-from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks, LocalWorkspace, ModelFallback, RetryOnModelErrors
+from pydantic_ai.capabilities import Hooks, LocalWorkspace, ModelFallback, RetryOnModelErrors
 from pydantic_ai.exceptions import ModelOverloadedError
 from pydantic_ai.external_events import wait_for_external_event
 from pydantic_ai.mcp import MCPToolset
@@ -207,16 +208,23 @@ def test_parallel_tools_overlap_and_have_their_own_keys_and_operations(desk):
     assert len(keys) == 2
 
 
-def test_concurrent_runs_keep_their_results_when_a_replay_starts_them_in_another_order(desk):
+@pytest.mark.parametrize("difference", ["prompt", "history", "system prompt", "conversation"])
+def test_concurrent_runs_keep_their_results_when_a_replay_starts_them_in_another_order(desk, difference):
     def echo(messages, _):
         effects.append("model")
-        return ModelResponse([TextPart(messages[0].parts[0].content.upper())])
+        return ModelResponse([TextPart((messages[0].parts[0].content or messages[0].conversation_id).upper())])
 
-    assistant = Agent(FunctionModel(echo), capabilities=[HyphaDurability()])
+    assistant = Agent(FunctionModel(echo), capabilities=[HyphaDurability(store_conversations=difference == "conversation")])
+
+    def ask(text):
+        if difference in ("prompt", "conversation"):
+            return assistant.run(text) if difference == "prompt" else assistant.run("", conversation_id=text)
+        first = ModelRequest.user_text_prompt(text) if difference == "history" else ModelRequest([SystemPromptPart(text)])
+        return assistant.run("Again", message_history=[first, ModelResponse([TextPart("Yes")])])
 
     async def run():
         prompts = "ba" if effects else "ab"
-        results = await asyncio.gather(*map(assistant.run, prompts))
+        results = await asyncio.gather(*map(ask, prompts))
         return {prompt: result.output for prompt, result in zip(prompts, results, strict=True)}
 
     desk.start(run)
@@ -425,6 +433,24 @@ def test_text_reaches_the_output_while_the_model_is_still_writing(desk):
     assert list(output) == ["Ann"] and desk.result() == "Dear Ann"
 
 
+def test_the_output_retracts_the_text_of_a_broken_stream(desk):
+    is_read = threading.Event()
+
+    async def write(*_):
+        is_first = not is_read.is_set()
+        yield "Dear" if is_first else "Hello"
+        if is_first and await asyncio.to_thread(is_read.wait, 20):
+            raise ConnectionError
+
+    desk.ask(Agent(FunctionModel(stream_function=write), capabilities=[HyphaDurability(stream=True, retry=QUICK)]))
+    output = desk.client.task_output(f"{desk.id}:run")
+    assert next(output) == "Dear"
+    is_read.set()
+    retraction, *rest = output
+    assert (retraction, retraction.indexes, rest) == ("", [0], ["Hello"])
+    assert list(desk.client.task_output(f"{desk.id}:run")) == ["Hello"]
+
+
 def test_one_function_can_stream_and_iterate_several_runs(desk):
     assistant = clerk([payment(1)])
 
@@ -490,102 +516,6 @@ def test_plain_functions_share_the_connections_of_one_model(desk):
         executions = [desk.client.start(desk.definition, "Hi") for _ in range(3)]
         assert [desk.client.result(it.id, timeout=60) for it in executions] == ["Hello"] * 3
     assert len(requests) == 9
-
-
-def test_a_conversation_is_stored_once_with_its_images_and_can_be_deleted(desk):
-    image = os.urandom(200_000)
-
-    def count(messages, _):
-        effects.append("model")
-        assert messages[0].parts[1].content[1].data == image
-        return ModelResponse([TextPart(str(len(messages)))])
-
-    assistant = Agent(FunctionModel(count), system_prompt="Count", capabilities=[HyphaDurability(store_conversations=True)])
-
-    async def talk(id: str | None) -> str:
-        return (await assistant.run(["Look", BinaryContent(image, media_type="image/png")], conversation_id=id)).output
-
-    desk.serve(talk, durable=True)
-    client, talk = desk.client, desk.definition
-    desk.cluster.crash(before_record="save_messages")
-    assert client.execute(talk, None, conversation="ann", timeout=60) == "1"
-    # These two have no concurrency key.
-    assert sorted(client.result(it.id, timeout=60) for it in [client.start(talk, "ann") for _ in range(2)]) == ["3", "5"]
-    assert len(asyncio.run(stored_messages("ann", client))) == 6 and len(effects) == 3
-    assert client.execute(talk, None, timeout=60) == "1"
-    client.delete_conversation("ann")
-    assert client.execute(talk, "ann", timeout=60) == "1"
-
-
-@pytest.mark.parametrize("entry", ["run", "run_sync"])
-def test_later_turns_see_the_finished_tools_of_a_cancelled_one(desk, entry):
-    tools = [pay, Tool(pay, name="sign", requires_approval=True)]
-    assistant = clerk([payment(1)], [payment(2), ("sign", {"order": 3})], tools=tools, store_conversations=True)
-
-    async def run(text: str) -> str:
-        return (await assistant.run(text)).output
-
-    desk.serve(run if entry == "run" else lambda text: assistant.run_sync(text).output, durable=True)
-    client, talk = desk.client, desk.definition
-    desk.id = client.start(talk, "one", conversation=entry).id
-    desk.suspended()
-    client.cancel(desk.id)
-    for text in ("two", "three"):
-        seen = client.execute(talk, text, conversation=entry, timeout=60).split(", ")
-        assert seen[:2] == ["paid 1", "paid 2"] and "interrupted" in seen[2] and seen[-1] == text
-    parts = [part for it in asyncio.run(stored_messages(entry, client)) for part in it.parts]
-    assert [it.content for it in parts if it.part_kind == "user-prompt"] == ["one", "two", "three"]
-    assert client.execution(desk.id).status == "cancelled" and effects.count("pay 1") == 1
-
-
-def test_a_stored_conversation_refuses_another_history(desk):
-    history, assistant = clerk().run_sync("Hi").all_messages(), clerk(store_conversations=True)
-
-    async def run():
-        with pytest.raises(UserError) as refusal:
-            await assistant.run("Hi", message_history=history)
-        return str(refusal.value)
-
-    desk.start(run)
-    assert "pass conversation_id=" in desk.result()
-
-
-def spans(desk, type):
-    found = (it.get("metadata", {}).get("span", {}) | {"preview": it.get("preview")} for it in json.loads(desk.steps()))
-    return [it for it in found if it.get("type") == type]
-
-
-@pytest.mark.parametrize("streams", [False, True])
-def test_the_steps_tell_a_payment_from_a_request_for_approval_and_from_a_denial(desk, streams):
-    def careful(ctx: RunContext, order: int) -> str:
-        if not ctx.tool_call_approved:
-            raise ApprovalRequired
-        return pay(order)
-
-    def decide(_, requests):
-        return requests.build_results(approvals={it.tool_call_id: it.tool_name == "careful" for it in requests.approvals})
-
-    async def run():
-        assistant = clerk([("careful", {"order": 1})], [payment(2)], tools=[careful, Tool(pay, requires_approval=True)],
-                          capabilities=[HandleDeferredToolCalls(decide)], inbox=False)
-        if not streams:
-            return (await assistant.run("Hi")).output
-        async with assistant.run_stream("Hi") as result:
-            return await result.get_output()
-
-    desk.start(run)
-    assert desk.result().startswith("paid 1")
-    assert [(it["preview"], it.get("outcome")) for it in spans(desk, "tool")] == [
-        ('careful({"order": 1})', "approval_required"), ('careful({"order": 1})', None), ('pay({"order": 2})', "denied")]
-
-
-def test_a_direct_call_has_the_cost_that_pydantic_ai_reports(desk):
-    async def run():
-        model = FunctionModel(lambda *_: ModelResponse([TextPart("Hi")], provider_name="openai"), model_name="gpt-4o")
-        return float((await Agent(model, capabilities=[HyphaDurability()]).run("Hi")).usage.cost)
-
-    desk.start(run)
-    assert 0 < desk.result() == spans(desk, "model")[0]["cost"] == desk.client.task(f"{desk.id}:run").cost
 
 
 def test_an_image_from_a_tool_moves_to_a_blob(desk):

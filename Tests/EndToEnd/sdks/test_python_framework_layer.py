@@ -13,7 +13,7 @@ import pydantic
 import pytest
 from hypha_cluster import Client, Decision, NonRetryableError, Retry, Task, agent, errors, idempotency_key, receive, step, workflow
 from hypha_cluster._durable.interface import Failed
-from hypha_cluster._frameworks import AgentRun, ConversationLog, block, conversations, pack, rejection_reason, requires, runs, unpack
+from hypha_cluster._frameworks import AgentRun, ConversationLog, History, Turn, block, conversations, pack, rejection_reason, requires, runs, unpack
 from hypha_cluster.testing import LocalCluster, eventually, serving
 
 from support.durable_engine import Execution, do, fail
@@ -382,6 +382,58 @@ def test_a_conversation_names_its_grants_and_continues_after_a_failed_turn(clust
         token = cluster.client.request("POST", "/api/access/tokens", {"subject": "guarded", "grants": grants + more})["token"]
         with Client(cluster.urls, token=token) as client, serving(guarded, client=client), pytest.raises(errors.ExecutionFailed, match=text):
             cluster.client.execute(guarded, text if number else "granted", concurrency_key="guarded", timeout=30)
+
+
+def test_a_draft_stores_each_item_once_and_leaves_no_keys(cluster):
+    @agent
+    async def drafting(text: str):
+        run, items = AgentRun.begin("a"), []
+        turn, history = await Turn.begin(run, History("drafted"), lambda: {"items": list(items)})
+        for letter in text:
+            items.append(letter)
+            await tool(run, "draft", turn.draft)
+        if history:
+            await turn.finish({"items": items})
+        return history
+
+    def drafts():
+        return [it.value["change"]["items"] for it in client.list_context(namespace=log.namespace, prefix="drafted/drafts/")]
+
+    client, log = cluster.client, History("drafted", cluster.client)
+    cluster.serve(drafting)
+    assert client.execute(drafting, "ab") == [] and drafts() == [["a"], ["b"]]
+    assert client.execute(drafting, "cd") == ["a", "b"] and drafts() == []
+    assert block(log.items()) == list("abcd") and len(block(log.read())) == 2
+
+
+def test_a_turn_that_both_sides_have_finished_follows_the_journal(hypha_cluster):
+    ids, sides = [f"split-{number}" for number in range(8)], hypha_cluster.nodes[:2]
+    clients = [Client(it.url, ack="local") for it in sides]
+
+    def definition(side):
+        @agent(name="split", durable=True, concurrency=8)
+        async def split(id: str):
+            run = AgentRun.begin("a")
+            turn, history = await Turn.begin(run, History(id), dict)
+            await turn.finish({"items": (items := [await tool(run, "side", lambda: side)])})
+            return history + items
+
+        return split
+
+    for id in ids:
+        clients[0].start(definition(0), id, id=id)
+    eventually(lambda: len(list(clients[1].executions())) == len(ids), "both sides have the executions")
+    hypha_cluster.partition(sides[:1], hypha_cluster.nodes[1:])
+    with serving(definition(0), client=clients[0]):
+        with serving(definition(1), client=clients[1]):
+            assert [[it.result(id, timeout=60) for it in clients] for id in ids] == [[[0], [1]]] * len(ids)
+        hypha_cluster.heal()
+        for id in ids:
+            log = History(id, clients[0])
+            eventually(lambda log=log: len(block(log.read())) == 2, "the logs have merged")
+            eventually(lambda id=id: clients[0].result(id) == clients[1].result(id), "the journals have merged")
+            assert block(log.items()) == (winner := clients[0].result(id))
+            assert clients[0].execute(definition(0), id, timeout=60) == [*winner, 0]
 
 
 def test_a_merge_keeps_the_turns_of_both_sides_and_their_positions(hypha_cluster, monkeypatch):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
@@ -30,6 +30,7 @@ from .models import (
     ExecutionStatus,
     LogLine,
     Part,
+    Retraction,
     Step,
     TaskInfo,
     TaskStatus,
@@ -37,6 +38,34 @@ from .models import (
 
 In = TypeVar("In")
 Out = TypeVar("Out")
+
+
+class _Output:
+    """Turns the chunks of a task into pieces, without those of superseded tries."""
+
+    def __init__(self) -> None:
+        self.unread: list[dict[str, Any]] = []
+        self._count = 0
+        #: By step, the claim and the number of its latest try, and the indexes of that try's pieces.
+        self._tries: dict[str, tuple[tuple[Any, int], list[int]]] = {}
+
+    def read(self) -> Iterator[Any]:
+        chunks, self.unread = [(it.get("step"), (it.get("token", 0), it.get("try", 0)), it) for it in self.unread], []
+        for step, version, _ in chunks:
+            if step is not None and (earlier := self._tries.setdefault(step, (version, [])))[0] < version:
+                self._tries[step] = version, []
+                if earlier[1]:
+                    retraction = Retraction()
+                    retraction.step, retraction.indexes = step, earlier[1]
+                    self._count += 1
+                    yield retraction
+        for step, version, chunk in chunks:
+            latest, indexes = (version, []) if step is None else self._tries[step]
+            if version == latest:
+                for piece in filter(None, [chunk["text"]]) if "text" in chunk else chunk["data"]:
+                    indexes.append(self._count)
+                    self._count += 1
+                    yield piece
 
 
 def _instant(time: datetime | None) -> int | None:
@@ -147,17 +176,20 @@ class WorkClient(BaseClient):
         raise TimeoutError(f"task {id} is still {task.status}")
 
     async def task_output(self, id: str) -> AsyncIterator[Any]:
-        """Yields the output of a task's attempts, from its beginning until the task ends. Adjacent texts may be joined."""
-        cursor, wait_ms = None, 0
+        """Yields the output of a task's attempts, from its beginning until the task ends. Adjacent texts may be joined.
+
+        Only the latest try of a step counts. If pieces of an earlier one were already yielded, a `Retraction` names them.
+        """
+        cursor, wait_ms, output = None, 0, _Output()
         while True:
             page = await self._transport.poll(f"/api/tasks/{segment(id)}/events", wait_ms, cursor=cursor)
-            for chunk in (event["data"] for event in page["events"] if event["type"] == "chunk"):
-                for piece in filter(None, [chunk["text"]]) if "text" in chunk else chunk["data"]:
-                    yield await Loader(self._transport).value(piece)
+            output.unread += (event["data"] for event in page["events"] if event["type"] == "chunk")
+            for piece in () if page["more"] else output.read():
+                yield piece if isinstance(piece, str) else await Loader(self._transport).value(piece)
             if not page["more"] and TaskInfo.model_validate(page["task"]).has_ended:
                 return
             # The end of a step is not among its events, so the polls are short.
-            cursor, wait_ms = page["cursor"], 1000
+            cursor, wait_ms = page["cursor"], 0 if page["more"] else 1000
 
     async def answer(self, task: str | Approval, answer: Any, *, step: str | None = None) -> None:
         """Answers a question from `approvals`, or that of a task's agent. `step` chooses among several questions."""

@@ -19,6 +19,14 @@ class _Model(BaseModel):
     model_config = ConfigDict(extra="allow", defer_build=True)
 
 
+class Retraction(str):
+    """An empty text in `task_output`. A step has begun another try, so the pieces of its earlier one no longer count."""
+
+    step: str
+    #: The indexes of those pieces among all that the iterator has yielded.
+    indexes: list[int]
+
+
 class Event(_Model):
     """An event on a topic."""
 

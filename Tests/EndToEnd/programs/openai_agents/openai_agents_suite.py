@@ -14,6 +14,7 @@ import pytest
 from agents import GuardrailFunctionOutput, RunContextWrapper, SQLiteSession, function_tool, handoff
 from agents.mcp import MCPServerStdio
 from hypha_cluster import Retry, Worker, agent, approve, idempotency_key, now, step, workflow
+from hypha_cluster._frameworks import TOOL_FINISHED
 from hypha_cluster.errors import Cancelled, ExecutionFailed
 from hypha_cluster.openai_agents import Agent, HyphaSession, Runner
 from hypha_cluster.testing import LocalCluster, eventually
@@ -590,6 +591,35 @@ def test_the_next_turn_sees_the_finished_tools_of_a_cancelled_one(world, streams
     world.script("Hello")
     world.result(world.start(body, "two"))
     assert [it.get("type") or it["content"] for it in world.provider.requests[-1]["input"]] == ["one", *TOOL, *TOOL, "two"]
+
+
+@both_modes
+def test_a_turn_that_is_stopped_without_cleanup_keeps_its_tools(world, streams):
+    async def hang() -> None:
+        await asyncio.sleep(60)
+
+    world.script([REFUND], [("hang", {}), REFUND])
+    subject, session = support(tools=[function_tool(refund), function_tool(hang)]), world.session()
+    world.start(body := reply(subject, streams, session=session), "one", "ordinary")
+    eventually(lambda: TOOL_FINISHED in str(asyncio.run(session.get_items())[5:]), "the draft has all tools")
+    world.client.cancel(world.id, force=True)
+    world.script("Hello")
+    world.result(world.start(body, "two"))
+    assert [it.get("type") or it["content"] for it in world.provider.requests[-1]["input"]] == ["one", *TOOL * 3, "two"]
+
+
+@pytest.mark.parametrize("option", ["previous_response_id", "conversation_id", "input"])
+def test_concurrent_runs_that_differ_only_in_their_history_keep_their_results(world, option):
+    async def ask(id):
+        subject = support(model=id)
+        value = agents.RunState(RunContextWrapper(None), id, subject) if option == "input" else id
+        return id, (await run(subject, **{option: value})).final_output
+
+    async def body(_):
+        return dict(await asyncio.gather(*map(ask, "ba" if world.provider.requests else "ab")))
+
+    world.provider.scripts.update(a=["A"], b=["B"])
+    assert world.replayed(body) == {"a": "A", "b": "B"}
 
 
 def test_a_turn_waits_for_an_unfinished_one(world):

@@ -3,6 +3,10 @@
 import json
 import time
 
+import pytest
+from hypha_cluster import Client, NonRetryableError
+from hypha_cluster._frameworks import ConversationLog, block
+
 from support.cluster import poll
 from support.probes.inputs import (
     ALL,
@@ -537,6 +541,22 @@ probe = Section("Shared context")
 def namespaces(t):
     t.fill(10_000, lambda number: PUT(f"/api/context/{name(number, 200)}/k", {"value": 0}), 507)
     t.read(f"/api/context?{ALL}")
+
+
+@probe("entries of a [conversation](frameworks.md#conversations) in Pydantic AI or the OpenAI Agents SDK", slow=True)
+def conversation_entries(t):
+    with Client(f"http://{t.node.host}:{t.node.http}") as client:
+        log, ids = ConversationLog("c", client), [f"{number:09}.x" for number in range(1, 5_000)]
+        values = {f"log/{id}": {"id": id, "parents": ids[max(0, at - 1):at], "values": [at]} for at, id in enumerate(ids)}
+        values[f"tips/{ids[-1]}"] = True
+        writes = [{"context": {"namespace": log.namespace, "key": log.prefix + key, "value": it}} for key, it in values.items()]
+        t.fill(5, lambda number: POST("/api/batch", {"writes": writes[number::5]}))
+        block(log.append(4_999))
+        assert block(log.read()) == list(range(5_000))
+        with pytest.raises(NonRetryableError, match="has 5,000 entries"):
+            block(log.append("more"))
+        client.delete_conversation("c")
+        block(log.append("more"))
 
 
 @probe("keys of a namespace", slow=True)

@@ -278,6 +278,16 @@ def unread_messages(t):
         t.get(f"/api/tasks/{id}")
 
 
+@probe("[warnings](journal.md#warnings) of a task or execution")
+def warnings(t):
+    t.send(execute("e", [WORK]))
+    [step] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by="bob"))
+    entries = [{"name": f"s{n}", "metadata": {"runs": 2, "interrupted": 1}} for n in range(21)]
+    t.send(POST("/api/tasks/e:s/journal", {"token": step["token"], "after": None, "entries": entries}, by="bob"))
+    assert [len(t.get(path)["warnings"]) for path in ("/api/tasks/e:s", "/api/executions/e")] == [20, 20]
+    assert sum("warning" in it for it in t.get(f"/api/tasks/e:s/steps?{ALL}")) == 21
+
+
 @probe("message of a failure; its traceback; its `fields`")
 def failure_sizes(t):
     def failure(id: str, **error) -> bytes:

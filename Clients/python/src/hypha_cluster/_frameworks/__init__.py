@@ -9,12 +9,18 @@ from .media import pack, unpack
 from .options import check_options, rejection_reason
 from .runs import AgentRun
 from .steps import OpenStep, Span, is_refusal
+from .turns import TOOL_BEGUN, TOOL_FINISHED, Change, History, Turn
 
 __all__ = [
+    "TOOL_BEGUN",
+    "TOOL_FINISHED",
     "AgentRun",
+    "Change",
     "ConversationLog",
+    "History",
     "OpenStep",
     "Span",
+    "Turn",
     "block",
     "check_options",
     "cluster_client",

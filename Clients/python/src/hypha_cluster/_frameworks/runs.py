@@ -83,22 +83,24 @@ class AgentRun:
     """Any task or thread may use it. Concurrent operations with one name need different keys."""
 
     @staticmethod
-    def begin(agent: str, identity: object = None, context: object = None) -> AgentRun | None:
+    def begin(agent: str, identity: object = None, context: object = None, hint: object = None) -> AgentRun | None:
         """Returns None outside a task.
 
         Args:
             identity: The run's input, which tells it from concurrent runs of the same agent.
             context: Its context object, whose texts and ids count as a part of that input.
+            hint: Input that may differ in a replay. It only chooses among runs with the same identity.
         """
         task, scope = current_task(), current_scope.get(None)
-        return None if task is None or scope is None else AgentRun(task, scope, agent, [identity, _labels(context)])
+        return None if task is None or scope is None else AgentRun(task, scope, agent, [identity, _labels(context)], hint)
 
-    def __init__(self, task: BaseTask, scope: Scope, agent: str, identity: object) -> None:
+    def __init__(self, task: BaseTask, scope: Scope, agent: str, identity: object, hint: object) -> None:
         self._task, self._outer, self.agent = task, scope, agent
         self._label = f"agent:{escape(agent)}"
         self._steps: set[FrameworkStep] = set()
         self._states: dict[int, State] = {}
         facts = {"identity": digest(canonical(identity, False)), "sequential": _is_sequential(scope)}
+        facts |= present(hint=digest(canonical(hint, False)) if hint else None)
         with scope.engine.lock:
             marker = self._claim_marker(facts)
             self._is_new = marker is None
@@ -116,7 +118,9 @@ class AgentRun:
 
     def _claim_marker(self, facts: dict[str, Any]) -> Record | None:
         markers = _unclaimed(self._outer, self._label)
-        same = (it for it in markers if it.metadata["identity"] == facts["identity"])
+        same = [it for it in markers if it.metadata["identity"] == facts["identity"]]
+        if not facts["sequential"]:
+            same.sort(key=lambda it: it.metadata.get("hint") != facts.get("hint"))
         in_order = (it for it in markers if it.metadata["sequential"] and facts["sequential"])
         if (marker := next(itertools.chain(same, in_order), None)) is not None:
             self._outer.names.markers[self._label].remove(marker)

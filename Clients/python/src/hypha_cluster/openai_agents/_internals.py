@@ -6,7 +6,6 @@ They carry behaviour through the wrappers that would otherwise be lost. None of 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from typing import Any
 
 from agents import FunctionTool, Handoff, Model, ModelResponse, ModelSettings, RunContextWrapper
@@ -24,10 +23,6 @@ def handoff_target(handoff: Handoff[Any, Any]) -> Any:
 def sub_agent(tool: FunctionTool) -> Any:
     """None unless `as_tool()` has created it."""
     return tool._agent_instance
-
-
-def custom_error_function(tool: FunctionTool) -> Callable[..., Any] | None:
-    return tool._failure_error_function
 
 
 async def needs_approval(tool: FunctionTool, context: RunContextWrapper[Any], arguments: Any, call_id: str) -> bool:

@@ -24,6 +24,9 @@ from ._tools import parsed
 
 Input = str | list[agents.TResponseInputItem] | RunState[Any]
 
+#: They name a history that the provider stores.
+_HISTORY_OPTIONS = ("previous_response_id", "conversation_id")
+
 
 class Options(RunOptions[Any], total=False):
     retry: Retry | None
@@ -42,14 +45,24 @@ def _arguments(item: ToolApprovalItem) -> Any:
     return call.get("action") or call.get("operation") or call
 
 
+def _identity(input: Input) -> Any:
+    if not isinstance(input, RunState):
+        return input
+    state = input.to_json(context_serializer=lambda _: {})
+    return [state["original_input"], [it["output"] for it in state["model_responses"]]]
+
+
 class _Run:
     """The SDK ends its run at an interruption, so this may consist of several of those."""
 
     @staticmethod
     def begin(agent: agents.Agent[Any], input: Input, options: Options) -> _Run | None:
-        # Other sessions may choose their id later.
-        session = getattr(options.get("session"), "__dict__", {}).get("session_id")
-        run = AgentRun.begin(agent.name, [None if isinstance(input, RunState) else input, session], options.get("context"))
+        session, late_id = options.get("session"), None
+        # Some sessions choose their id at their first use.
+        with contextlib.suppress(AttributeError, ValueError):
+            late_id = None if session is None else session.session_id
+        ids = [getattr(session, "__dict__", {}).get("session_id"), *map(options.get, _HISTORY_OPTIONS)]
+        run = AgentRun.begin(agent.name, [_identity(input), ids], options.get("context"), late_id)
         return None if run is None else _Run(run, agent, options)
 
     def __init__(self, run: AgentRun, agent: agents.Agent[Any], options: Options) -> None:
@@ -113,7 +126,7 @@ class _Run:
                 state.reject(item, rejection_message=rejection_reason(decision))
                 recorder.run.note_denial(item.name or "tool", _arguments(item), recorder.turn, item.agent.name)
         # The state has newer values.
-        for name in ("context", "previous_response_id", "conversation_id"):
+        for name in ("context", *_HISTORY_OPTIONS):
             self._options.pop(name, None)
         return state
 

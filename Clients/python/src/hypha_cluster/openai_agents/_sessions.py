@@ -1,11 +1,8 @@
-"""A session in the cluster, and the recording of other sessions.
-
-A run collects its items in memory, and appends them to the conversation's log as one entry, so turns never interleave. The
-entry has the id of its turn, which a retry and a fork inherit. A later entry with that id replaces the earlier one.
-"""
+"""A session in the cluster, and the recording of other sessions."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import inspect
 import weakref
@@ -16,23 +13,14 @@ from agents import SessionABC, SessionSettings, TResponseInputItem
 
 from .._base_client import random_id
 from .._client import AsyncClient
-from .._durable.arguments import canonical, digest
-from .._durable.scope import current_step, is_replaying
+from .._durable.scope import current_step
 from .._durable.steps import idempotency_key
-from .._frameworks import AgentRun, ConversationLog, Span
+from .._frameworks import AgentRun, Change, History, Span, Turn
 from .._sync import Client
 from .._task import current_task
 from .._values import present, substitute, to_plain
-from ..errors import Cancelled, HyphaError
+from ..errors import Cancelled
 from ._recorder import Recorder, current, resolved
-
-
-def _history(entries: list[dict[str, Any]]) -> list[Any]:
-    items: list[Any] = []
-    for entry in {it.get("turn", index): it for index, it in enumerate(entries)}.values():
-        del items[max(0, len(items) - entry.get("removed", 0)) :]
-        items += entry.get("items", ())
-    return items
 
 
 def _latest(items: list[Any], limit: int | None) -> Any:
@@ -66,10 +54,10 @@ class HyphaSession(SessionABC):
             SessionSettings(**session_settings) if isinstance(session_settings, dict) else session_settings
         )
 
-    def _log(self) -> ConversationLog:
-        return ConversationLog(self.session_id, self._client)
+    def _log(self) -> History:
+        return History(self.session_id, self._client)
 
-    async def _perform(self, name: str, action: Callable[[ConversationLog, str | None], Awaitable[Any]]) -> Any:
+    async def _perform(self, name: str, action: Callable[[History, str | None], Awaitable[Any]]) -> Any:
         """`action` receives the id for its entry."""
         log, is_write = self._log(), name != "get_items"
         if (run := AgentRun.begin("session", [self.session_id, name])) is None:
@@ -90,46 +78,50 @@ class HyphaSession(SessionABC):
         if limit is None and self.session_settings is not None:
             limit = self.session_settings.limit
 
-        async def read(log: ConversationLog, _: str | None) -> Any:
-            return _latest(_history(await log.read()), limit)
+        async def read(log: History, _: str | None) -> Any:
+            return _latest(await log.items(), limit)
 
         return list(await self._perform("get_items", read))
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         if items:
-            await self._perform("add_items", lambda log, id: log.append({"items": to_plain(items)}, id))
+            await self._perform("add_items", lambda log, id: log.change({"items": to_plain(items)}, id))
 
     async def pop_item(self) -> TResponseInputItem | None:
-        async def pop(log: ConversationLog, id: str | None) -> Any:
-            position = await log.append({"removed": 1}, id)
-            return _latest(_history(await log.read(position)), 1)
+        async def pop(log: History, id: str | None) -> Any:
+            position = await log.change({"removed": 1}, id)
+            return _latest(await log.items(position), 1)
 
         return next(iter(await self._perform("pop_item", pop)), None)
 
     async def clear_session(self) -> None:
-        await self._perform("clear_session", lambda log, id: log.replace([], id))
+        await self._perform("clear_session", lambda log, id: log.clear(id))
 
 
 class _Turn:
     """A run's view of a `HyphaSession`: the history at its beginning, and its own changes."""
 
-    def __init__(self, log: ConversationLog, id: str, items: list[Any]) -> None:
-        self._log, self._id, self._items = log, id, items
-        self._inherited = self._kept = len(items)
+    turn: Turn
 
-    @staticmethod
-    async def begin(recorder: Recorder, log: ConversationLog) -> _Turn:
-        async def new_id(_: Span) -> str:
-            return random_id()
-
-        position = await recorder.run.begin_turn(log)
-        return _Turn(log, await recorder.step("internal", "turn_id", new_id), _history(await log.read(position)))
+    async def begin(self, run: AgentRun, history: History) -> _Turn:
+        self.turn, self._items = await Turn.begin(run, history, self._snapshot)
+        self._inherited = self._kept = len(self._items)
+        #: By call id, provisional items. The SDK adds the real ones only after all tools of a response have ended.
+        self._calls: dict[str, list[Any]] = {}
+        return self
 
     def get_items(self, limit: int | None = None) -> Any:
         return _latest(self._items, limit)
 
     def add_items(self, items: list[Any]) -> None:
-        self._items += to_plain(items)
+        self._items += (added := to_plain(items))
+        if outputs := [it for it in added if str(it.get("type")).endswith("_output")]:
+            for output in outputs:
+                self._calls.pop(output.get("call_id"), None)
+            self.turn.draft_soon()
+
+    def draft_call(self, call: dict[str, Any], output: str) -> None:
+        self._calls[call["call_id"]] = [call, {"type": "function_call_output", "call_id": call["call_id"], "output": output}]
 
     def pop_item(self) -> Any:
         item = self._items.pop() if self._items else None
@@ -139,30 +131,27 @@ class _Turn:
     def clear_session(self) -> None:
         self._items, self._kept = [], 0
 
-    def _entry(self) -> dict[str, Any]:
-        return present(turn=self._id, removed=self._inherited - self._kept or None, items=self._items[self._kept :])
+    def change(self) -> Change:
+        return present(removed=self._inherited - self._kept or None, items=self._items[self._kept :])
 
-    async def save(self, recorder: Recorder) -> None:
-        await recorder.step("internal", "save_turn", lambda _: self._log.append(self._entry(), idempotency_key()))
-        await self._log.end_turn()
-
-    async def save_unfinished(self, recorder: Recorder) -> None:
-        """This is no step, because a retry continues before it. It must not hide the run's own error."""
-        if not is_replaying():
-            with contextlib.suppress(HyphaError):
-                await self._log.append(self._entry(), digest(canonical([recorder.run.id, self._entry()], False)))
-                await self._log.end_turn()
+    def _snapshot(self) -> Change:
+        change = self.change()
+        # The SDK adds a call before its approval.
+        latest = {it.get("call_id"): it.get("type") for it in change["items"]}
+        for id, (call, output) in self._calls.items():
+            change["items"] += [output] if latest.get(id) == "function_call" else [call, output]
+        return change
 
 
 @contextlib.asynccontextmanager
 async def saving_sessions(recorder: Recorder) -> AsyncIterator[None]:
     try:
         yield
-        for turn in recorder.sessions.values():
-            await turn.save(recorder)
-    except (Exception, Cancelled):
-        for turn in recorder.sessions.values():
-            await turn.save_unfinished(recorder)
+        for view in recorder.sessions.values():
+            await view.turn.finish(view.change())
+    except (Exception, Cancelled, asyncio.CancelledError):
+        for view in recorder.sessions.values():
+            await view.turn.interrupt()
         raise
 
 
@@ -210,7 +199,7 @@ class RunSession:
         # A subclass may override the methods.
         if recorder is not None and type(session) is HyphaSession:
             if id(session) not in recorder.sessions:
-                recorder.sessions[id(session)] = await _Turn.begin(recorder, session._log())
+                recorder.sessions[id(session)] = await _Turn().begin(recorder.run, session._log())
             return getattr(recorder.sessions[id(session)], name)(*args, **kwargs)
 
         def call(name: str, *args: Any, **kwargs: Any) -> Awaitable[Any]:

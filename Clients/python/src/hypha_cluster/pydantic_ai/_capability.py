@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import itertools
 import uuid
 from collections.abc import AsyncIterable, Sequence
 from typing import Any
@@ -13,19 +12,19 @@ from pydantic_ai import AgentRunResult, AgentStreamEvent, DeferredToolRequests, 
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapModelRequestHandler, WrapRunHandler
 from pydantic_ai.durable_exec import BaseDurabilityCapability, conversation_id_from_run_id
-from pydantic_ai.messages import ModelMessage, ModelResponse
+from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models import Model, ModelRequestContext
 
 from .._durable.retry import Retry
 from .._durable.scope import current_scope, current_step
 from .._durable.waits import sleep
-from .._frameworks import AgentRun, ConversationLog, check_options
+from .._frameworks import AgentRun, History, check_options
 from .._task import current_task
 from .._values import Duration
 from ..errors import Cancelled
 from ._binding import ENGINE, AgentView, Toolset, durable_toolset
 from ._inbox import Inbox
-from ._messages import begin_turn, end_cancelled_turn, end_turn, prompt_text
+from ._messages import MessageTurn, prompt_text, transcript
 from ._steps import Backend, Context, Steps, other_worker_loop, published
 
 _UNNAMED = "agent"
@@ -68,7 +67,6 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         self._stores_conversations = store_conversations
         #: Only the copy for a run in a task has them.
         self._steps: Steps | None = None
-        self._history: Sequence[ModelMessage] = ()
 
     @property
     def in_durable_context(self) -> bool:
@@ -93,7 +91,12 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         return bound.capabilities[-1] if isinstance(bound, CombinedCapability) else bound
 
     def _begin(self, ctx: Context) -> Steps:
-        run = AgentRun.begin(self.name, prompt_text(ctx.prompt), ctx.deps)
+        lines, task, conversation = transcript(ctx.messages), current_task(), self._conversation_id(ctx)
+        # A fork may belong to another conversation. System prompts change with deployments, and often have the time.
+        is_chosen = self._stores_conversations and task is not None and conversation != task.conversation_id
+        history = [it for it in lines if it["role"] != "system"]
+        identity = [prompt_text(ctx.prompt), history, conversation if is_chosen else None]
+        run = AgentRun.begin(self.name, identity, ctx.deps, [it for it in lines if it["role"] == "system"])
         assert run is not None
         inferred = ctx.agent.name if self.name == _UNNAMED and ctx.agent is not None else None
         return Steps(run, inferred or self.name, self._retry)
@@ -129,28 +132,28 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
             return await handler()
         # The run closes a model that it has built from a name, so a step on another loop has to build its own.
         self._register(ctx.model, None if other_worker_loop() else ctx.model_id)
-        if (log := self._conversation(ctx)) is None:
+        if (history := self._conversation(ctx)) is None:
             return await super().wrap_run(ctx, handler=handler)
-        ctx.messages[:] = await begin_turn(self._steps.run, log)
+        stored = MessageTurn(ctx.run_id)
+        ctx.messages[:] = await stored.begin(self._steps.run, history)
+        self._steps.stored = stored
         try:
             result = await super().wrap_run(ctx, handler=handler)
-            await end_turn(self._steps.run, log, result.new_messages())
-        except (Cancelled, asyncio.CancelledError):
-            if current_scope.get().engine.cancellation is not None:
-                own = itertools.dropwhile(lambda it: it.run_id != ctx.run_id, self._history)
-                await end_cancelled_turn(self._steps.run, log, list(own))
+            await stored.finish(result.new_messages())
+        except (Exception, Cancelled, asyncio.CancelledError):
+            await stored.turn.interrupt()
             raise
         return result
 
     async def before_node_run(self, ctx: Context, *, node: Any) -> Any:
-        if self._steps is not None:
+        if self._steps is not None and self._steps.stored is not None:
             # The run appends to another list than the one that `wrap_run` receives.
-            self._history = ctx.messages
+            self._steps.stored.messages = ctx.messages
         if self._steps is not None and AbstractAgent.is_model_request_node(node):
             self._steps.note_denials(node.request, ctx)
         return await super().before_node_run(ctx, node=node)
 
-    def _conversation(self, ctx: Context) -> ConversationLog | None:
+    def _conversation(self, ctx: Context) -> History | None:
         if not self._stores_conversations:
             return None
         if ctx.messages:
@@ -158,8 +161,13 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
                 f"{self.name} has store_conversations=True, so it loads its own history; "
                 "pass conversation_id= instead of message_history= or conversation="
             )
-        is_generated = ctx.conversation_id == conversation_id_from_run_id(ctx.run_id or "")
-        return None if is_generated or not ctx.conversation_id else ConversationLog(ctx.conversation_id)
+        id = self._conversation_id(ctx)
+        return History(id) if id else None
+
+    @staticmethod
+    def _conversation_id(ctx: Context) -> str | None:
+        """None in place of a generated one."""
+        return None if ctx.conversation_id == conversation_id_from_run_id(ctx.run_id or "") else ctx.conversation_id
 
     def _register(self, model: object, name: str | None = None) -> None:
         """Lets a step use the run's model object. The base class would refuse it, or build another from its name."""

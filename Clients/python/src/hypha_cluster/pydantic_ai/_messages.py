@@ -1,59 +1,83 @@
-"""Converts messages for stored conversations and for the recording of prompts.
-
-An entry of a conversation's log has the messages that one run has added.
-"""
+"""Converts messages for stored conversations and for the recording of prompts."""
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
+import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from pydantic_ai import messages as ai
 
 from .._client import AsyncClient
-from .._durable.scope import is_replaying
-from .._frameworks import AgentRun, ConversationLog, Span
+from .._frameworks import TOOL_BEGUN, TOOL_FINISHED, AgentRun, Change, History, Turn
 from .._sync import Client
-from ..errors import HyphaError
 
 
 async def stored_messages(conversation_id: str, client: Client | AsyncClient | None = None) -> list[ai.ModelMessage]:
     """The messages that agents with `store_conversations=True` have stored. In a durable function, call it in a step."""
-    return _messages(await ConversationLog(conversation_id, client).read())
+    return ai.ModelMessagesTypeAdapter.validate_python(await History(conversation_id, client).items())
 
 
-def _messages(entries: list[Any]) -> list[ai.ModelMessage]:
-    return ai.ModelMessagesTypeAdapter.validate_python([message for entry in entries for message in entry])
+def _change(messages: list[ai.ModelMessage]) -> Change:
+    return {"items": ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json")}
 
 
-async def begin_turn(run: AgentRun, log: ConversationLog) -> list[ai.ModelMessage]:
-    """Waits for earlier turns, and returns the history. A replay receives the same messages."""
-    return _messages(await log.read(await run.begin_turn(log)))
+class MessageTurn:
+    """Follows the messages of a run in a stored conversation."""
 
+    turn: Turn
 
-async def _append(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
-    await log.append(ai.ModelMessagesTypeAdapter.dump_python(messages, mode="json"), f"{run.id}/{len(messages)}")
+    def __init__(self, run_id: str | None) -> None:
+        self._run_id = run_id
+        #: The run's own list, with the earlier turns.
+        self.messages: Sequence[ai.ModelMessage] = ()
+        #: By call id, the provisional results of the latest response's tools.
+        self._calls: dict[str, str] = {}
 
+    async def begin(self, run: AgentRun, history: History) -> list[ai.ModelMessage]:
+        self.turn, items = await Turn.begin(run, history, self._snapshot)
+        return ai.ModelMessagesTypeAdapter.validate_python(items)
 
-async def end_turn(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
-    async def save(_: Span) -> None:
-        await _append(run, log, messages)
+    async def finish(self, messages: list[ai.ModelMessage]) -> None:
+        await self.turn.finish(_change(messages))
 
-    await run.step("internal", "save_messages", save)
-    await log.end_turn()
+    async def before_tool(self, call_id: str) -> None:
+        self._calls[call_id] = TOOL_BEGUN
+        await self.turn.draft()
 
+    def after_tool(self, call_id: str, is_deferred: bool) -> None:
+        self._calls[call_id] = TOOL_FINISHED
+        if is_deferred:
+            del self._calls[call_id]
+        self.turn.draft_soon()
 
-async def end_cancelled_turn(run: AgentRun, log: ConversationLog, messages: list[ai.ModelMessage]) -> None:
-    """Lets later turns see the tools that have run. It must not hide the cancellation."""
-    if not messages or is_replaying():
-        return
-    if isinstance(last := messages[-1], ai.ModelRequest) or last.tool_calls:
-        # Pydantic AI then answers the open tool calls in the next run.
-        messages = [*messages[:-1], dataclasses.replace(last, state="interrupted")]
-    with contextlib.suppress(HyphaError):
-        await _append(run, log, messages)
+    def after_response(self) -> None:
+        """Providers may use the same call ids again."""
+        self._calls.clear()
+
+    def _snapshot(self) -> Change:
+        own = list(itertools.dropwhile(lambda it: it.run_id != self._run_id, self.messages))
+        responses = [(index, it) for index, it in enumerate(own) if isinstance(it, ai.ModelResponse)]
+        if not responses:
+            # A provider or a hook may have refused the prompt, and would then refuse every later turn.
+            return _change([])
+        index, response = responses[-1]
+        answered = {getattr(part, "tool_call_id", None) for it in own[index + 1 :] for part in it.parts}
+        parts = [
+            ai.ToolReturnPart(it.tool_name, self._calls[it.tool_call_id], it.tool_call_id, timestamp=response.timestamp)
+            for it in response.tool_calls
+            if it.tool_call_id in self._calls.keys() - answered
+        ]
+        # Pydantic AI answers the other open calls of an interrupted message in the next run.
+        if isinstance(last := own[-1], ai.ModelRequest):
+            own[-1] = dataclasses.replace(last, parts=[*parts, *last.parts], state="interrupted")
+        elif last.state == "suspended":
+            own[-1] = dataclasses.replace(last, state="interrupted")
+        elif last.tool_calls:
+            ids: dict[str, Any] = {"run_id": last.run_id, "conversation_id": last.conversation_id}
+            own.append(ai.ModelRequest(parts, state="interrupted", **ids))
+        return _change(own)
 
 
 def prompt_text(content: str | Sequence[ai.UserContent] | None) -> str:
