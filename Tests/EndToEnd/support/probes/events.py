@@ -543,7 +543,7 @@ def namespaces(t):
     t.read(f"/api/context?{ALL}")
 
 
-@probe("entries of a [conversation](frameworks.md#conversations) in Pydantic AI or the OpenAI Agents SDK", slow=True)
+@probe("entries of a [conversation](frameworks.md#conversations)", slow=True)
 def conversation_entries(t):
     with Client(f"http://{t.node.host}:{t.node.http}") as client:
         log, ids = ConversationLog("c", client), [f"{number:09}.x" for number in range(1, 5_000)]
