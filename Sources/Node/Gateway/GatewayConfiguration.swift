@@ -173,29 +173,33 @@ struct Provider: JSONRecord {
     }
 
     /// Whether the gateway announces the models that this provider lists, and watches its health.
-    var isDiscovered: Bool { discovers ?? (kind != .openai && kind != .anthropic) }
+    var isDiscovered: Bool { discovers ?? isLocalKind }
 
-    /// Local servers have had Chat Completions longest, so requests in other dialects are translated for them by default.
+    var isLocalKind: Bool { kind != .openai && kind != .anthropic }
+
     func speaks(_ dialect: Dialect) -> Bool {
-        (declaredDialects ?? (kind == .anthropic ? [.messages] : kind == .openai ? [.chat, .responses] : [.chat]))
+        (declaredDialects ?? (isLocalKind ? Dialect.allCases : isAnthropic ? [.messages] : [.chat, .responses]))
             .contains(dialect)
     }
+
+    /// Whether the provider may turn out to have only Chat Completions, as older servers do.
+    var mayBeChatOnly: Bool { declaredDialects == nil && !isAnthropic }
 
     var isAnthropic: Bool { kind == .anthropic }
 
     /// OpenAI's reasoning models refuse `max_tokens`, and some other servers ignore its successor.
-    var lengthField: String {
+    var lengthField: LengthField {
         let isOpenAI = [".openai.com", ".azure.com"].contains(where: server.target.host.hasSuffix)
-        return (declaredLengthField ?? (isOpenAI ? .maxCompletionTokens : .maxTokens)).rawValue
+        return declaredLengthField ?? (isOpenAI ? .maxCompletionTokens : .maxTokens)
     }
 
     /// Whether `max_completion_tokens` alone might be ignored, as it is by Ollama.
-    var needsMaxTokens: Bool { (declaredLengthField ?? (kind == .ollama ? .maxTokens : nil)) == .maxTokens }
+    var needsMaxTokens: Bool { (declaredLengthField ?? (isLocalKind ? .maxTokens : nil)) == .maxTokens }
 
-    /// A request to this provider. `features` are the client's headers, which the file's own override.
+    /// The head of a request to this provider. `features` are the client's headers, which the file's own override.
     func request(
-        _ method: String, _ endpoint: String, features: [Name: String] = [:], contentType: String = "",
-        body: [UInt8] = []
+        _ method: String, _ endpoint: String, isBeta: Bool = false, features: [Name: String] = [:],
+        contentType: String = "", bodyBytes: Int = 0
     ) -> [UInt8] {
         var lines = features
         if isAnthropic || endpoint.hasPrefix("/messages") {
@@ -206,8 +210,9 @@ struct Provider: JSONRecord {
             let header = keyHeader?.lowercased() ?? (isAnthropic ? "x-api-key" : "authorization")
             lines[Name(header)] = header == "authorization" ? "Bearer \(key)" : key
         }
-        if method != "GET" { (lines["content-type"], lines["content-length"]) = (contentType, "\(body.count)") }
-        return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines) + body
+        if method != "GET" { (lines["content-type"], lines["content-length"]) = (contentType, "\(bodyBytes)") }
+        let query = isBeta ? query + (query.isEmpty ? "?" : "&") + "beta=true" : query
+        return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines)
     }
 
     /// A provider's error without the gateway's credentials, which some providers repeat, and without other secrets.
@@ -219,14 +224,42 @@ struct Provider: JSONRecord {
         let secrets = settings.filter {
             ["key", "token", "secret", "auth", "sig"].contains(where: $0.0.lowercased().contains)
         }
-        // JSON may have a backslash before each slash.
-        let text = ([key] + secrets.map(\.1)).filter { !$0.isEmpty }.flatMap { [$0, $0.replacing("/", with: "\\/")] }
-            .reduce(bytes) { $0.replacing($1.utf8, with: SecretScrubber.mark.utf8) }
+        // A header's value may begin with a scheme such as `Bearer`, and a parameter may be repeated decoded.
+        var forms: [String] = []
+        for value in [key] + secrets.map(\.1) {
+            guard let secret = value.split(separator: " ").last else { continue }
+            forms.append(String(secret))
+            if let decoded = String(percentEncoded: secret.utf8, isInQuery: false), decoded != secret {
+                forms.append(decoded)
+            }
+        }
+        // JSON has several ways to write a character, and encoding it again leaves one.
+        let plain = (try? JSONValue(bytes))?.encoded() ?? bytes
+        let redacted = forms.reduce(plain) { Self.removing($1, from: $0) }
+        let text = redacted == plain ? bytes : redacted
         guard let json = try? JSONValue(text) else {
             return Array(SecretScrubber.clean(String(decoding: text, as: UTF8.self)).utf8)
         }
         let cleaned = SecretScrubber.clean(json)
         return cleaned == json ? text : cleaned.encoded()
+    }
+
+    /// Removes a secret, and the words that show a part of it, such as `abcd***wxyz`.
+    private static func removing(_ secret: String, from text: [UInt8]) -> [UInt8] {
+        let (mark, bytes) = (SecretScrubber.mark.utf8, Array(secret.utf8))
+        let quoted = String("\(JSONValue.string(secret))".dropFirst().dropLast())
+        // A placeholder such as `x` is removed only as a word.
+        let forms = bytes.count < 6 ? [] : Set([secret, quoted, secret.replacing("/", with: "\\/")])
+        let text = forms.reduce(text) { $0.replacing($1.utf8, with: mark) }
+        var (result, copied) = ([UInt8](), 0)
+        for word in text.split(whereSeparator: { !$0.isInIdentifier }) {
+            let isEnd = bytes.starts(with: word) || bytes.suffix(word.count) == word
+            let isPart = word.count >= 4 && isEnd || word.count >= 8 && word.count < bytes.count && bytes.contains(word)
+            guard isPart || word.elementsEqual(bytes) else { continue }
+            result += text[copied..<word.startIndex] + mark
+            copied = word.endIndex
+        }
+        return result + text[copied...]
     }
 }
 

@@ -39,10 +39,10 @@ final class GatewayListener: ClientHandler {
     private static let requestHeaders =
         ["authorization", "x-api-key", "content-type", "hypha-agent", "hypha-tenant", "hypha-clock"]
         + ModelEndpoint.featureHeaders
-    private static let responseHeaders: [StaticString] = [
-        "content-type", "retry-after", "x-should-retry", "www-authenticate", "x-request-id", "request-id",
-        "hypha-route", "hypha-account",
-        "hypha-gateway", "hypha-attempts",
+    /// The headers of a node's response that the gateway's server writes itself.
+    private static let ownHeaders: Set = [
+        "content-length", "transfer-encoding", "connection", "date", "cache-control", "x-accel-buffering",
+        "x-content-type-options",
     ]
 
     private let loop: EventLoop
@@ -172,8 +172,9 @@ final class GatewayListener: ClientHandler {
             let key = try check(connection, head, bytes)
             var headers = headers(connection, head, bytes)
             if endpoint != nil { headers["content-length"] = "\(body.byteCount)" }
+            let query = endpoint == nil || head.query.isEmpty ? "" : "?" + bytes.text(head.query.range)
             let request = Forwarded(
-                line: "\(endpoint == nil ? "GET" : "POST") \(path)", headers: headers, body: body.array,
+                line: "\(endpoint == nil ? "GET" : "POST") \(path)\(query)", headers: headers, body: body.array,
                 endpoint: endpoint ?? .chat)
             let (source, pool, outbox) = (gateway, pool, outbox)
             let task = Task.detached {
@@ -240,9 +241,7 @@ final class GatewayListener: ClientHandler {
                         try await pool.send(
                             httpHead(line, to: node, headers) + body, to: node, mayResend: false, until: Self.deadline)
                     }
-                    let lines = responseHeaders.compactMap { name in
-                        response.header(name).map { (name: "\(name)", value: $0) }
-                    }
+                    let lines = response.headers.filter { !ownHeaders.contains($0.name) }
                     if response.head.isChunked { return await stream(response, lines, from: node, nodes, output) }
                     last = .response(response.head.status, lines, try await response.body(until: Self.deadline))
                     // A node that has tried the providers says so. Any other 503 is about the node itself.

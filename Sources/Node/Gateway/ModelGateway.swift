@@ -34,6 +34,7 @@ package final class ModelGateway: Sendable {
     let pool: ConnectionPool
     let providers: Providers
     let nodes: NodeList
+    let quirks = Mutex(RouteQuirks())
     private let identity: Mutex<String>
     private let attempts = Atomic(0), failures = Atomic(0)
 

@@ -105,7 +105,8 @@ actor NodeLink {
             guard let provider = gateway.configuration.providers[offer.route.provider] else {
                 throw AttemptFailure(.refused, "this gateway has no such provider")
             }
-            return try ProviderRequest(offer, body: body, for: provider)
+            let quirks = gateway.quirks.withLock { $0.quirks(of: offer.route, now: .now) }
+            return try ProviderRequest(offer, body: body, for: provider, quirks: quirks)
         }
     }
 

@@ -2,6 +2,7 @@ import CLISupport
 import HyphaClient
 import JSON
 import ModelAPI
+import Synchronization
 import Transport
 
 /// One attempt: sends a request to its provider, and turns the response into frames for the node.
@@ -17,6 +18,15 @@ struct ProviderCall {
     private static let patience = Duration.seconds(2)
     /// The statuses with which a provider, or a proxy before it, reports a timeout. The model may have worked until then.
     private static let timeoutStatuses = [408, 504, 524]
+    /// A server may refuse a larger body without reading it, as Go's does for an unknown path.
+    private static let smallBodyBytes = 256 << 10
+    /// The prefixes of the provider's headers that reach the client. Others may describe the operator's account.
+    private static let relayedHeaders = [
+        "x-request-id", "request-id", "x-ratelimit-", "anthropic-ratelimit-", "openai-model", "openai-processing-ms",
+        "openai-version", "x-should-retry",
+    ]
+    /// The headers that a stream has even if it begins with a keep-alive, after which its route may still change.
+    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens"]
 
     private var request: ProviderRequest
     private let gateway: ModelGateway
@@ -87,22 +97,64 @@ struct ProviderCall {
         return [.head(head)] + pieces
     }
 
-    private mutating func open(cap: Int?) async throws -> ResponseReader {
-        let bytes: [UInt8]
-        (bytes, translator) = try request.take(cap: cap)
-        isBillable = true
-        // A request that may have arrived is never sent twice, because only one attempt is reserved.
-        return try await gateway.pool.send(bytes, to: request.provider.server, mayResend: false, until: deadline)
+    /// Sends the request until the provider accepts it, or no `Adaptation` is left. Returns nil if the provider's error
+    /// is the response for the client.
+    private mutating func open(cap: Int?) async throws -> ResponseReader? {
+        var (body, count) = (try request.encode(cap: cap), 1)
+        while true {
+            isBillable = true
+            let response = try await post(body)
+            let status = response.head.status
+            noteHeaders(of: response, cap: cap)
+            if (200..<300).contains(status) {
+                let (found, route) = (request.adaptation.findings, request.offer.route)
+                gateway.quirks.withLock { $0.confirm(found, of: route, now: .now) }
+                translator = request.finish()
+                meter = ResponseMeter(request.target, typicalPromptTokens: request.typicalPromptTokens)
+                return response
+            }
+            isBillable = Self.timeoutStatuses.contains(status)
+            let error = ProviderError(status: status, body: (try? await response.body(until: deadline)) ?? [])
+            try Task.checkCancellation()
+            guard count < Adaptation.maximumRequests, let adapted = try request.adapt(body, to: error, cap: cap) else {
+                unsent = try error.response(to: request, retryAfterMs: Self.retryAfterMs(of: response))
+                head.status = status
+                return nil
+            }
+            (body, count) = (adapted, count + 1)
+        }
+    }
+
+    /// A request that may have been accepted is never sent twice, because only one is reserved.
+    private func post(_ body: [UInt8]) async throws -> ResponseReader {
+        let (head, isSmall) = (request.head(bodyBytes: body.count), body.count <= Self.smallBodyBytes)
+        return try await gateway.pool.send(
+            isSmall ? head + body : head, followedBy: isSmall ? nil : StreamedBody(body, timeout: deadline - .now),
+            to: request.provider.server, mayResend: false, until: deadline)
+    }
+
+    private static func retryAfterMs(of response: ResponseReader) -> Int? {
+        let asked =
+            response.header("retry-after-ms").flatMap { Double($0) }
+            ?? response.header("retry-after").flatMap { Double($0) }.map { $0 * 1_000 }
+        return asked.flatMap { $0.isNaN ? nil : $0.whole(in: 0...60_000) }
+    }
+
+    private mutating func noteHeaders(of response: ResponseReader, cap: Int?) {
+        head.headers = ["Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name]
+        head.headers["Hypha-Dropped"] = request.dropped.header
+        head.headers["Hypha-Max-Tokens"] = (request.loweredLength ?? cap).map { "\($0)" }
+        let relayed = response.headers.filter { name, value in
+            Self.relayedHeaders.contains(where: name.hasPrefix) && name.utf8.count + value.utf8.count <= 256
+                && name.utf8.allSatisfy(\.isInIdentifier) && value.utf8.allSatisfy { (32..<127).contains($0) }
+        }
+        for (name, value) in relayed.prefix(32) { head.headers[Name(name)] = value }
+        head.headers = head.headers.filter { (1...Name.maximumBytes).contains($0.value.utf8.count) }
     }
 
     private mutating func relay(cap: Int?) async throws {
-        let response = try await open(cap: cap)
+        guard let response = try await open(cap: cap) else { return }
         let type = response.header("content-type") ?? "application/json"
-        head.headers = ["Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name]
-        head.headers["x-request-id"] = response.header("x-request-id")
-        head.headers["request-id"] = response.header("request-id")
-        head.headers = head.headers.filter { (1...Name.maximumBytes).contains($0.value.utf8.count) }
-        guard response.head.status == 200 else { return try await relayError(response) }
         if type.hasPrefix("text/event-stream") { return try await relayEvents(response) }
         head.contentType = type.isEmpty || type.utf8.count > 256 ? "application/octet-stream" : type
         guard request.target != .speech || type.contains("json") else {
@@ -136,38 +188,6 @@ struct ProviderCall {
         head.contentType = request.isStream ? GatewayFrame.Head.eventStream.contentType : "application/json"
     }
 
-    /// Throws if another provider may do better. An error in the request itself goes to the client.
-    private mutating func relayError(_ response: ResponseReader) async throws {
-        let status = response.head.status
-        isBillable = Self.timeoutStatuses.contains(status)
-        let body = request.provider.redacting((try? await response.body(until: deadline)) ?? [])
-        let json = try? JSONValue(body)
-        let message =
-            (json?["error"]?["message"] ?? json?["message"] ?? json?["error"])?.plain
-            ?? String(decoding: body.prefix(300), as: UTF8.self)
-        let isOutOfCredit =
-            json?["error"]?["code"] == "insufficient_quota" || message.contains("credit balance is too low")
-        var failure = AttemptFailure(.transient, "it responded with \(status): \(printable(message))", status: status)
-        switch status {
-        case 401, 403:
-            // The message may hold a part of the key.
-            throw AttemptFailure(
-                .refused, "it refuses the gateway's key with \(status); check its key_env", status: status)
-        case _ where isOutOfCredit, ..<400, 402: (failure.kind, failure.status) = (.refused, 402)
-        case 404: failure.kind = .refused
-        case 408, 409, 429, 500...:
-            let asked =
-                response.header("retry-after-ms").flatMap { Double($0) }
-                ?? response.header("retry-after").flatMap { Double($0) }.map { $0 * 1_000 }
-            failure.retryAfterMs = asked.flatMap { $0.isNaN ? nil : $0.whole(in: 0...60_000) }
-        default:
-            let translated = request.offer.endpoint.errorBody(NodeError(.invalidRequest, message), status: status)
-            (head.status, unsent) = (status, request.isTranslated || json == nil ? translated.encoded() : body)
-            return
-        }
-        throw failure
-    }
-
     private mutating func relayEvents(_ response: ResponseReader) async throws {
         let isWanted = request.isStream || translator == nil
         (head.isStream, head.contentType) = (
@@ -196,7 +216,9 @@ struct ProviderCall {
                 await send(takeFrames())
                 quietSince = .now
             } else if isAlive || .now - quietSince > Self.patience {
-                await send([.keepAlive])
+                await send([
+                    .keepAlive(headers: hasBegun ? [:] : head.headers.filter { Self.earlyHeaders.contains($0.key) })
+                ])
                 quietSince = .now
             }
         }

@@ -7,35 +7,44 @@ import Transport
 ///
 /// If the provider speaks the request's dialect, only three things change: the model's name, the length cap of a
 /// request under a budget, and `stream_options.include_usage`, without which a Chat stream has no token counts.
-/// Otherwise the request is translated, with Chat Completions as the intermediate form.
+/// All other bytes are kept. Otherwise the request is translated. If the provider refuses it for a reason that the
+/// gateway can remove, it is adapted and sent again.
 struct ProviderRequest: Sendable {
     /// The limit on JSON values, each of which takes far more memory than its text.
     private static let maximumValues = 1_000_000
-    /// All fields by which some server limits the length, and those by which it multiplies it.
-    private static let lengthFields = ["max_tokens", "max_completion_tokens", "max_output_tokens", "n_predict"]
-    private static let choiceFields = ["n", "best_of", "n_cmpl"]
 
     let offer: GatewayFrame.Offer
     let provider: Provider
-    /// The endpoint at the provider. It differs from the client's if the request is translated.
-    let target: ModelEndpoint
     private(set) var estimate = GatewayFrame.Estimate()
     /// The prompt tokens to count if the provider reports none.
     private(set) var typicalPromptTokens = 0
     private(set) var isStream = false, includesUsage = false
-    /// The client's JSON or multipart body, until `take` has used it.
-    private var json = JSONValue.null, form: [UInt8] = []
-    /// The client's own length limit.
-    private var length: Int?
+    private(set) var adaptation: Adaptation
+    private(set) var dropped = DroppedHints()
+    /// The length limit that was sent, if the provider refuses the one that the gateway had chosen.
+    private(set) var loweredLength: Int?
+    /// The client's body, until the provider has accepted the request.
+    private var body: [UInt8]
+    /// Saves `encode` the work of the initializer. These trees are large, so they are not kept while the provider works.
+    private var parsed: (json: JSONValue, translation: Translation?)?
+    private var length = RequestedLength()
+    private var choices = Adaptation.Choices()
+    private var encoder: (any CompletionEncoder)?
+    /// The endpoint at the provider, unless the provider turns out to lack it.
+    private let preferredTarget: ModelEndpoint
 
+    /// The endpoint at the provider. It differs from the client's if the request is translated.
+    var target: ModelEndpoint { adaptation.quirks.contains(.lacks(preferredTarget)) ? .chat : preferredTarget }
     var isTranslated: Bool { target != offer.endpoint }
 
-    init(_ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider) throws {
-        (self.offer, self.provider, target) = (offer, provider, try Self.target(of: offer.endpoint, at: provider))
+    init(_ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>) throws {
+        (self.offer, self.provider, self.body, adaptation) = (offer, provider, body, Adaptation(quirks: quirks))
+        preferredTarget = try Self.target(of: offer.endpoint, at: provider)
+        var json = JSONValue.null
         let size: PromptSize
         if offer.endpoint.isMultipart {
             let model = try RequestedModel(in: body.span.bytes, offer.endpoint, contentType: offer.contentType)
-            form =
+            self.body =
                 body[..<model.range.lowerBound] + Array(offer.route.model.text.utf8) + body[model.range.upperBound...]
             size = PromptSize(audioBytes: body.count)
             estimate.outputTokens = size.upper
@@ -43,9 +52,13 @@ struct ProviderRequest: Sendable {
             guard body.count < Self.maximumValues || Self.countValues(in: body) <= Self.maximumValues else {
                 throw AttemptFailure(.invalid, "the request has more than \(Self.maximumValues) JSON values")
             }
-            json = try JSONValue(request: body.span.bytes)
+            json = try Self.parse(body)
             size = PromptSize(json)
-            try readLength()
+            length = try RequestedLength(of: json, at: offer.endpoint)
+            (estimate.choices, estimate.needsCap) = (
+                length.choices, offer.endpoint.generatesText && length.limit == nil
+            )
+            estimate.outputTokens = max(length.longest, estimate.needsCap ? provider.maxOutputTokens : 0)
         }
         (estimate.inputTokens, typicalPromptTokens) = (size.upper, size.typical)
         // Speech is priced by the character.
@@ -58,7 +71,14 @@ struct ProviderRequest: Sendable {
                 .invalid, "background: the cost of such a response cannot be counted; use stream instead")
         }
         // A request without a translation is refused before anything is reserved for it.
-        if isTranslated { _ = try translated(length: estimate.outputTokens) }
+        do { parsed = (json, try translation(of: json, length: nil)) } catch _ where target != preferredTarget {
+            // The server may have gained the endpoint.
+            adaptation.quirks.remove(.lacks(preferredTarget))
+        }
+    }
+
+    private static func parse(_ body: [UInt8]) throws(NodeError) -> JSONValue {
+        try VendorJSON.reading(body.span.bytes) { (bytes) throws(NodeError) in try JSONValue(request: bytes) }
     }
 
     private static func target(of endpoint: ModelEndpoint, at provider: Provider) throws(AttemptFailure)
@@ -89,97 +109,90 @@ struct ProviderRequest: Sendable {
         return count
     }
 
-    /// Finds the most output that the request allows. A value that a provider might read in its own way is refused.
-    private mutating func readLength() throws(AttemptFailure) {
-        func number(_ key: String, in range: ClosedRange<Int>) throws(AttemptFailure) -> Int? {
-            guard let value = json[key], value != .null else { return nil }
-            guard let number = value.wholeNumber, range.contains(number) else {
-                throw AttemptFailure(
-                    .invalid, "\(key): expected an integer from \(range.lowerBound) to \(range.upperBound)")
-            }
-            return number
-        }
-        let own: [String] =
-            switch offer.endpoint {
-            case .chat: ["max_tokens", "max_completion_tokens"]
-            case .messages, .completions: ["max_tokens"]
-            case .responses: ["max_output_tokens"]
-            case .countTokens, .embeddings, .speech, .transcriptions, .translations: []
-            }
-        guard !own.isEmpty else { return }
-        var longest = 0
-        for key in Self.lengthFields {
-            guard let number = try number(key, in: 1...100_000_000) else { continue }
-            longest = max(longest, number)
-            if own.contains(key) { length = max(length ?? 0, number) }
-        }
-        // A list of prompts is completed one by one.
-        var choices = offer.endpoint == .completions ? json["prompt"]?.elements?.count { $0.double == nil } ?? 1 : 1
-        var most = 1
-        for key in Self.choiceFields { most = max(most, try number(key, in: 1...128) ?? 1) }
-        choices = max(1, choices) * most
-        guard choices <= GatewayFrame.Estimate.maximumChoices else {
-            throw AttemptFailure(
-                .invalid, "the request asks for more than \(GatewayFrame.Estimate.maximumChoices) completions")
-        }
-        guard length != nil || longest == 0 else {
-            throw AttemptFailure(
-                .invalid,
-                "\(own[0]): required, because \(offer.endpoint.path) does not define the length limit in this request")
-        }
-        (estimate.choices, estimate.needsCap) = (choices, length == nil)
-        estimate.outputTokens = length == nil ? provider.maxOutputTokens : longest
+    private func translation(of json: JSONValue, length: Int?) throws -> Translation? {
+        guard isTranslated else { return nil }
+        return try Translation(
+            json, of: offer, to: target, at: provider, length: length ?? estimate.outputTokens,
+            omitting: adaptation.omittedHints)
     }
 
-    private func translated(length: Int?) throws -> JSONValue {
-        let chat =
-            switch offer.endpoint {
-            case .responses: try ResponsesToChat.request(json, isForMessages: target == .messages)
-            case .messages: try MessagesToChat.request(json)
-            default: json
-            }
-        guard target == .messages else { return chat.setting([provider.lengthField: length.map { .number($0) }]) }
-        return try ChatToMessages.request(
-            chat, model: offer.route.model.text, maxTokens: length ?? provider.maxOutputTokens)
+    // MARK: - Sending
+
+    /// The head of the HTTP request.
+    func head(bodyBytes: Int) -> [UInt8] {
+        let otherVendor = target.isAnthropic ? "openai-" : "anthropic-"
+        let features = offer.headers.filter { name, _ in
+            !(isTranslated ? ["openai-", "anthropic-"] : [otherVendor]).contains(where: name.text.hasPrefix)
+        }
+        return provider.request(
+            "POST", target.rawValue, isBeta: offer.isBeta && !isTranslated, features: features,
+            contentType: target.isMultipart ? offer.contentType : "application/json", bodyBytes: bodyBytes)
     }
 
-    /// Returns the HTTP request, and a translator for its response if one is needed. It releases the body, because a
-    /// response can take minutes.
-    mutating func take(cap: Int?) throws -> (request: [UInt8], translator: ResponseTranslator?) {
-        defer { (json, form) = (.null, []) }
-        guard !target.isMultipart else {
-            return (provider.request("POST", target.rawValue, contentType: offer.contentType, body: form), nil)
+    /// Returns the body for the provider, with all adaptations so far.
+    mutating func encode(cap: Int?) throws -> [UInt8] {
+        guard !target.isMultipart else { return body }
+        let wanted = cap ?? translatedLength ?? 0
+        loweredLength = adaptation.highestLength.flatMap { $0 < wanted ? $0 : nil }
+        let cap = loweredLength ?? cap
+        var (json, translated) = try parsed.take() ?? (Self.parse(body), nil)
+        // A budget for thinking depends on the length.
+        if translated == nil || cap != nil && target == .messages {
+            translated = try translation(of: json, length: cap)
         }
-        var body = isTranslated ? try translated(length: length ?? cap) : json
-        if !isTranslated, let cap {
-            let field =
-                target == .chat ? provider.lengthField : target == .responses ? "max_output_tokens" : "max_tokens"
-            body = body.setting([field: .number(cap)])
-        }
-        if target == .chat, provider.needsMaxTokens, let length, body["max_tokens"]?.wholeNumber == nil {
-            body = body.setting(["max_tokens": .number(length)])
-        }
-        body = body.setting(["model": .name(offer.route.model)])
-        if isStream, target == .chat || target == .completions {
-            let options = body["stream_options"].flatMap { $0 == .null ? nil : $0 } ?? [:]
-            body = body.setting(["stream_options": options.setting(["include_usage": true])])
-        }
-        let features = offer.headers.filter {
-            !isTranslated && $0.key.text.hasPrefix("anthropic") == target.isAnthropic
-        }
-        let request = provider.request(
-            "POST", target.rawValue, features: features, contentType: "application/json", body: body.encoded())
-        guard isTranslated else { return (request, nil) }
-        let encoder: any CompletionEncoder =
-            switch offer.endpoint {
-            case .responses: ResponsesEncoder(request: json)
-            case .messages: MessagesEncoder()
-            default: ChatEncoder(includesUsage: includesUsage)
-            }
-        let decoder: any CompletionDecoder = target == .messages ? MessagesDecoder() : ChatDecoder()
-        return (
-            request,
-            ResponseTranslator(from: decoder, to: encoder, createdSeconds: Int(WallClock.milliseconds() / 1_000))
+        (json, encoder, dropped) = (
+            translated?.body ?? json, translated?.encoder, translated?.dropped ?? DroppedHints()
         )
+        choices = Adaptation.Choices(hints: translated?.hints ?? [])
+        if provider.mayBeChatOnly, target == .responses || target == .messages { choices.assumedEndpoint = target }
+        var changes = lengthChanges(to: json, cap: cap)
+        changes["model"] = .name(offer.route.model)
+        if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
+            !adaptation.quirks.contains(.refusesStreamOptions)
+        {
+            let options = json["stream_options"].flatMap { $0 == .null ? nil : $0 } ?? [:]
+            changes["stream_options"] = options.setting(["include_usage": nil, "include_usage": true])
+            choices.addsStreamOptions = true
+        }
+        let history = target == .responses ? "input" : "messages"
+        if !adaptation.repairs.isEmpty, let messages = json[history]?.elements {
+            let repaired = adaptation.repairs.reduce(messages) { $1.apply(to: $0) }
+            if repaired != messages { changes[history] = .array(repaired) }
+        }
+        guard isTranslated else { return try VendorJSON.setting(changes, in: body) }
+        return changes.sorted { $0.key < $1.key }.reduce(json) { $0.setting([$1.key: $1.value]) }.encoded()
+    }
+
+    private var translatedLength: Int? {
+        isTranslated ? length.limit ?? (target == .messages ? estimate.outputTokens : nil) : nil
+    }
+
+    private mutating func lengthChanges(to json: JSONValue, cap: Int?) -> [String: JSONValue] {
+        let chatField = target == .chat ? adaptation.lengthField ?? provider.lengthField : nil
+        let lacksMaxTokens = target == .chat && provider.needsMaxTokens && json["max_tokens"] ?? .null == .null
+        choices.length = cap ?? translatedLength
+        guard let chosen = choices.length ?? (lacksMaxTokens ? length.limit : nil) else { return [:] }
+        if !provider.needsMaxTokens { choices.lengthField = chatField }
+        return RequestedLength.capping(json, at: chosen, with: chatField?.rawValue ?? target.lengthField)
+    }
+
+    /// Returns another body to try after the provider has refused `refused`; nil if no change can help.
+    mutating func adapt(_ refused: [UInt8], to error: ProviderError, cap: Int?) throws -> [UInt8]? {
+        let refusedTarget = target
+        for _ in 0..<Adaptation.maximumRequests {
+            guard adaptation.revise(choices, after: error) else { break }
+            let adapted = try encode(cap: cap)
+            if adapted != refused || target != refusedTarget { return adapted }
+        }
+        return nil
+    }
+
+    /// Releases the body, because a response can take minutes. Returns a translator for the response if it needs one.
+    mutating func finish() -> ResponseTranslator? {
+        body = []
+        let decoder: any CompletionDecoder = target == .messages ? MessagesDecoder() : ChatDecoder()
+        return encoder.take().map {
+            ResponseTranslator(from: decoder, to: $0, createdSeconds: Int(WallClock.milliseconds() / 1_000))
+        }
     }
 }

@@ -108,8 +108,8 @@ def test_a_request_in_the_providers_dialect_passes_unchanged(three, pair):
 
 @pytest.mark.parametrize("body, text", [
     ('{"model":"m","model":"one/other"}', "duplicate"), ('{"model":"m","Model":"x"}', "lower case"), ("[]", "object"),
-    ('{"model":"m","max_tokens":"9"}', "max_tokens"), ('{"model":"m","max_tokens":-1}', "max_tokens"),
-    ('{"model":"m","n":1e300}', "n: expected"), ('{"model":"m","n_predict":5}', "max_tokens: required"), ('{"model":"m","background":true}', "background"),
+    ('{"model":"m","max_tokens":"9_0"}', "max_tokens"), ('{"model":"m","max_tokens":-4294000000}', "max_tokens"),
+    ('{"model":"m","n":1e300}', "n: expected"), (r'{"model":"m","max_to\u212aen\u017f":5}', "lower case"), ('{"model":"m","background":true}', "background"),
 ])
 def test_a_request_that_a_provider_could_read_differently_is_refused(three, pair, body, text):
     response = requests.post(three[0].url + "/v1/chat/completions", data=body, headers={"Content-Type": "application/json"}, timeout=20)

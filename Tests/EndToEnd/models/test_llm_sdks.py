@@ -121,7 +121,7 @@ def test_a_messages_request_reaches_a_chat_provider_whole(three, kinds):
     [request] = kinds["gpt"].seen
     check_request(request)
     system, document, call, result, image = request.body["messages"]
-    assert system["content"][0]["prompt_cache_breakpoint"] and document["content"][0]["file"]["file_data"].endswith(PDF)
+    assert system["content"] == "Rules" and document["content"][0]["file"]["file_data"].endswith(PDF)
     assert call["tool_calls"][0]["function"]["arguments"] == '{"a":1}' and result["content"] == "seen" and PNG in json.dumps(image)
     assert (request.body["reasoning_effort"], request.body["max_tokens"]) == ("high", 9_000)
     assert request.body["response_format"]["json_schema"]["schema"] == SCHEMA
@@ -163,28 +163,31 @@ def test_unusual_chat_responses_are_translated_or_refused(three, kinds):
 
 
 @pytest.mark.parametrize("path, model, body, name", [
-    ("/v1/chat/completions", "claude", {"n": 2}, "n: the number 2"), ("/v1/chat/completions", "claude", {"logit_bias": {"1": 1}}, "logit_bias"),
+    ("/v1/chat/completions", "claude", {"n": 2}, "n: the number 2"), ("/v1/chat/completions", "claude", {"functions": [{"name": "f"}]}, "functions"),
     ("/v1/chat/completions", "claude", {"response_format": {"type": "json_object"}}, "response_format.type"),
     ("/v1/chat/completions", "claude", {"messages": [{"role": "user", "content": [{"type": "input_audio"}]}]}, "messages[0].content[0].type"),
-    ("/v1/chat/completions", "claude", {"messages": [{"role": "user", "content": "x", "novel": 1}]}, "messages[0].novel"),
+    ("/v1/chat/completions", "claude", {"messages": [{"role": "user", "content": "x", "audio": {"id": "a"}}]}, "messages[0].audio"),
     ("/v1/responses", "local", {"input": "x", "previous_response_id": "r"}, "previous_response_id"),
     ("/v1/responses", "claude", {"input": "x", "tools": [{"type": "web_search"}]}, "tools[0].type"),
     ("/v1/messages", "gpt", {"messages": HELLO, "max_tokens": 9, "tools": [{"type": "bash_20250124", "name": "bash"}]}, "tools[0].type"),
     ("/v1/messages", "gpt", {"messages": [*HELLO, {"role": "assistant", "content": "{"}], "max_tokens": 9}, "final assistant message"),
+    ("/v1/responses", "local", {"input": "x", "tools": [{"type": "function", "name": "f"}, {"type": "file_search"}]}, "tools[1].type"),
+    ("/v1/responses", "local", {"input": [{"role": "user", "content": [{"type": "input_file", "file_id": "f"}]}]}, "file_id"),
+    ("/v1/messages", "gpt", {"messages": HELLO, "max_tokens": 9, "mcp_servers": [{"name": "s"}]}, "mcp_servers"),
     ("/v1/embeddings", "claude", {"input": "x"}, "/v1/embeddings"),
 ])
-def test_a_field_without_a_translation_is_refused_by_name(three, kinds, path, model, body, name):
+def test_content_without_a_translation_is_refused_by_name(three, kinds, path, model, body, name):
     response = post(three[0], body | {"model": model}, path)
     assert response.status_code == 400 and name in response.json()["error"]["message"] and not kinds[model].seen
 
 
 def test_a_provider_without_a_translation_is_skipped(three, kinds):
-    assert post(three[0], {"model": "either", "seed": 1}).ok and kinds["gpt"].seen[0].body["seed"] == 1 and not kinds["claude"].seen
+    assert post(three[0], {"model": "either", "n": 2}).ok and kinds["gpt"].seen[0].body["n"] == 2 and not kinds["claude"].seen
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("client", CLIENTS)
 def test_a_client_works_with_llama_cpp(three, gateways, llama, client):
     """It uses Chat Completions, because llama.cpp's own Responses and Messages endpoints ignore a schema for the output."""
-    gateways(three, providers={"local": {"kind": "llama.cpp", "url": llama}}, models={})
+    gateways(three, providers={"local": {"kind": "llama.cpp", "url": llama, "dialects": ["chat"]}}, models={})
     run_client(three[2], client, "smol", SMALL_MODEL="1")

@@ -43,3 +43,10 @@ package struct StreamedBody: Sendable {
         }
     }
 }
+
+extension StreamedBody {
+    /// A body that is in memory.
+    package init(_ bytes: [UInt8], timeout: Duration) {
+        self.init(size: bytes.count, timeout: timeout, read: { Array(bytes[$0...].prefix(256 << 10)) }, onProgress: nil)
+    }
+}

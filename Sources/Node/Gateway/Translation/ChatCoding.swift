@@ -9,7 +9,9 @@ struct ChatDecoder: CompletionDecoder {
     private var current = Current.none
     /// The chunks of parallel tool calls may interleave, and blocks may not. So everything after the start of the first
     /// call, except its own arguments, waits for the end.
-    private var calls: [(index: Int, id: String, name: String, arguments: String)] = []
+    private var calls: [(id: String, name: String, arguments: String)] = []
+    /// For each of the provider's indexes, its latest position in `calls`.
+    private var positions: [Int: Int] = [:]
     private var laterText = ""
 
     mutating func decode(_ value: JSONValue, into completion: inout Completion) throws(AttemptFailure) -> [Completion
@@ -38,7 +40,9 @@ struct ChatDecoder: CompletionDecoder {
             case let type: throw Self.untranslatable("a part of the type \(type?.prefix(64) ?? "null")")
             }
         }
-        for key in ["images", "audio", "function_call"] where ![nil, .null, []].contains(message[key]) {
+        // llama-cpp-python repeats a tool call in the older field.
+        let older = message["tool_calls"]?.elements?.isEmpty == false ? [] : ["function_call"]
+        for key in ["images", "audio"] + older where ![nil, .null, []].contains(message[key]) {
             throw Self.untranslatable(key)
         }
         deltas += add(message["refusal"]?.string, to: .refusal, .refusal(""))
@@ -71,12 +75,13 @@ struct ChatDecoder: CompletionDecoder {
         let arguments = call["function"]?["arguments"].flatMap { $0 == .null ? nil : $0.plain } ?? ""
         let more: [Completion.Delta] = arguments.isEmpty ? [] : [.append(arguments)]
         // Some servers give all calls the same index, so a new id with a name begins a call, too.
-        if let at = calls.lastIndex(where: { $0.index == index }), id.isEmpty || name.isEmpty || id == calls[at].id {
+        if let at = positions[index], id.isEmpty || name.isEmpty || id == calls[at].id {
             if at == 0 { return more }
             calls[at].arguments += arguments
             return []
         }
-        calls.append((index, id.isEmpty ? "call_\(responseID)_\(index)" : id, name, arguments))
+        positions[index] = calls.count
+        calls.append((id.isEmpty ? "call_\(responseID)_\(index)" : id, name, arguments))
         current = .toolCall
         return calls.count == 1 ? [.begin(.toolCall(id: calls[0].id, name: name, arguments: ""))] + more : []
     }

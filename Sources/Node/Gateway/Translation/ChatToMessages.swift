@@ -12,18 +12,22 @@ enum ChatToMessages {
     private static let thinkingBudgets = ["minimal": 1_024, "low": 1_024, "medium": 2_048, "high": 4_096]
 
     /// `maxTokens` is the length limit, which this API requires.
-    static func request(_ body: JSONValue, model: String, maxTokens: Int) throws -> JSONValue {
-        try Fields.read(body, at: "") { chat in
+    static func request(_ body: JSONValue, model: String, maxTokens: Int, _ log: Fields.Log) throws -> JSONValue {
+        try Fields.read(body, log) { chat in
             chat.skip("model", "max_tokens", "max_completion_tokens", "stream_options")
+            try chat.refuse(
+                "functions", "audio", "web_search_options", "moderation", "documents", "data_sources", "grammar",
+                "json_schema",
+                "guided_json", "guided_regex", "guided_choice", "guided_grammar", "structured_outputs")
             try chat.expect("n", 1)
-            try chat.expect("frequency_penalty", 0)
-            try chat.expect("presence_penalty", 0)
+            chat.drop("frequency_penalty", unless: 0)
+            chat.drop("presence_penalty", unless: 0)
             try chat.expect("logprobs", false)
-            try chat.expect("store", false)
-            try chat.expect("metadata", [:])
+            chat.drop("store", unless: false)
+            chat.drop("metadata", unless: [:])
             try chat.expect("modalities", ["text"])
-            try chat.expect("service_tier", "auto", "default")
-            try chat.expect("verbosity", "medium")
+            chat.drop("service_tier", unless: "auto", "default")
+            chat.drop("verbosity", unless: "medium")
             var (system, messages) = ([JSONValue](), [(role: String, content: [JSONValue])]())
             for (role, content) in try chat.list("messages", message) where !content.isEmpty {
                 if role == "system" {
@@ -43,7 +47,7 @@ enum ChatToMessages {
             // A cache key requests prefix caching, for which this API has a mark on the whole request.
             let cacheKey = chat.take("prompt_cache_key")
             return .members([
-                "model": .string(model), "max_tokens": .number(maxTokens), "system": .unlessEmpty(system),
+                "max_tokens": .number(maxTokens), "system": .unlessEmpty(system),
                 "messages": .array(messages.map { ["role": .string($0.role), "content": .array($0.content)] }),
                 "tools": .unlessEmpty(tools), "tool_choice": try toolChoice(&chat, hasTools: !tools.isEmpty),
                 "thinking": thinking, "output_config": output == [:] ? nil : output,
@@ -58,6 +62,7 @@ enum ChatToMessages {
     // MARK: - Messages
 
     private static func message(_ message: inout Fields) throws -> (role: String, content: [JSONValue]) {
+        try message.refuse("audio", "images")
         var role = try message.requiredText("role")
         var content = try message.list("content", string: JSONValue.textPart, block).filter { $0["text"] != "" }
         if let name = try message.text("name"), role != "tool" { content.insert(.textPart(.string("\(name):")), at: 0) }
@@ -75,10 +80,12 @@ enum ChatToMessages {
         case "assistant":
             // The API accepts earlier reasoning only with its signature, which `thinking_blocks` has.
             message.skip("reasoning_content", "reasoning", "parsed")
-            try message.expect("annotations", [])
+            message.drop("annotations", unless: [])
+            let calls = try message.list("tool_calls", toolUse)
+            if calls.isEmpty { try message.refuse("function_call") }
             if let refusal = message.take("refusal") { content.append(.textPart(refusal)) }
             content =
-                (message.take("thinking_blocks")?.elements ?? []) + content + (try message.list("tool_calls", toolUse))
+                (message.take("thinking_blocks")?.elements ?? []) + content + calls
         default: throw message.unsupported("role", .string(role))
         }
         if let mark = message.take("cache_control"), let last = content.popLast() {
@@ -94,7 +101,7 @@ enum ChatToMessages {
         case "refusal": block = .textPart(.string(try part.requiredText("refusal")))
         case "image_url":
             block = try part.requiredObject("image_url") { image in
-                try image.expect("detail", "auto", "high")
+                image.drop("detail", unless: "auto", "high")
                 return ["type": "image", "source": source(try image.requiredText("url"))]
             }
         case "file":
@@ -196,7 +203,8 @@ enum ChatToMessages {
         }
         // The budget must be at least 1,024 tokens, and less than the length limit.
         guard maxTokens > 1_024 else {
-            throw AttemptFailure(.unsupported, "reasoning_effort needs a length limit above 1,024 tokens for \(model)")
+            chat.noteDropped("reasoning_effort")
+            return (given, nil)
         }
         let budget = max(1_024, min(thinkingBudgets[effort] ?? 16_384, maxTokens * 3 / 4))
         return (given ?? ["type": "enabled", "budget_tokens": .number(budget)], nil)

@@ -15,6 +15,26 @@ struct Completion {
         case redactedReasoning(String)
         case toolCall(id: String, name: String, arguments: String)
 
+        /// The parts that deltas extend.
+        fileprivate var content: (text: String, signature: String) {
+            get {
+                switch self {
+                case .text(let text), .refusal(let text), .toolCall(_, _, let text): (text, "")
+                case .reasoning(let text, let signature): (text, signature)
+                case .redactedReasoning: ("", "")
+                }
+            }
+            set {
+                switch self {
+                case .text: self = .text(newValue.text)
+                case .refusal: self = .refusal(newValue.text)
+                case .reasoning: self = .reasoning(newValue.text, signature: newValue.signature)
+                case .toolCall(let id, let name, _): self = .toolCall(id: id, name: name, arguments: newValue.text)
+                case .redactedReasoning: break
+                }
+            }
+        }
+
         /// The block as Anthropic's API has it, if it is reasoning that can be sent back there.
         var thinkingBlock: JSONValue? {
             switch self {
@@ -46,23 +66,12 @@ struct Completion {
 
     mutating func apply(_ delta: Delta) {
         if case .begin(let block) = delta { return blocks.append(block) }
-        // The block is taken out, so that appending does not copy its text.
-        guard let block = blocks.popLast() else { return }
-        func extended(_ text: consuming String, _ more: String) -> String {
-            text += more
-            return text
-        }
-        switch (consume block, delta) {
-        case (.text(let text), .append(let more)): blocks.append(.text(extended(text, more)))
-        case (.refusal(let text), .append(let more)): blocks.append(.refusal(extended(text, more)))
-        case (.reasoning(let text, let signature), .append(let more)):
-            blocks.append(.reasoning(extended(text, more), signature: signature))
-        case (.reasoning(let text, let signature), .signature(let more)):
-            blocks.append(.reasoning(text, signature: signature + more))
-        case (.toolCall(let id, let name, let arguments), .append(let more)):
-            blocks.append(.toolCall(id: id, name: name, arguments: extended(arguments, more)))
-        case (let block, _): blocks.append(block)
-        }
+        guard let last = blocks.indices.last else { return }
+        // The text is taken out of its block, so that appending does not copy it.
+        var content = exchange(&blocks[last].content, with: ("", ""))
+        if case .append(let more) = delta { content.text += more }
+        if case .signature(let more) = delta { content.signature += more }
+        blocks[last].content = content
     }
 }
 
@@ -76,7 +85,7 @@ protocol CompletionDecoder {
 }
 
 /// Writes a completion in the client's dialect.
-protocol CompletionEncoder {
+protocol CompletionEncoder: Sendable {
     mutating func start(_ completion: Completion) -> [UInt8]
     /// The events for a delta that has just been applied.
     mutating func encode(_ delta: Completion.Delta, _ completion: Completion) -> [UInt8]

@@ -2,23 +2,49 @@ import HyphaClient
 import JSON
 import ModelAPI
 
-/// Reads a JSON object for translation, and refuses every field that was not read.
+/// Reads a JSON object for translation, and drops every field that was not read.
 ///
-/// All request translators read through this type, so a field that a vendor adds later is refused by name instead of
-/// being dropped. A null is the same as a missing field.
+/// All request translators read through this type, so a field that a vendor adds later is named to the client. New
+/// content comes as a new `type`, which the translators refuse. A null is the same as a missing field.
 struct Fields {
-    private var rest: [(key: String, value: JSONValue)] = []
-    private let path: String
+    /// Collects the dropped hints from all objects of a request.
+    final class Log {
+        var dropped = DroppedHints()
+    }
 
-    /// Calls `body` with the fields of `value`, whose position in the request is `path`.
+    private var rest: [(key: String, value: JSONValue)] = []
+    /// The object's position in the request, such as `tools[2]`, and the prefix for its hints, such as `tools[].`.
+    private let path: String, prefix: String
+    private let log: Log
+
+    /// Calls `body` with the fields of `value`.
     static func read<Result>(
-        _ value: JSONValue, at path: String, _ body: (inout Fields) throws -> Result
+        _ value: JSONValue, at path: String = "", prefix: String = "", _ log: Log,
+        _ body: (inout Fields) throws -> Result
     ) throws -> Result {
         guard case .object(let all) = value else { throw AttemptFailure(.invalid, "\(path): expected an object") }
-        var fields = Fields(rest: all.filter { $0.value != .null }, path: path)
+        var fields = Fields(rest: all.filter { $0.value != .null }, path: path, prefix: prefix, log: log)
         let result = try body(&fields)
-        if let unread = fields.rest.first { throw fields.unsupported(unread.key) }
+        for unread in fields.rest { fields.noteDropped(unread.key) }
         return result
+    }
+
+    func noteDropped(_ key: String) { log.dropped.add(prefix + key) }
+
+    /// Drops the whole object, and names it by its type.
+    mutating func dropWhole(type: String) {
+        rest = []
+        noteDropped(type)
+    }
+
+    /// Drops a hint. It is not named if it has one of these values, which match the provider's behaviour.
+    mutating func drop(_ key: String, unless values: JSONValue...) {
+        if let value = take(key), !values.contains(where: value.means) { noteDropped(key) }
+    }
+
+    /// Refuses fields that hold content, unless they are empty.
+    mutating func refuse(_ keys: String...) throws {
+        for key in keys where take(key) ?? [] != [] { throw unsupported(key) }
     }
 
     private func location(_ key: String) -> String { path.isEmpty ? key : "\(path).\(key)" }
@@ -47,7 +73,7 @@ struct Fields {
 
     /// Reads a nested object; nil if it is missing.
     mutating func object<Result>(_ key: String, _ body: (inout Fields) throws -> Result) throws -> Result? {
-        try take(key).map { try Self.read($0, at: location(key), body) }
+        try take(key).map { try Self.read($0, at: location(key), prefix: "\(prefix)\(key).", log, body) }
     }
 
     mutating func requiredObject<Result>(_ key: String, _ body: (inout Fields) throws -> Result) throws -> Result {
@@ -65,7 +91,8 @@ struct Fields {
         guard let elements = value.elements ?? (value.string == nil ? nil : string.map { [$0(value)] }) else {
             throw AttemptFailure(.invalid, "\(location(key)): expected an array")
         }
-        return try elements.enumerated().map { try Self.read($1, at: "\(location(key))[\($0)]", body) }
+        let (path, prefix) = (location(key), "\(prefix)\(key)[].")
+        return try elements.enumerated().map { try Self.read($1, at: "\(path)[\($0)]", prefix: prefix, log, body) }
     }
 
     /// Accepts a field only with one of these values, which match the provider's default behaviour.

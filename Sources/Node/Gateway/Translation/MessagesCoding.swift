@@ -110,7 +110,7 @@ struct MessagesEncoder: CompletionEncoder {
             // Arguments that are not JSON reach the client as they are, and fail its validation.
             let parsed = arguments.isEmpty ? [:] : try? JSONValue(Array(arguments.utf8))
             return [
-                "type": "tool_use", "id": .string(id), "name": .string(name),
+                "type": "tool_use", "id": .string(ToolIDs.escaped(id)), "name": .string(name),
                 "input": parsed ?? ["invalid_json": .string(arguments)],
             ]
         }

@@ -4,19 +4,22 @@ import ModelAPI
 
 /// Translates a request of Anthropic's Messages API into one of OpenAI's Chat Completions API.
 enum MessagesToChat {
-    /// The result has no model and no length limit.
-    static func request(_ body: JSONValue) throws -> JSONValue {
-        try Fields.read(body, at: "") { request in
-            // Providers of this API cache the prefixes of prompts by default, as a mark on the whole request asks.
-            request.skip("model", "max_tokens", "cache_control")
-            try request.expect("service_tier", "auto", "standard_only")
-            let system = try request.list("system", string: JSONValue.textPart, part)
+    /// The result has no model and no length limit, and each content is a list of parts.
+    static func request(_ body: JSONValue, _ log: Fields.Log) throws -> JSONValue {
+        try Fields.read(body, log) { request in
+            request.skip("model", "max_tokens")
+            request.drop("service_tier", unless: "auto", "standard_only")
+            try request.refuse("mcp_servers", "container", "thread", "resumption", "compaction")
+            let system = try request.list("system", string: JSONValue.textPart, Self.parts).flatMap(\.self)
             let messages = try request.list("messages", message).flatMap(\.self)
             guard messages.last?["role"] != "assistant" else {
                 throw AttemptFailure(
                     .unsupported, "messages: this provider's API cannot continue a final assistant message")
             }
             let choice = try request.object("tool_choice", toolChoice)
+            var hosted = HostedTools()
+            let tools = try request.list("tools") { try tool(&$0, &hosted) }.compactMap(\.self)
+            try hosted.check(functions: tools, choice: choice?.choice)
             let thinking = try request.object("thinking", effort) ?? nil
             let output = try request.object("output_config") {
                 (effort: $0.take("effort"), format: try $0.object("format", format))
@@ -24,29 +27,25 @@ enum MessagesToChat {
             let olderFormat = try request.object("output_format", format)
             return .members([
                 "messages": .array(
-                    (system.isEmpty ? [] : [["role": "system", "content": content(system)]]) + messages),
-                "tools": .unlessEmpty(try request.list("tools", tool)), "tool_choice": choice?.choice,
-                "parallel_tool_calls": choice?.isSerial == true ? false : nil,
+                    (system.isEmpty ? [] : [["role": "system", "content": .array(system)]]) + messages),
+                "tools": .unlessEmpty(tools), "tool_choice": tools.isEmpty ? nil : choice?.choice,
+                "parallel_tool_calls": choice?.isSerial == true && !tools.isEmpty ? false : nil,
                 "reasoning_effort": output?.effort ?? thinking, "response_format": output?.format ?? olderFormat,
                 "temperature": request.take("temperature"), "top_p": request.take("top_p"),
                 "top_k": request.take("top_k"),
                 "stop": request.take("stop_sequences"), "stream": request.take("stream"),
-                "user": try request.object("metadata") { $0.take("user_id") } ?? nil,
+                "user": try request.object("metadata", user) ?? nil,
             ])
         }
-    }
-
-    /// A single text becomes a string, which every server accepts.
-    static func content(_ parts: [JSONValue]) -> JSONValue {
-        guard let first = parts.first else { return "" }
-        return parts.count == 1 && first == .textPart(first["text"] ?? .null) ? first["text"] ?? "" : .array(parts)
     }
 
     /// The messages for a tool's result. Only a user's message can hold images and files, so they follow in one.
     static func toolResult(_ parts: [JSONValue], of id: String) -> (message: JSONValue, attachments: [JSONValue]) {
         let (texts, others) = (parts.filter { $0["type"] == "text" }, parts.filter { $0["type"] != "text" })
-        let message: JSONValue = ["role": "tool", "tool_call_id": .string(id), "content": content(texts)]
-        return (message, others.isEmpty ? [] : [.textPart(.string("Attached to the result of \(id):"))] + others)
+        let message: JSONValue = ["role": "tool", "tool_call_id": .string(id), "content": .array(texts)]
+        return (
+            message, others.isEmpty ? [] : [.textPart(.string("Attached to the result of \(id.prefix(64)):"))] + others
+        )
     }
 
     // MARK: - Messages
@@ -57,49 +56,49 @@ enum MessagesToChat {
         _ = try message.list("content", string: JSONValue.textPart) { block in
             switch try block.requiredText("type") {
             case "tool_use":
-                block.skip("cache_control")
-                try block.expect("caller", ["type": "direct"])
+                block.drop("caller", unless: ["type": "direct"])
                 let arguments = String(decoding: (block.take("input") ?? [:]).encoded(), as: UTF8.self)
                 let function: JSONValue = [
                     "name": .string(try block.requiredText("name")), "arguments": .string(arguments),
                 ]
-                calls.append(["id": .string(try block.requiredText("id")), "type": "function", "function": function])
+                let id = ToolIDs.unescaped(try block.requiredText("id"))
+                calls.append(["id": .string(id), "type": "function", "function": function])
             case "tool_result":
-                var content = try block.list("content", string: JSONValue.textPart, part)
+                var content = try block.list("content", string: JSONValue.textPart, Self.parts).flatMap(\.self)
                 if block.take("is_error") == true { content.insert(.textPart("The tool failed:"), at: 0) }
-                if let mark = breakpoint(&block), let last = content.popLast() {
-                    content.append(last.setting(["prompt_cache_breakpoint": mark]))
-                }
-                let (result, attachments) = toolResult(content, of: try block.requiredText("tool_use_id"))
+                let (result, attachments) = toolResult(
+                    content, of: ToolIDs.unescaped(try block.requiredText("tool_use_id")))
                 results.append(result)
                 parts += attachments
             case "thinking":
                 // Signed reasoning comes from a model of Anthropic, and is of use only to that model.
                 let (text, signature) = (try block.requiredText("thinking"), try block.text("signature") ?? "")
-                if signature.isEmpty { reasoning += text }
-            case "redacted_thinking": block.skip("data")
-            case let type: parts.append(try part(&block, type: type))
+                if signature.isEmpty { reasoning += text } else { block.dropWhole(type: "thinking") }
+            case "redacted_thinking": block.dropWhole(type: "redacted_thinking")
+            case let type: parts += try self.parts(&block, type: type)
             }
         }
         guard !parts.isEmpty || !calls.isEmpty || results.isEmpty else { return results }
         let translated = JSONValue.members([
-            "role": .string(role), "content": parts.isEmpty && !calls.isEmpty ? nil : content(parts),
+            "role": .string(role), "content": .array(parts),
             "tool_calls": .unlessEmpty(calls), "reasoning_content": reasoning.isEmpty ? nil : .string(reasoning),
         ])
         return results + [translated]
     }
 
-    private static func part(_ block: inout Fields) throws -> JSONValue {
-        try part(&block, type: block.requiredText("type"))
+    private static func parts(_ block: inout Fields) throws -> [JSONValue] {
+        try parts(&block, type: block.requiredText("type"))
     }
 
-    private static func part(_ block: inout Fields, type: String) throws -> JSONValue {
+    private static func parts(_ block: inout Fields, type: String) throws -> [JSONValue] {
         let part: JSONValue
         switch type {
         case "text":
             block.skip("parsed_output")
-            try block.expect("citations", [])
+            block.drop("citations", unless: [])
             part = .textPart(.string(try block.requiredText("text")))
+        // Deferred tools are all loaded from the start.
+        case "tool_reference": part = .textPart(.string("Tool: \(try block.requiredText("tool_name"))"))
         case "image":
             let url = try block.requiredObject("source") { source in
                 switch try source.requiredText("type") {
@@ -125,13 +124,10 @@ enum MessagesToChat {
                 case let type: throw source.unsupported("type", .string(type))
                 }
             }
+            if let context = try block.text("context") { return [.textPart(.string(context)), part] }
         default: throw block.unsupported("type", .string(type))
         }
-        return part.setting(["prompt_cache_breakpoint": breakpoint(&block)])
-    }
-
-    private static func breakpoint(_ block: inout Fields) -> JSONValue? {
-        block.take("cache_control").map { _ in ["mode": "explicit"] }
+        return [part]
     }
 
     private static func dataURL(_ source: inout Fields) throws -> JSONValue {
@@ -140,16 +136,26 @@ enum MessagesToChat {
 
     // MARK: - Options
 
-    private static func tool(_ tool: inout Fields) throws -> JSONValue {
-        // Tools are part of the prefix that is cached by default, and their arguments are always streamed.
-        tool.skip("cache_control", "eager_input_streaming")
-        try tool.expect("type", "custom")
-        try tool.expect("defer_loading", false)
-        let function = JSONValue.members([
-            "name": .string(try tool.requiredText("name")), "description": tool.take("description"),
-            "parameters": tool.take("input_schema"), "strict": tool.take("strict"),
-        ])
-        return ["type": "function", "function": function]
+    private static func tool(_ tool: inout Fields, _ hosted: inout HostedTools) throws -> JSONValue? {
+        if let type = try tool.text("type"), type != "custom" {
+            try hosted.drop(&tool, type: type)
+            return nil
+        }
+        // Arguments are always streamed.
+        tool.skip("eager_input_streaming")
+        tool.drop("defer_loading", unless: false)
+        let about = [try tool.text("description"), tool.take("input_examples").map { "Examples: \($0)" }]
+        return .function(
+            try tool.requiredText("name"), about: about.compactMap(\.self), parameters: tool.take("input_schema"),
+            isStrict: tool.take("strict") == true)
+    }
+
+    /// OpenAI allows 64 characters, and Claude Code sends more.
+    private static func user(_ metadata: inout Fields) throws -> JSONValue? {
+        guard let id = try metadata.text("user_id") else { return nil }
+        if id.utf8.count <= 64 { return .string(id) }
+        metadata.noteDropped("user_id")
+        return nil
     }
 
     private static func toolChoice(_ choice: inout Fields) throws -> (choice: JSONValue, isSerial: Bool) {
@@ -165,14 +171,16 @@ enum MessagesToChat {
     }
 
     private static func effort(_ thinking: inout Fields) throws -> JSONValue? {
-        try thinking.expect("display", "summarized")
+        thinking.drop("display", unless: "summarized")
         switch try thinking.requiredText("type") {
-        case "disabled": return nil
-        case "adaptive": return "medium"
+        // Without an effort the model decides, and a model that cannot reason accepts the request.
+        case "disabled", "adaptive": return nil
         case "enabled":
             let budget = thinking.take("budget_tokens")?.wholeNumber ?? 0
             return budget >= 4_096 ? "high" : budget >= 2_048 ? "medium" : "low"
-        case let type: throw thinking.unsupported("type", .string(type))
+        default:
+            thinking.noteDropped("type")
+            return nil
         }
     }
 

@@ -6,9 +6,11 @@ import ModelAPI
 struct ResponsesEncoder: CompletionEncoder {
     /// The request's settings, which a response repeats.
     private let settings: JSONValue
+    private let tools: [String: ResponsesTools.Origin]
     private var sequence = 0
 
-    init(request: JSONValue) {
+    init(request: JSONValue, tools: [String: ResponsesTools.Origin]) {
+        self.tools = tools
         func given(_ key: String, else standard: JSONValue = .null) -> JSONValue {
             request[key].flatMap { $0 == .null ? nil : $0 } ?? standard
         }
@@ -36,7 +38,7 @@ struct ResponsesEncoder: CompletionEncoder {
     ) -> [UInt8] {
         let index = completion.blocks.count - 1
         var place: [(key: String, value: JSONValue)] = [
-            ("item_id", Self.itemID(index, completion)), ("output_index", .number(index)),
+            ("item_id", itemID(index, completion)), ("output_index", .number(index)),
         ]
         if let indexKey { place.append((indexKey, 0)) }
         return event(name, JSONValue.object(place).setting(fields))
@@ -49,10 +51,10 @@ struct ResponsesEncoder: CompletionEncoder {
 
     mutating func encode(_ delta: Completion.Delta, _ completion: Completion) -> [UInt8] {
         guard let block = completion.blocks.last else { return [] }
-        let (index, stream) = (completion.blocks.count - 1, Self.stream(of: block))
+        let (index, stream) = (completion.blocks.count - 1, self.stream(of: block))
         switch delta {
         case .begin:
-            var item = Self.item(index, completion).setting(["status": "in_progress"])
+            var item = self.item(index, completion).setting(["status": "in_progress"])
             if let part = stream?.part { item = item.setting([part.listKey: []]) }
             var events = event("output_item.added", ["output_index": .number(index), "item": item])
             if let part = stream?.part {
@@ -73,7 +75,7 @@ struct ResponsesEncoder: CompletionEncoder {
         guard let block = completion.blocks.last else { return [] }
         let index = completion.blocks.count - 1
         var events: [UInt8] = []
-        if let stream = Self.stream(of: block) {
+        if let stream = self.stream(of: block) {
             events += event(
                 "\(stream.name).done", in: completion, indexKey: stream.part?.indexKey,
                 [stream.textKey: .string(stream.text), "logprobs": stream.name == "output_text" ? [] : nil])
@@ -82,8 +84,12 @@ struct ResponsesEncoder: CompletionEncoder {
                     "\(part.name).done", in: completion, indexKey: part.indexKey, ["part": Self.part(block)])
             }
         }
-        return events
-            + event("output_item.done", ["output_index": .number(index), "item": Self.item(index, completion)])
+        let item = item(index, completion)
+        if let input = item["input"] {
+            events += event("custom_tool_call_input.delta", in: completion, ["delta": input])
+            events += event("custom_tool_call_input.done", in: completion, ["input": input])
+        }
+        return events + event("output_item.done", ["output_index": .number(index), "item": item])
     }
 
     mutating func finish(_ completion: Completion) -> [UInt8] {
@@ -104,7 +110,7 @@ struct ResponsesEncoder: CompletionEncoder {
             "created_at": .number(completion.createdSeconds),
             "model": .string(completion.model), "status": cut == nil ? "completed" : "incomplete", "error": .null,
             "incomplete_details": cut.map { ["reason": $0] } ?? .null,
-            "output": .array(completion.blocks.indices.map { Self.item($0, completion) }),
+            "output": .array(completion.blocks.indices.map { self.item($0, completion) }),
             "usage": [
                 "input_tokens": .number(usage.promptTokens), "output_tokens": .number(usage.completionTokens),
                 "total_tokens": .number(usage.total),
@@ -124,7 +130,7 @@ struct ResponsesEncoder: CompletionEncoder {
         var part: (name: String, listKey: String, indexKey: String)? = ("content_part", "content", "content_index")
     }
 
-    private static func stream(of block: Completion.Block) -> Stream? {
+    private func stream(of block: Completion.Block) -> Stream? {
         switch block {
         case .text(let text): Stream(name: "output_text", textKey: "text", text: text)
         case .refusal(let text): Stream(name: "refusal", textKey: "refusal", text: text)
@@ -132,6 +138,8 @@ struct ResponsesEncoder: CompletionEncoder {
             Stream(
                 name: "reasoning_summary_text", textKey: "text", text: text,
                 part: ("reasoning_summary_part", "summary", "summary_index"))
+        // The input of other tools is known only when the arguments are complete.
+        case .toolCall(_, let name, _) where origin(name).kind != .function: nil
         case .toolCall(_, _, let arguments):
             Stream(name: "function_call_arguments", textKey: "arguments", text: arguments, part: nil)
         case .redactedReasoning: nil
@@ -147,19 +155,19 @@ struct ResponsesEncoder: CompletionEncoder {
         }
     }
 
-    private static func itemID(_ index: Int, _ completion: Completion) -> JSONValue {
+    private func itemID(_ index: Int, _ completion: Completion) -> JSONValue {
         let prefix =
             switch completion.blocks[index] {
             case .text, .refusal: "msg"
             case .reasoning, .redactedReasoning: "rs"
-            case .toolCall: "fc"
+            case .toolCall(_, let name, _): [.custom: "ctc", .search: "tsc"][origin(name).kind] ?? "fc"
             }
         return .string("\(prefix)_\(completion.id)_\(index)")
     }
 
-    private static func item(_ index: Int, _ completion: Completion) -> JSONValue {
+    private func item(_ index: Int, _ completion: Completion) -> JSONValue {
         let (block, id) = (completion.blocks[index], itemID(index, completion))
-        let parts = JSONValue.array(part(block).map { [$0] } ?? [])
+        let parts = JSONValue.array(Self.part(block).map { [$0] } ?? [])
         switch block {
         case .text, .refusal:
             return ["id": id, "type": "message", "role": "assistant", "status": "completed", "content": parts]
@@ -167,11 +175,22 @@ struct ResponsesEncoder: CompletionEncoder {
             let sealed = block.thinkingBlock.map { JSONValue.string(ResponsesToChat.thinkingPrefix + "\($0)") }
             return .members(["id": id, "type": "reasoning", "summary": parts, "encrypted_content": sealed])
         case .toolCall(let callID, let name, let arguments):
-            return [
-                "id": id, "type": "function_call", "status": "completed", "call_id": .string(callID),
-                "name": .string(name),
-                "arguments": .string(arguments),
-            ]
+            return call(to: origin(name), arguments).setting([
+                "id": id, "status": "completed", "call_id": .string(callID),
+            ])
+        }
+    }
+
+    private func origin(_ name: String) -> ResponsesTools.Origin { tools[name] ?? ResponsesTools.Origin(name: name) }
+
+    private func call(to tool: ResponsesTools.Origin, _ arguments: String) -> JSONValue {
+        let named = JSONValue.members(["name": .string(tool.name), "namespace": tool.namespace.map { .string($0) }])
+        var parsed: JSONValue? { try? JSONValue(Array(arguments.utf8)) }
+        return switch tool.kind {
+        case .function: named.setting(["type": "function_call", "arguments": .string(arguments)])
+        case .custom:
+            named.setting(["type": "custom_tool_call", "input": .string(parsed?["input"]?.string ?? arguments)])
+        case .search: ["type": "tool_search_call", "execution": "client", "arguments": parsed ?? [:]]
         }
     }
 }

@@ -29,7 +29,8 @@ package enum GatewayFrame: Sendable {
     /// The heartbeat, with the state of each provider by name.
     case status([Name: ProviderStatus])
     case estimate(Estimate)
-    case keepAlive
+    /// The headers are for the client if this frame begins its response.
+    case keepAlive(headers: [Name: String])
     case head(Head)
     case data([UInt8])
     case end(Ending)
@@ -50,7 +51,7 @@ package enum GatewayFrame: Sendable {
             case .announce(let announcement): (6, announcement.encoded())
             case .status(let providers): (7, ProviderStatus.byName.encoded(providers))
             case .estimate(let estimate): (8, estimate.encoded())
-            case .keepAlive: (9, [])
+            case .keepAlive(let headers): (9, headers.isEmpty ? [] : JSONType.map(of: .shortText).encoded(headers))
             case .head(let head): (10, head.encoded())
             case .data(let bytes): (11, bytes)
             case .end(let ending): (12, ending.encoded())
@@ -86,7 +87,7 @@ package enum GatewayFrame: Sendable {
         case 6: self = .announce(try read(.record))
         case 7: self = .status(try read(ProviderStatus.byName))
         case 8: self = .estimate(try read(.record))
-        case 9: self = .keepAlive
+        case 9: self = .keepAlive(headers: payload.isEmpty ? [:] : try read(.map(of: .shortText)))
         case 10: self = .head(try read(.record))
         case 11: self = .data(payload)
         case 12: self = .end(try read(.record))
@@ -104,12 +105,14 @@ extension GatewayFrame {
         package var contentType = ""
         /// The client's values for `ModelEndpoint.featureHeaders`.
         package var headers: [Name: String] = [:]
+        /// Whether the request has the query `beta=true` of Anthropic's clients.
+        package var isBeta = false
         /// The total size of the `body` frames that follow.
         package var bodyBytes = 0
 
         package static let fields: [JSONField<Self>] = [
             .required("endpoint", \.endpoint, .choice), .inline(\.route), .field("type", \.contentType, .text),
-            .field("headers", \.headers, .map(of: .text)),
+            .field("headers", \.headers, .map(of: .text)), .flag("beta", \.isBeta),
             .required("bytes", \.bodyBytes, .integer(0...ModelEndpoint.maximumBodyBytes)),
         ]
 

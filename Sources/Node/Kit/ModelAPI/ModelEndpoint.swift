@@ -16,8 +16,10 @@ package enum ModelEndpoint: String, CaseIterable, Sendable {
     package static let maximumBodyBytes = 32 << 20
     /// The path of the model list, which nodes answer themselves.
     package static let listPath = "/v1/models"
-    /// The request headers that select features of a provider's API. All others are dropped.
-    package static let featureHeaders = ["anthropic-version", "anthropic-beta", "openai-beta"]
+    /// The request headers that select features of a provider's API, or name the client's program. All others are dropped.
+    package static let featureHeaders = [
+        "anthropic-version", "anthropic-beta", "openai-beta", "user-agent", "http-referer", "x-title",
+    ]
 
     package var path: String { "/v1" + rawValue }
 

@@ -21,7 +21,10 @@ package struct ModelKey: Equatable, Sendable {
     /// Whether the key has none of these forms, such as the `sk-…` that an SDK requires.
     package private(set) var isPlaceholder = false
 
-    /// Parses the value of `Authorization` or, if that is nil, of `X-API-Key`. Without either the key is empty.
+    private static let tokenPrefixes = ["hyt_", "hyo_", "eyJ"]
+
+    /// Parses the value of `Authorization` or of `X-API-Key`. Without either the key is empty. Anthropic's clients may
+    /// send both, so a placeholder in one of them is ignored.
     package init(authorization: String?, apiKey: String?) throws(NodeError) {
         func refusal(_ message: String) -> NodeError { NodeError(.unauthenticated, message) }
         var text = apiKey ?? ""
@@ -31,12 +34,14 @@ package struct ModelKey: Equatable, Sendable {
                 throw refusal("Authorization: expected Bearer and an API key")
             }
             text = words.count == 2 ? String(words[1]) : ""
-            guard apiKey ?? text == text else {
+            let own = [text, apiKey ?? ""].filter { (Self.tokenPrefixes + ["hypha:"]).contains(where: $0.hasPrefix) }
+            text = own.first ?? (text.isEmpty ? apiKey ?? "" : text)
+            guard own.first == own.last else {
                 throw refusal("Authorization and X-API-Key have different keys; send only one of them")
             }
         }
         guard !text.isEmpty else { return }
-        if ["hyt_", "hyo_", "eyJ"].contains(where: text.hasPrefix) {
+        if Self.tokenPrefixes.contains(where: text.hasPrefix) {
             let halves = text.split(separator: "+", maxSplits: 1).map { String($0) }
             token = halves[0]
             guard halves.count == 2 else { return }

@@ -2,7 +2,7 @@ import JSON
 
 /// The model that a request body names. Finding it builds no tree, so a node can route a large request quickly.
 package struct RequestedModel: Sendable {
-    /// The limit on top-level fields and on the parts of a form.
+    /// The limit on the parts of a form.
     private static let maximumFields = 256
 
     package static let nameBytes = 1...256
@@ -13,7 +13,9 @@ package struct RequestedModel: Sendable {
 
     /// - Throws: 400 if the body is malformed, or if a provider could read another model from it than this type does.
     package init(in body: RawSpan, _ endpoint: ModelEndpoint, contentType: String) throws(NodeError) {
-        let found = try endpoint.isMultipart ? Self.inForm(body, contentType: contentType) : Self.inJSON(body)
+        let found =
+            try endpoint.isMultipart
+            ? Self.inForm(body, contentType: contentType) : VendorJSON.reading(body, Self.inJSON)
         guard let (text, range) = found, Self.nameBytes.contains(text.utf8.count),
             !text.utf8.contains(where: { $0 < 32 })
         else { throw .invalid(field: "model", "required, a name of at most 256 bytes; GET /v1/models lists them") }
@@ -21,28 +23,13 @@ package struct RequestedModel: Sendable {
     }
 
     private static func inJSON(_ body: RawSpan) throws(NodeError) -> (String, Range<Int>)? {
-        var fields: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
-        do throws(JSONError) {
-            var scanner = JSONScanner(body)
-            guard try scanner.peek(body) == .object else { throw JSONError(offset: 0, reason: "expected an object") }
-            try scanner.enterObject(body)
-            while let key = try scanner.nextKey(body) {
-                guard fields.count < maximumFields, key.range.count <= 256 else {
-                    throw JSONError(offset: scanner.at, reason: "too many fields, or too long a field name")
-                }
-                fields.append((key, try scanner.value(body)))
-            }
-            try scanner.finish(body)
-            try JSONText.checkDistinct(fields, body)
-        } catch {
-            throw .invalid(error, in: body)
-        }
         var found: (String, Range<Int>)?
-        for (key, value) in fields {
-            let name = JSONText.text(key, body)
-            // Go's decoder, which Ollama uses, matches field names without regard to case.
-            guard name.utf8.allSatisfy({ $0 < 128 && !(65...90).contains($0) }) else {
-                throw .invalid(field: name.shown, "field names must be in lower case")
+        for (name, value) in try VendorJSON.fields(of: body) {
+            // Go's decoder, which Ollama uses, matches field names without regard to case, also outside ASCII.
+            if name.utf8.contains(where: { $0 >= 128 || (65...90).contains($0) }),
+                VendorJSON.guardedFields.contains(name.uppercased().lowercased())
+            {
+                throw .invalid(field: name.shown, "this field's name must be in lower case")
             }
             if name == "model", value.kind == .string, value.range.count <= 2_048 {
                 found = (JSONText.text(value, body), value.range)

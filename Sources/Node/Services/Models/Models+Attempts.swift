@@ -47,9 +47,11 @@ extension Models {
             }
             var blocked: Set<[Name]> = []
             do throws(CallError) { try admit(number, &blocked, &tx) } catch { fail(id, error, &tx) }
-        case (.keepAlive, .running):
+        case (.keepAlive(let headers), .running):
             guard calls[id]?.head?.isStream ?? true else { return }
-            beginStream(id, .eventStream, &tx)
+            var head = GatewayFrame.Head.eventStream
+            head.headers = headers
+            beginStream(id, head, &tx)
             tx.clients.relay(id, chunk: Array(": keep-alive\n\n".utf8))
         case (.head(let head), .running):
             update(id) { ($0.head, $0.response) = (head, []) }

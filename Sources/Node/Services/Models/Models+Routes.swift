@@ -40,19 +40,15 @@ extension Models {
     // MARK: - Calls
 
     private struct CallHeaders: JSONRecord {
-        var version: String?, beta: String?, openAIBeta: String?, contentType = ""
+        var features: [Name: String] = [:], contentType = "", isBeta = false
 
-        private static let about = "Passed on to a provider of the same dialect."
-        static let fields: [JSONField<Self>] = [
-            .field("anthropic-version", \.version, .optional(.shortText), about).inHeader,
-            .field("anthropic-beta", \.beta, .optional(.shortText), about).inHeader,
-            .field("openai-beta", \.openAIBeta, .optional(.shortText), about).inHeader,
-            .field("Content-Type", \.contentType, .text, "The type of the body.").inHeader,
-        ]
-
-        var features: [Name: String] {
-            ["anthropic-version": version, "anthropic-beta": beta, "openai-beta": openAIBeta].compactMapValues(\.self)
-        }
+        static let fields: [JSONField<Self>] =
+            ModelEndpoint.featureHeaders.map { name in
+                .field(name, \.features[Name(name)], .optional(.text), "Passed on to the provider.").inHeader
+            } + [
+                .field("Content-Type", \.contentType, .text, "The type of the body.").inHeader,
+                .field("beta", \.isBeta, .bool, "Passed on to a provider of the same dialect.").inQuery,
+            ]
     }
 
     /// The part of a request body that the node reads.
@@ -106,6 +102,7 @@ extension Models {
             guard let id = tx.call.request else { throw NodeError(.notImplemented, "model calls need HTTP") }
             var offer = GatewayFrame.Offer()
             (offer.endpoint, offer.contentType, offer.headers) = (endpoint, input.contentType, input.features)
+            offer.isBeta = input.isBeta
             try models.begin(id, offer, model: model, body: body, &tx)
             return .sent
         }.with {

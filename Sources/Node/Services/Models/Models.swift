@@ -114,7 +114,7 @@ package struct Models: Service {
                 }
                 try tx.clients.endDefaultSubscription(of: session)
                 // The gateway learns from this that the node has accepted it.
-                send(.keepAlive, 0, to: session, &tx)
+                send(.keepAlive(headers: [:]), 0, to: session, &tx)
             }
             pool.announce(announcement, by: session, now: tx.now)
             tx.wake(Self.listKey)

@@ -1,0 +1,67 @@
+import CLISupport
+import HyphaClient
+import JSON
+import ModelAPI
+
+/// The most output that a request allows, in the reading of the most generous server.
+///
+/// Servers have length fields of their own, read numbers from strings, and take 0 or -1 for "no limit". A request
+/// counts as limited only if it has its dialect's field, and no length field that lifts the limit.
+struct RequestedLength: Sendable {
+    private static let highest = 100_000_000
+
+    /// The limit for each choice; nil if some server would see none.
+    private(set) var limit: Int?
+    /// The highest number in any length field.
+    private(set) var longest = 0
+    private(set) var choices = 1
+
+    init() {}
+
+    init(of request: JSONValue, at endpoint: ModelEndpoint) throws(AttemptFailure) {
+        guard endpoint.generatesText else { return }
+        let own = endpoint == .chat ? ["max_tokens", "max_completion_tokens"] : [endpoint.lengthField]
+        var (hasOwn, isLifted) = (false, false)
+        let fields = VendorJSON.lengthFields.map { ($0, request[$0]) }
+        for (key, value) in fields + [("options.num_predict", request["options"]?["num_predict"])] {
+            guard let number = try Self.number(value, key) else { continue }
+            (longest, hasOwn, isLifted) = (max(longest, number), hasOwn || own.contains(key), isLifted || number == 0)
+        }
+        limit = hasOwn && !isLifted ? longest : nil
+        for key in VendorJSON.choiceFields { choices = max(choices, try Self.number(request[key], key) ?? 1) }
+        // A list of prompts is completed one by one.
+        if endpoint == .completions { choices *= max(1, request["prompt"]?.elements?.count { $0.double == nil } ?? 1) }
+        guard choices <= GatewayFrame.Estimate.maximumChoices else {
+            throw AttemptFailure(
+                .invalid, "n: expected at most \(GatewayFrame.Estimate.maximumChoices) completions in one request")
+        }
+    }
+
+    private static func number(_ value: JSONValue?, _ key: String) throws(AttemptFailure) -> Int? {
+        guard let value, value != .null else { return nil }
+        // A server with 32-bit integers may read a very low number as a high one.
+        guard let number = value.double ?? value.string.flatMap({ Int($0) }).map({ Double($0) }),
+            number >= -Double(highest)
+        else { throw AttemptFailure(.invalid, "\(key): expected an integer, found \(value.phrase)") }
+        return number < 1 ? 0 : number.rounded(.up).whole(in: 1...highest)
+    }
+
+    /// The fields that make every server stop at `cap`. `field` is the one to add if it is missing.
+    static func capping(_ request: JSONValue, at cap: Int, with field: String) -> [String: JSONValue] {
+        func lowered(_ value: JSONValue?) -> JSONValue {
+            .number((try? number(value, "")).flatMap { $0 > 0 ? min($0, cap) : nil } ?? cap)
+        }
+        var changes: [String: JSONValue] = [:]
+        for key in VendorJSON.lengthFields where key == field || request[key] ?? .null != .null {
+            changes[key] = lowered(request[key])
+        }
+        if let options = request["options"], let value = options["num_predict"] {
+            changes["options"] = options.setting(["num_predict": nil, "num_predict": lowered(value)])
+        }
+        return changes
+    }
+}
+
+extension ModelEndpoint {
+    var lengthField: String { self == .responses ? "max_output_tokens" : "max_tokens" }
+}

@@ -1,0 +1,249 @@
+"""The gateway is never worse than no gateway: it finds a server's dialects, and adds nothing that makes a call fail."""
+
+import json
+import re
+
+import openai.types.responses
+import pytest
+import requests
+from pydantic import TypeAdapter
+
+from support.cluster import poll
+from support.gateways import HELLO, anthropic_provider, chat, events, post, put, spent
+from support.provider import Handler, Reply, chunk, completion, messages
+from support.provider import chat as chat_response
+
+CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
+BODIES = {RESPONSES: {"input": "x"}, MESSAGES: {"messages": HELLO, "max_tokens": 9}}
+SCHEMA = {"type": "object", "properties": {"command": {"type": "string"}}}
+UNKNOWN_PATHS = {
+    "ollama": (404, b"404 page not found", {"Content-Type": "text/plain"}),
+    "llama.cpp": (404, {"error": {"message": "File Not Found", "type": "not_found_error", "code": 404}}, {}),
+    "vllm": (404, {"detail": "Not Found"}, {}),
+    "openai": (405, b"", {}),
+}
+
+
+def refusal(text: str, status: int = 400):
+    return status, {"error": {"message": text}}, {}
+
+
+def paths(provider) -> list[str]:
+    found, provider.seen = [request.path for request in provider.seen], []
+    return found
+
+
+def dropped(response) -> set[str]:
+    assert response.ok, response.text
+    return set(response.headers["Hypha-Dropped"].split(", "))
+
+
+@pytest.fixture
+def served(three, gateways, providers):
+    """One server under the name of each kind, and as `chat` with only that dialect."""
+    provider = providers()
+    settings = {kind: {"kind": kind, "url": provider.url} for kind in UNKNOWN_PATHS}
+    settings |= {"claude": anthropic_provider(provider), "chat": {"kind": "vllm", "url": provider.url, "dialects": ["chat"]}}
+    models = {name: f"{name}/big" for name in settings} | {"either": ["claude/big", "openai/big"]}
+    return gateways(three, providers=settings, models=models), provider
+
+
+def test_dialects_are_found_by_real_calls(served):
+    gateway, provider = served
+    for kind, unknown in UNKNOWN_PATHS.items():
+        for path in [RESPONSES] if kind == "openai" else BODIES:
+            body = BODIES[path] | {"model": kind}
+            provider.default, provider.plan = "ok", [refusal("model 'big' not found", 404)]
+            assert post(gateway, body, path).status_code == 404 and post(gateway, body, path).ok and paths(provider) == [path, path]
+            provider.default = lambda request: "ok" if request.path == CHAT else unknown
+            for stream in (True, False):
+                assert "said" in post(gateway, body | {"stream": stream}, path, "hypha:finder").text
+            assert paths(provider) == [path, CHAT, CHAT]
+    stored = {"model": "openai", "input": "x", "previous_response_id": "r"}
+    assert "previous_response_id" in post(gateway, stored, RESPONSES).json()["error"]["message"]
+    provider.default = "ok"
+    assert post(gateway, stored, RESPONSES).ok
+
+
+@pytest.mark.soak
+def test_an_upgraded_server_is_noticed(served):
+    gateway, provider = served
+    provider.plan = [UNKNOWN_PATHS["ollama"]]
+    poll(lambda: post(gateway, {"model": "ollama", "input": "x"}, RESPONSES).ok and paths(provider) == [RESPONSES], 30, "calls pass through")
+
+
+def test_a_server_may_refuse_a_path_without_reading_the_body(served):
+    class Impatient(Handler):
+        def do_POST(self):
+            super().do_POST() if self.path == CHAT else self.send_whole(404, b"404 page not found", {"Connection": "close"})
+            self.close_connection = True
+
+        def do_GET(self):
+            self.send_whole(200, {"data": [{"id": "big"}]}, {"Connection": "close"})
+
+    gateway, provider = served
+    provider.server.RequestHandlerClass, provider.default = Impatient, (200, completion(), {"Connection": "close"})
+    # These calls use up the connections that were opened earlier.
+    assert all(post(gateway, {"model": "ollama"}).ok for _ in range(8))
+    assert post(gateway, {"model": "ollama", "input": "x" * (12 << 20)}, RESPONSES).json()["object"] == "response"
+
+
+def test_bytes_query_and_headers_pass_through(served):
+    gateway, provider = served
+    provider.default = (200, completion(), {"anthropic-ratelimit-tokens-remaining": "7", "Set-Cookie": "a", "openai-organization": "o"})
+    body = rb' { "topK" : 1.0, "model": "%s", "max_tokens": 9, "system": "\u00e9\/ \ud83d\ude00 \\ud83d \ud83d" } '
+    headers = {"anthropic-beta": "b," * 900 + "b", "user-agent": "claude-cli/2"}
+    keys = {"Authorization": "Bearer hypha:ada", "X-API-Key": "sk-ant-own"}
+    response = requests.post(f"{gateway.url}{MESSAGES}?beta=true", data=body % b"ollama", headers=headers | keys, timeout=20)
+    assert response.ok, response.text
+    [request] = provider.seen
+    assert (request.path, request.body) == (MESSAGES + "?beta=true", body % b"big")
+    assert headers.items() <= request.headers.items() and not {"authorization", "x-api-key"} & set(request.headers)
+    assert response.headers["anthropic-ratelimit-tokens-remaining"] == "7" and response.headers["x-content-type-options"] == "nosniff"
+    assert not any(name in response.headers for name in ("set-cookie", "openai-organization", "hypha-dropped"))
+
+
+def test_a_servers_own_length_fields_pass_and_are_capped(three, served):
+    _, provider = served
+    put(three[0], "/api/budgets/agent/thrifty", tokens=1_000)
+    for fields in ({"max_tokens": -1}, {"n_predict": 50_000}, {"max_tokens": "9", "n_predict": 0}, {"options": {"num_predict": -1}}):
+        assert post(three[0], {"model": "llama.cpp"} | fields).ok and provider.seen[-1].body == {"model": "big", "messages": HELLO} | fields
+        assert post(three[0], {"model": "llama.cpp"} | fields, key="hypha:thrifty").ok
+        sent = provider.seen[-1].body
+        assert all(0 < value < 1_000 for value in (sent["max_tokens"], sent.get("n_predict", 1), *sent.get("options", {}).values()))
+
+
+def test_no_added_field_makes_a_call_fail(three, served):
+    def strict(request):
+        body = request.body
+        if "stream_options" in body:
+            return 422, {"detail": [{"type": "extra_forbidden", "loc": ["body", "stream_options"]}]}, {}
+        if "reasoning_effort" in body:
+            return refusal('"big" does not support thinking')
+        if "max_tokens" in body:
+            return refusal("Unsupported parameter: 'max_tokens' is not supported with this model. Use 'max_completion_tokens' instead.")
+        if body.get("max_completion_tokens", 0) > 16_384:
+            return refusal("max_tokens is too large: 32000. This model supports at most 16384 completion tokens.")
+        return "ok"
+
+    gateway, provider = served
+    provider.default = strict
+    assert chat(gateway, "hypha:plain", True, "openai") == chat(gateway, "hypha:plain", True, "openai") and len(paths(provider)) == 3
+    assert spent(three[0], "plain")["tokens"] > 0
+    body = {"model": "openai", "messages": HELLO, "max_tokens": 32_000, "temperature": 0, "output_config": {"effort": "high"}}
+    response = post(gateway, body, MESSAGES)
+    assert dropped(response) == {"reasoning_effort"} and response.headers["Hypha-Max-Tokens"] == "16384"
+    assert provider.seen[-1].body == {"model": "big", "messages": HELLO, "temperature": 0, "max_completion_tokens": 16_384}
+    paths(provider)
+    for own in ({"reasoning_effort": "low"}, {"max_completion_tokens": 32_000}, {"stream": True, "stream_options": {"include_usage": True}}):
+        assert post(gateway, {"model": "openai"} | own).status_code in (400, 422) and len(paths(provider)) == 1
+    provider.default = refusal("max_tokens is too large")
+    assert post(gateway, body | {"model": "chat"}, MESSAGES).status_code == 400 and len(paths(provider)) == 8
+
+
+def test_claude_codes_request_is_translated(served):
+    gateway, provider = served
+    texts = [{"type": "text", "text": "a"}, {"type": "text", "text": "b", "cache_control": {"type": "ephemeral"}}]
+    response = post(gateway, {
+        "model": "chat", "max_tokens": 9, "system": texts, "messages": [*HELLO, {"role": "system", "content": "c", "novel": 1}],
+        "thinking": {"type": "adaptive", "display": "omitted"}, "context_management": {"edits": []}, "metadata": {"user_id": "u" * 150},
+        "tools": [{"name": "shell", "input_schema": SCHEMA, "defer_loading": True}, {"type": "web_search_20250305", "name": "web_search"}],
+    }, MESSAGES + "?beta=true")
+    assert dropped(response) == {"system[].cache_control", "messages[].novel", "thinking.display", "context_management", "metadata.user_id",
+                                 "tools[].defer_loading", "tools[].web_search_20250305"}
+    assert provider.seen[0].body == {
+        "model": "big", "max_tokens": 9, "tools": [{"type": "function", "function": {"name": "shell", "parameters": SCHEMA}}],
+        "messages": [{"role": "system", "content": "a\n\nb"}, {"role": "user", "content": "hello there\n\nc"}]}
+
+
+def test_codexs_tools_are_called_through_a_translation(served):
+    gateway, provider = served
+    function = {"type": "function", "name": "spawn", "parameters": SCHEMA, "strict": False}
+    tools = [function, {"type": "namespace", "name": "team" * 20, "description": "More.", "tools": [function]},
+             {"type": "custom", "name": "patch", "format": {"type": "grammar", "syntax": "lark", "definition": "start: /.+/"}},
+             {"type": "tool_search", "execution": "client", "parameters": SCHEMA}, {"type": "web_search"}]
+    body, arguments = {"model": "chat", "stream": True, "tools": tools, "client_metadata": {"a": "b"}}, '{"input":"a b"}'
+    for index, expected, result in [
+        (1, {"type": "function_call", "name": "spawn", "namespace": "team" * 20}, {"type": "function_call_output", "output": "done"}),
+        (2, {"type": "custom_tool_call", "name": "patch", "input": "a b"}, {"type": "custom_tool_call_output", "output": "done"}),
+        (3, {"type": "tool_search_call", "arguments": {"input": "a b"}}, {"type": "tool_search_output", "tools": [function | {"name": "done"}]}),
+    ]:
+        provider.plan = [lambda request: chat_response(request.body, Reply("big", arguments, request.body["tools"][index]["function"]["name"]))]
+        response = post(gateway, body | {"input": HELLO}, RESPONSES)
+        assert dropped(response) == {"client_metadata", "tools[].web_search"}
+        TypeAdapter(list[openai.types.responses.ResponseStreamEvent]).validate_python(events(response))
+        [call] = events(response)[-1]["response"]["output"]
+        assert expected.items() <= call.items()
+        history = [*HELLO, {"type": "reasoning", "summary": [], "encrypted_content": "x"}, call, result | {"call_id": call["call_id"]}]
+        assert "input[].reasoning" in dropped(post(gateway, body | {"input": history}, RESPONSES))
+        sent = provider.seen[-1].body
+        names = [tool["function"]["name"] for tool in sent["tools"]]
+        assert sent["messages"][1]["tool_calls"][0]["function"] == {"name": names[index], "arguments": arguments}
+        assert "done" in sent["messages"][2]["content"] and all(re.fullmatch(r"[\w-]{1,64}", name) for name in names)
+    assert names[-1] == "done" and "start: /.+/" in sent["tools"][2]["function"]["description"]
+
+
+def test_the_header_of_dropped_hints_is_bounded_and_survives_a_keep_alive(served):
+    gateway, provider = served
+    provider.default, provider.pause = lambda request: [{"type": "ping"}, *messages(request.body)], 0.02
+    message = HELLO[0] | {"a\r\nEvil: é": 1} | {f"hint{number}": 1 for number in range(5_000)}
+    response = post(gateway, {"model": "claude", "stream": True, "messages": [message]})
+    assert {"messages[].a??Evil????", "..."} < dropped(response) and len(response.headers["Hypha-Dropped"]) <= 1_005
+
+
+def test_tool_ids_are_valid_for_each_provider(served):
+    def history(*ids):
+        return HELLO + [message for id in ids for message in (
+            {"role": "assistant", "tool_calls": [{"id": id, "type": "function", "function": {"name": "f", "arguments": "{}"}}]},
+            {"role": "tool", "tool_call_id": id, "content": "x"})]
+
+    def sent(pattern: str) -> list[str]:
+        ids = re.findall(r'"(?:id|tool_use_id|tool_call_id)": "([^"]*)"', json.dumps(provider.seen[-1].body))
+        assert ids and ids[::2] == ids[1::2] and len(set(ids)) == len(ids) // 2 and all(re.fullmatch(pattern, id) for id in ids), ids
+        return ids
+
+    def answer(model, *blocks):
+        turns = [{"role": "assistant", "content": blocks}, {"role": "user", "content": [{"type": "tool_result", "tool_use_id": blocks[-1]["id"]}]}]
+        return post(gateway, {"model": model, "max_tokens": 9, "messages": HELLO + turns}, MESSAGES)
+
+    gateway, provider = served
+    assert post(gateway, {"model": "claude", "messages": history("ok", "f:0", "f.0", "f:0", "c10000001", "ok", "")}).ok
+    assert sent(r"[\w-]+")[0] == "ok"
+    provider.plan = [refusal("Tool call id was toolu_1 but must be a-z, A-Z, 0-9, with a length of 9.")]
+    assert post(gateway, {"model": "openai", "messages": history("toolu_1", "toolu_2")}).ok and sent("[a-z0-9]{9}")
+    provider.plan = [lambda request: chat_response(request.body, Reply("big", "{}", "f", "functions.f:0"))]
+    [call] = post(gateway, BODIES[MESSAGES] | {"model": "chat"}, MESSAGES).json()["content"]
+    assert answer("chat", call).ok and sent("functions.f:0")
+    assert answer("chat", call | {"id": "x" * 41}).ok and sent(".{1,40}")
+    provider.plan = [refusal("messages.1.content.0: Invalid `signature` in `thinking` block")]
+    assert answer("claude", {"type": "thinking", "thinking": "Hm", "signature": ""}, call).ok and sent(r"[\w-]+")
+    assert provider.seen[-1].body["messages"][1]["content"] == [call]
+
+
+def test_a_refused_translation_moves_to_the_next_route(served):
+    gateway, provider = served
+    provider.plan = [400, "ok", refusal("prompt is too long")]
+    assert post(gateway, {"model": "either"}).ok and paths(provider) == [MESSAGES, CHAT]
+    assert post(gateway, {"model": "either"}).status_code == 400 and paths(provider) == [MESSAGES]
+
+
+def test_the_providers_reason_arrives_without_secrets(three, gateways, providers):
+    provider, text = providers(), "the region is closed for Qx7f****9ZkP, Qx7fT2mW8v... and inheader77"
+    gateways(three, providers={"p": {"url": provider.url, "key_env": "KEY", "headers": {"X-Auth": "Bearer inheader77"}}},
+             environment={"KEY": "Qx7fT2mW8vLr9ZkP"}, retry={"attempts": 1})
+    for status in (302, 400, 401, 402, 403, 404, 413, 429, 451, 500):
+        for body in ({"error": {"message": text}}, {"detail": text}, [{"error": {"message": text}}], f"<p>{text}</p>".encode()):
+            provider.default = (status, body, {})
+            found = post(three[0]).text
+            assert "the region is closed" in found and not re.search("Qx7f|9ZkP|inheader", found), (status, found)
+
+
+def test_long_requests_and_responses_are_translated(served):
+    """Quadratic work on these sizes would take minutes."""
+    gateway, provider = served
+    count = 60_000
+    calls = [{"index": index, "id": f"c{index}", "function": {"name": "f", "arguments": "{}"}} for index in range(count)]
+    provider.default = [chunk({"tool_calls": calls}, "tool_calls"), "[DONE]"]
+    items = [{"type": "function_call", "name": "f", "arguments": "", "call_id": "c"}] * count
+    assert len(post(gateway, {"model": "chat", "input": items}, RESPONSES).json()["output"]) == count
+    assert len({call["id"] for call in provider.seen[0].body["messages"][0]["tool_calls"]}) == count
