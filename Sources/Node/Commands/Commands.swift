@@ -37,7 +37,8 @@ package enum Commands {
         TokenCreateCommand.self, TokenListCommand.self, TokenRenewCommand.self, TokenRevokeCommand.self,
         RoleSetCommand.self,
         RoleListCommand.self, RoleRemoveCommand.self, CanCommand.self, TenantCreateCommand.self,
-        TenantListCommand.self, TenantRemoveCommand.self, CertificateCommand.self, LoginCommand.self,
+        TenantListCommand.self, TenantCapCommand.self, TenantRemoveCommand.self, CertificateCommand.self,
+        LoginCommand.self,
         EnvironmentCommand.self,
     ]
     package static let keys: [any Command.Type] = [

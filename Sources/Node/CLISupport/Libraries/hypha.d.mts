@@ -116,7 +116,7 @@ export class Client {
   start(
     workflow: string,
     input?: unknown,
-    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number; concurrencyKey?: string; conversationId?: string },
+    options?: { id?: string; labels?: Record<string, string>; timeoutMs?: number; concurrencyKey?: string; conversationId?: string; forTask?: string },
   ): Promise<Execution>;
   /** Waits for the output of an execution. Rejects with `ExecutionFailed`, or with a `TimeoutError` while the execution continues. */
   result<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<Out>;
@@ -279,6 +279,8 @@ export interface TaskOptions {
   strict?: boolean;
   /** Your tasks and executions with the same key run one at a time, in order, in the whole cluster. */
   concurrencyKey?: string;
+  /** The id of the task that this agent is working on. Its starters also pay for the model calls of the new work. */
+  forTask?: string;
 }
 
 export interface WorkOptions {

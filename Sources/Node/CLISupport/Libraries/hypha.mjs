@@ -700,9 +700,9 @@ export class Client {
   }
 
   async postTask(description, input, options = {}) {
-    const { id = newId(), to, capability, parts, metadata, attempts, timeoutMs, priority, strict, concurrencyKey } = options;
+    const { id = newId(), to, capability, parts, metadata, attempts, timeoutMs, priority, strict, concurrencyKey, forTask } = options;
     const assignment = { created_by: this.#source, assigned_to: to, skills_required: capability && [capability] };
-    const settings = { max_attempts: attempts, timeout_ms: timeoutMs, priority, strict, concurrency_key: concurrencyKey };
+    const settings = { max_attempts: attempts, timeout_ms: timeoutMs, priority, strict, concurrency_key: concurrencyKey, for_task: forTask };
     const store = async (ack) => ({
       input: await this.#blobs.store(input, { ack }),
       metadata: await this.#blobs.store(metadata, { ack }),
@@ -776,8 +776,8 @@ export class Client {
     }
   }
 
-  async start(workflow, input, { id = newId(), labels, timeoutMs, concurrencyKey, conversationId } = {}) {
-    const settings = { timeout_ms: timeoutMs, concurrency_key: concurrencyKey, conversation_id: conversationId };
+  async start(workflow, input, { id = newId(), labels, timeoutMs, concurrencyKey, conversationId, forTask } = {}) {
+    const settings = { timeout_ms: timeoutMs, concurrency_key: concurrencyKey, conversation_id: conversationId, for_task: forTask };
     const body = { id, input: await this.store(input), labels, ...settings };
     return this.#transport.post(`/api/workflows/${segment(workflow)}/execute`, body, { params: { wait_ms: 0 } });
   }

@@ -12,8 +12,8 @@ import Kit
 package struct Author: Hashable, JSONRecord {
     /// The caller's name; empty for an operator without a credential.
     package private(set) var subject: Name = "unknown"
-    fileprivate var agent: Name?
-    fileprivate var isAuthenticated = false
+    package private(set) var agent: Name?
+    package private(set) var isAuthenticated = false
     fileprivate var roles: [Name] = []
     fileprivate var grants: [String] = []
     /// The token whose revocation ends the author's access. Report it in `Access.tokensInUse`, or it is deleted.

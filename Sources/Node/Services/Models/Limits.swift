@@ -22,7 +22,8 @@ struct LimitScope: Sendable, CustomStringConvertible {
     init(_ kind: Kind, _ name: Name) { (self.kind, self.name) = (kind, name) }
 
     init?(key: Name) {
-        guard let (word, name) = key.splitAtSlash, let kind = Kind(rawValue: word.text) else { return nil }
+        guard let (word, name) = SettingDocument.subject(ofKey: key).splitAtSlash, let kind = Kind(rawValue: word.text)
+        else { return nil }
         self.init(kind, name)
     }
 
@@ -133,7 +134,7 @@ struct Limits: Sendable {
 
     /// The keys of the limits that exist for these scopes.
     static func applying(to scopes: [LimitScope], _ tx: borrowing Transaction) -> [Name] {
-        Set(scopes.map(\.key)).filter { tx.documents.exists(DocumentKind.modelLimit.name($0)) }.sorted()
+        Set(scopes.map { SettingDocument(.modelLimit, $0.key, tx) }.filter { $0.exists(tx) }.map(\.key)).sorted()
     }
 
     /// Requests a permit, and returns its id.

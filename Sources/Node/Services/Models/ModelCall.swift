@@ -34,8 +34,9 @@ struct ModelCall: Sendable {
     /// When the call began to wait in its current phase.
     var since: Instant
 
-    /// The agent that pays.
+    /// The agent whose call it is.
     var agent: Name
+    var payers: Payers
     var worker: TaskWorker?
     var executions: [ExecutionReference] = []
 
@@ -77,7 +78,7 @@ struct Attempt: Sendable {
     /// Nil once the call has ended or moved to another route.
     var call: RequestID?
     let target: Pool.Target
-    let agent: Name, worker: TaskWorker?
+    let agent: Name, payers: Payers, worker: TaskWorker?
     var phase = Phase.offered
     var since: Instant
     /// Whether it counts toward the load of its provider.

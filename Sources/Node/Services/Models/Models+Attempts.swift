@@ -16,7 +16,8 @@ extension Models {
         lastNumber += 1
         let (number, now) = (lastNumber, tx.now)
         let retry = pool.gateways[target.gateway]?.announcement.retry ?? call.retry
-        attempts[number] = Attempt(call: id, target: target, agent: call.agent, worker: call.worker, since: now)
+        attempts[number] = Attempt(
+            call: id, target: target, agent: call.agent, payers: call.payers, worker: call.worker, since: now)
         update(id) { ($0.phase, $0.retry, $0.attempts) = (.attempting(number), retry, $0.attempts + 1) }
         waiting.remove(id)
         setCounted(number, true)
@@ -80,10 +81,11 @@ extension Models {
 
     private func limitKeys(of call: ModelCall, _ route: ModelRoute, _ tx: borrowing Transaction) -> [Name] {
         let scopes = [
-            LimitScope(.cluster, ""), LimitScope(.agent, call.agent), LimitScope(.model, call.model),
+            LimitScope(.cluster, ""), LimitScope(.model, call.model),
             LimitScope(.model, route.model), LimitScope(.provider, route.provider),
         ]
-        return call.endpoint == .countTokens ? [] : Limits.applying(to: scopes, tx)
+        return call.endpoint == .countTokens
+            ? [] : Limits.applying(to: scopes + call.payers.names.map { LimitScope(.agent, $0) }, tx)
     }
 
     private mutating func hasPermit(_ number: UInt64, _ id: RequestID, _ tx: inout Transaction) throws(NodeError)
@@ -131,10 +133,10 @@ extension Models {
         guard var attempt = attempts[number], let call = calls[id],
             case .admitting(let estimate, let shortSince) = attempt.phase
         else { return false }
-        let (route, payer) = (attempt.target.route, [call.agent, call.worker?.task ?? ""])
+        let (route, payer) = (attempt.target.route, call.payers.names + [call.worker?.task ?? ""])
         guard !blocked.contains(payer) else { return false }
         let allowances =
-            call.endpoint == .countTokens ? [] : try Allowance.all(for: call.agent, under: call.executions, tx)
+            call.endpoint == .countTokens ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
         var length = estimate.outputTokens
         attempt.price = try Price.of(route.model, at: route.provider, tx)
         if !allowances.isEmpty {
@@ -266,7 +268,9 @@ extension Models {
         if let usage {
             let priced = Usage(model: attempt.target.route.model, usage, price: attempt.price)
             try tx.with(Tasks.self) {
-                try $0.count(priced, by: attempt.agent, for: attempt.worker, isEstimated: ending.isEstimated, &$1)
+                try $0.count(
+                    priced, by: attempt.agent, payers: attempt.payers, for: attempt.worker,
+                    isEstimated: ending.isEstimated, &$1)
             }
         }
         try settling.get()

@@ -25,7 +25,7 @@ extension Models {
         calls[id] = ModelCall(
             number: lastNumber, model: model, caller: tx.caller, offer: offer, body: body.array,
             phase: task.map { .identifying($0) } ?? .routing(notBefore: tx.now), since: tx.now,
-            agent: tx.caller.agent ?? Name(tx.caller.subject ?? "operator"))
+            agent: tx.caller.agent ?? Name(tx.caller.subject ?? "operator"), payers: Payers(tx.caller))
         openCalls.add(1, bytes: body.byteCount, to: tx.caller.owner)
         counters.calls += 1
         // The call continues in `serveCalls`, once the engine has deferred its response.
@@ -70,6 +70,8 @@ extension Models {
             (call.agent, call.worker, call.phase, call.since) = (
                 worker.agent, worker, .routing(notBefore: tx.now), tx.now
             )
+            // A gateway does not pay for the prompts that it runs.
+            call.payers = worker.starters + (worker.agent == agent ? call.payers : Payers([worker.agent]))
             call.executions = tx.reading(Workflows.self) { $0.ancestry(of: worker.execution) }
             calls[id] = call
         } catch {
@@ -96,13 +98,12 @@ extension Models {
                 continue
             }
             let price = try Price.of(route.model, at: route.provider, tx)
-            if price != nil || call.endpoint == .countTokens || !allowances.contains(where: \.limitsDollars) {
-                usable.append((candidate, price))
+            if call.endpoint != .countTokens,
+                let refusal = allowances.compactMap({ $0.refusal(of: route.model, at: price) }).first
+            {
+                problem = refusal
             } else {
-                problem = NodeError(
-                    .budgetExceeded,
-                    "\(route.model.shown) has no price, and this call is under a budget in dollars; an operator can set "
-                        + "one with PUT /api/prices/\(route.model.shown)")
+                usable.append((candidate, price))
             }
         }
         return (usable, problem)
@@ -113,7 +114,7 @@ extension Models {
         guard let call = calls[id] else { return }
         let candidates: [Pool.Candidate], problem: NodeError?
         do throws(NodeError) {
-            let allowances = try Allowance.all(for: call.agent, under: call.executions, tx)
+            let allowances = try Allowance.all(for: call.payers, under: call.executions, tx)
             if let stop = allowances.lazy.compactMap(\.stop).first { throw stop }
             let found = try routes(of: call, allowances, &tx)
             (candidates, problem) = (found.usable.map(\.candidate), found.problem)

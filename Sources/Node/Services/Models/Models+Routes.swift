@@ -14,7 +14,7 @@ extension Models {
                 .get, "/api/model-limits", "List the limits on model calls", tag: Spending.tag, needs: Spending.reading
             ) {
                 (_, page: Page<Name>, tx) in
-                try page.response(sorting: tx.keys(of: .modelLimit), tx.meter) {
+                try page.response(sorting: SettingDocument.subjects(of: .modelLimit, tx), tx.meter) {
                     try LimitScope(key: $0).map { try LimitView($0, tx) }
                 }
             }
@@ -192,19 +192,20 @@ extension Models {
     }
 
     private struct LimitView: JSONView {
-        let scope: LimitScope, limit: Limit
+        let scope: LimitScope, limit: Limit, isLocked: Bool
 
         static let schemaName: String? = "ModelLimit"
         static let fields: [JSONField<Self>] = [
             .computed("scope", \.scope.kind, .choice), .computed("name", \.scope.name, .anyName).omitting(json: "\"\""),
-            .inline(computed: \.limit),
+            .inline(computed: \.limit), .locked { $0.isLocked },
         ]
 
         init(_ scope: LimitScope, _ tx: borrowing Transaction) throws(NodeError) {
-            guard let limit = try Limit.stored.value(of: scope.key, tx) else {
+            let document = SettingDocument(.modelLimit, scope.key, tx)
+            guard let limit = try Limit.stored.value(of: document.key, tx) else {
                 throw .notFound("\(scope) has no limit; set one with PUT")
             }
-            (self.scope, self.limit) = (scope, limit)
+            (self.scope, self.limit, isLocked) = (scope, limit, document.isLocked)
         }
     }
 
@@ -221,9 +222,9 @@ extension Models {
                 ], audit: "model_limit.set"
             ) { (_, request: Setting<Path, Limit, LimitView>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
-                let isNew = !tx.documents.exists(DocumentKind.modelLimit.name(scope.key))
-                let stamp = try tx.set(Limit.stored, in: scope.key, to: request.value)
-                return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try LimitView(scope, tx))
+                let document = try SettingDocument(toChange: .modelLimit, scope.key, tx)
+                let reply = try document.put([Limit.stored.set(request.value)], &tx)
+                return .with(reply, try LimitView(scope, tx))
             }.example(#"{"concurrency": 4}"#),
             Route(.get, path, "Get \(subject)", tag: Spending.tag, needs: Spending.reading, statuses: [404: missing]) {
                 (_, path: Path, tx) in .ok(try LimitView(scope(path), tx))
@@ -234,7 +235,7 @@ extension Models {
             ) {
                 (_, path: Path, tx) -> Response<NoContent> in
                 let known = try LimitView(scope(path), tx)
-                return .noContent(stamp: try tx.put(DocumentKind.modelLimit.name(known.scope.key), [.remove]))
+                return .noContent(stamp: try SettingDocument(toChange: .modelLimit, known.scope.key, tx).remove(&tx))
             },
         ]
     }

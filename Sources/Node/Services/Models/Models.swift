@@ -250,7 +250,7 @@ package struct Models: Service {
     /// Ends the running calls of budgets that were set to 0.
     private mutating func stopCallsWithoutBudget(_ tx: inout Transaction) {
         for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) {
-            let allowances = (try? Allowance.all(for: call.agent, under: call.executions, tx)) ?? []
+            let allowances = (try? Allowance.all(for: call.payers, under: call.executions, tx)) ?? []
             if let stop = allowances.lazy.compactMap(\.stop).first { fail(id, CallError(stop), &tx) }
         }
     }

@@ -129,9 +129,11 @@ package struct Quarantine: Service {
     /// Ends a quarantine by deleting or releasing the document.
     func end(_ document: Name, deleting: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         // In safe mode, an operator may also delete a document that stalls nodes without crashing them.
+        // A tenant may not, because it could delete its cap.
+        let mayDeleteAny = if case .key? = tx.caller.credential { true } else { tx.settings.tenant == nil }
         let isAllowed =
             tx.cluster.quarantined.contains(document)
-            || deleting && tx.settings.isSafeMode && tx.documents.exists(document.text)
+            || deleting && mayDeleteAny && tx.settings.isSafeMode && tx.documents.exists(document.text)
         guard isAllowed else {
             throw .notFound("\(document.shown) is not quarantined; GET /api/quarantine lists the documents that are")
         }

@@ -23,7 +23,8 @@ package struct BudgetScope: Hashable, Sendable, CustomStringConvertible {
     package init(_ kind: Kind, _ name: Name) { (self.kind, self.name) = (kind, name) }
 
     init?(key: Name) {
-        guard let (word, name) = key.splitAtSlash, let kind = Kind(rawValue: word.text) else { return nil }
+        guard let (word, name) = SettingDocument.subject(ofKey: key).splitAtSlash, let kind = Kind(rawValue: word.text)
+        else { return nil }
         self.init(kind, name)
     }
 
@@ -96,6 +97,7 @@ package struct Allowance: Sendable {
 
     let scope: BudgetScope
     let budget: Budget
+    let isLocked: Bool
     /// The key of its `Ledger`: the period's name, a slash, and the key of the budget.
     let key: Name
     /// No node can have spent from it before this time on the hybrid logical clock, in milliseconds.
@@ -104,7 +106,8 @@ package struct Allowance: Sendable {
     /// The current period of a scope's budget; nil if it has none. `execution` selects the period of a budget per
     /// execution.
     init?(_ scope: BudgetScope, execution: ExecutionReference? = nil, _ tx: borrowing Transaction) throws(NodeError) {
-        guard let budget = try Budget.stored.value(of: scope.key, tx) else { return nil }
+        let document = SettingDocument(.budget, scope.key, tx)
+        guard let budget = try Budget.stored.value(of: document.key, tx) else { return nil }
         let date = ISOTime.text(milliseconds: tx.nowMs)
         let period: Name =
             switch budget.period {
@@ -115,8 +118,9 @@ package struct Allowance: Sendable {
             }
         let calendarMs = Self.interval(of: period).map { $0.lowerBound - min($0.lowerBound, Self.clockSkewMs) }
         let startMs = budget.period == .execution ? execution?.createdMs : calendarMs
-        let createdMs = try Budget.creations.entries(of: scope.key, tx).map(\.field.stamp.milliseconds).min() ?? 0
-        (self.scope, self.budget, key) = (scope, budget, "\(period)/\(scope.key)")
+        let createdMs = try Budget.creations.entries(of: document.key, tx).map(\.field.stamp.milliseconds).min() ?? 0
+        (self.scope, self.budget, key) = (scope, budget, "\(period)/\(document.key)")
+        isLocked = document.isLocked
         beganMs = max(createdMs, startMs ?? 0)
     }
 
@@ -129,11 +133,12 @@ package struct Allowance: Sendable {
         return startMs..<startMs + (day == nil ? 31 : 1) * 86_400_000
     }
 
-    /// The budgets that cover a call of an agent under an execution and its ancestors.
+    /// The budgets that cover a call under an execution and its ancestors.
     package static func all(
-        for agent: Name, under executions: [ExecutionReference], _ tx: borrowing Transaction
+        for payers: Payers, under executions: [ExecutionReference], _ tx: borrowing Transaction
     ) throws(NodeError) -> [Allowance] {
-        var found = [try Allowance(.cluster, tx), try Allowance(BudgetScope(.agent, agent), tx)]
+        var found = [try Allowance(.cluster, tx)]
+        for payer in payers.names { found.append(try Allowance(BudgetScope(.agent, payer), tx)) }
         for (index, execution) in executions.enumerated() {
             found.append(try Allowance(BudgetScope(.execution, execution.id), tx))
             // A child of the same workflow, such as a call of a workflow as code, spends from its ancestor's period.
@@ -143,11 +148,20 @@ package struct Allowance: Sendable {
         return found.compactMap(\.self)
     }
 
-    package var limitsDollars: Bool { budget.microdollars != nil }
+    /// The error for a model whose cost this budget cannot count. A tenant's own price does not count for a locked budget.
+    package func refusal(of model: Name, at price: Price?) -> NodeError? {
+        guard budget.microdollars != nil, price.map({ isLocked && !$0.isLocked }) ?? true else { return nil }
+        return NodeError(
+            .budgetExceeded,
+            "\(model.shown) has no \(isLocked ? "locked " : "")price, and this call is under a budget in dollars; "
+                + "\(manager) can set one with PUT /api/prices/\(model.shown)\(isLocked ? " in this tenant" : "")")
+    }
+
+    private var manager: String { isLocked ? "the cluster's operator" : "an operator" }
 
     /// The error for all calls if an operator has set the budget to 0.
     package var stop: NodeError? {
         budget.isStop
-            ? NodeError(.budgetExceeded, "the budget of \(scope) is 0; an operator can raise it at \(scope.path)") : nil
+            ? NodeError(.budgetExceeded, "the budget of \(scope) is 0; \(manager) can raise it at \(scope.path)") : nil
     }
 }

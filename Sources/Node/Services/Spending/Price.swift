@@ -14,6 +14,8 @@ package struct Price: JSONRecord {
 
     private var input = 0.0
     private var output: Double?, cachedInput: Double?, cacheWriteInput: Double?
+    /// See `SettingDocument`.
+    private(set) var isLocked = false
 
     private static let rate = JSONType<Double>.number(0...1_000_000)
     package static let fields: [JSONField<Self>] = [
@@ -25,12 +27,18 @@ package struct Price: JSONRecord {
 
     package init() {}
 
-    /// The price of a model at one provider, or else at all providers; nil if it has neither.
+    /// The price of a model at one provider, or else at all providers; nil if it has neither. Locked prices come first.
     package static func of(_ model: Name, at provider: Name? = nil, _ tx: borrowing Transaction) throws(NodeError)
         -> Price?
     {
-        if let provider, let price = try stored.value(of: "\(provider)/\(model)", tx) { return price }
-        return try stored.value(of: model, tx)
+        var document = SettingDocument(.price, model, tx)
+        if let provider {
+            let specific = SettingDocument(.price, "\(provider)/\(model)", tx)
+            if specific.isLocked || !document.isLocked && specific.exists(tx) { document = specific }
+        }
+        var price = try stored.value(of: document.key, tx)
+        price?.isLocked = document.isLocked
+        return price
     }
 
     /// The price whose rates are the highest of any of these, for prompt tokens of every kind.

@@ -20,24 +20,44 @@ extension Spending {
     package static func count(
         _ usages: [Usage], by agent: Name, in workflow: Name?, isFirst: Bool, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard !usages.isEmpty else { return }
-        var isFirst = isFirst
-        let day = Name(String(ISOTime.text(milliseconds: tx.nowMs).prefix(10)))
-        let document = DocumentKind.spend.name(day)
+        let counts = usages.enumerated().map { index, usage in
+            var count = SpendCount(model: usage.model, agent: agent, workflow: workflow ?? "")
+            count.add(SpendCount(usage, executions: isFirst && index == 0 ? 1 : 0))
+            return count
+        }
+        try add(counts, to: today(tx), &tx)
+    }
+
+    /// Adds a call to today's counts of its payers. They have a document of their own, so that many payers do not use up
+    /// the fields for agents and models.
+    package static func count(_ usage: Usage, for payers: Payers, _ tx: inout Transaction) throws(NodeError) {
+        let counts = payers.names.map { payer in
+            var count = SpendCount(usage, executions: 0)
+            count.agent = payer
+            return count
+        }
+        try add(counts, to: "\(today(tx)) payers", &tx)
+    }
+
+    private static func today(_ tx: borrowing Transaction) -> Name {
+        Name(String(ISOTime.text(milliseconds: tx.nowMs).prefix(10)))
+    }
+
+    private static func add(_ added: [SpendCount], to key: Name, _ tx: inout Transaction) throws(NodeError) {
+        guard !added.isEmpty else { return }
+        let document = DocumentKind.spend.name(key)
         var counts: [String: SpendCount] = [:]
-        for usage in usages {
-            var blank = SpendCount(model: usage.model, agent: agent, workflow: workflow ?? "")
+        for count in added {
+            var blank = SpendCount(model: count.model, agent: count.agent, workflow: count.workflow)
             var field = blank.field(of: tx.cluster.myLog)
             if tx.documents.value(of: field.name, in: document) == nil, counts[field.name] == nil,
                 tx.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
             {
-                blank = SpendCount(model: "others")
+                blank = .others(ofPayers: count.isOfPayer)
                 field = blank.field(of: tx.cluster.myLog)
             }
-            if counts[field.name] == nil { counts[field.name] = try field.value(of: day, tx) }
-            var count = counts[field.name] ?? blank
-            count.add(SpendCount(usage, executions: exchange(&isFirst, with: false) ? 1 : 0))
-            counts[field.name] = count
+            if counts[field.name] == nil { counts[field.name] = try field.value(of: key, tx) }
+            counts[field.name, default: blank].add(count)
         }
         try tx.putOrCreate(
             document, counts.sorted { $0.key < $1.key }.map { .set(field: $0.key, value: $0.value.encoded()) })
@@ -51,7 +71,8 @@ extension Spending {
     /// Moves the counts of an old day to `EarlierCounts`, once all members have them.
     mutating func checkDay(_ day: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let document = DocumentKind.spend.name(day)
-        guard tx.documents.exists(document), let beganMs = ISOTime.milliseconds("\(day)T00:00:00Z") else {
+        guard tx.documents.exists(document), let beganMs = ISOTime.milliseconds("\(day.text.prefix(10))T00:00:00Z")
+        else {
             return .onChange
         }
         let dueMs = beganMs + Self.dayKeptMs
@@ -98,7 +119,7 @@ private struct EarlierCounts: JSONRecord {
             for field in fields { next.counts.append(try SpendCount.jsonType.read(stored: field.value, at: name)) }
             try tx.put(name, [.expireDocument(written: next.through)])
         }
-        next.combine()
+        next.counts = next.combined(ofPayers: false) + next.combined(ofPayers: true)
         let replaced = tx.documents.fields(of: document).map {
             DocumentMap.Change.expire(field: $0.name, written: $0.stamp)
         }
@@ -106,14 +127,14 @@ private struct EarlierCounts: JSONRecord {
     }
 
     /// Adds up the counts with the same names, and applies `maximumBytes`.
-    private mutating func combine() {
+    private func combined(ofPayers: Bool) -> [SpendCount] {
         var sums: [[UInt8]: SpendCount] = [:]
-        for count in counts {
+        for count in self.counts where count.isOfPayer == ofPayers {
             sums[count.key, default: SpendCount(model: count.model, agent: count.agent, workflow: count.workflow)].add(
                 count)
         }
-        var (others, bytes) = (SpendCount(model: "others"), 0)
-        counts = []
+        var (others, bytes) = (SpendCount.others(ofPayers: ofPayers), 0)
+        var counts: [SpendCount] = []
         let ranked = sums.values.sorted {
             ($1.cost, $1.tokens, $0.model, $0.agent, $0.workflow) < (
                 $0.cost, $0.tokens, $1.model, $1.agent, $1.workflow
@@ -123,7 +144,7 @@ private struct EarlierCounts: JSONRecord {
             bytes += count.encoded().count
             if bytes > Self.maximumBytes || count.key == others.key { others.add(count) } else { counts.append(count) }
         }
-        if others.calls > 0 { counts.append(others) }
+        return counts + (others.calls > 0 ? [others] : [])
     }
 }
 
@@ -144,6 +165,12 @@ private struct SpendCount: JSONRecord {
         .field("workflow", \.workflow, .anyName),
     ]
     private static let count = JSONType<Int>.integer(0...Usage.maximum)
+
+    /// Whether `agent` is a payer of these calls. Such a count has no model, and is not a part of the totals.
+    var isOfPayer: Bool { model.isEmpty }
+
+    /// The count for the names that exceed a limit.
+    static func others(ofPayers: Bool) -> SpendCount { SpendCount(model: ofPayers ? "" : "others") }
 
     mutating func add(_ other: SpendCount) {
         for path in [\Self.calls, \.tokens, \.unpricedTokens, \.executions] {
@@ -183,7 +210,7 @@ struct CostSummary: JSONView {
 
     private var total = SpendCount()
     private var byModel: [Name: Sum] = [:], byAgent: [Name: Sum] = [:], byDay: [Name: Sum] = [:],
-        byWorkflow: [Name: Sum] = [:]
+        byWorkflow: [Name: Sum] = [:], byPayer: [Name: Sum] = [:]
 
     static let schemaName: String? = "CostSummary"
     static let fields: [JSONField<Self>] = [
@@ -193,6 +220,9 @@ struct CostSummary: JSONView {
         .computed("by_model", \.byModel, .map(of: .record)), .computed("by_agent", \.byAgent, .map(of: .record)),
         .computed("by_day", \.byDay, .map(of: .record), "The last 35 days."),
         .computed("by_workflow", \.byWorkflow, .map(of: .record), "Excludes calls outside executions."),
+        .computed(
+            "by_payer", \.byPayer, .map(of: .record),
+            "The calls that an agent's budget counts: its own, and those of the work that it has started."),
     ]
 
     init(_ tx: borrowing Transaction) throws(NodeError) {
@@ -203,12 +233,13 @@ struct CostSummary: JSONView {
             for field in fields {
                 let count = try SpendCount.jsonType.read(stored: field.value, at: "\(field.name) of spend/\(day)")
                 add(count)
-                byDay[day, default: Sum()].count.add(count)
+                if !count.isOfPayer { byDay[day, default: Sum()].count.add(count) }
             }
         }
     }
 
     private mutating func add(_ count: SpendCount) {
+        guard !count.isOfPayer else { return byPayer[count.agent, default: Sum()].count.add(count) }
         total.add(count)
         byModel[count.model, default: Sum()].count.add(count)
         byAgent[count.agent, default: Sum()].count.add(count)

@@ -27,7 +27,7 @@ extension Spending {
             ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
             Route(.get, "/api/budgets", "List budgets and their remainders", tag: tag, needs: reading) {
                 (spending, page: Page<Name>, tx) in
-                try page.response(sorting: tx.keys(of: .budget), tx.meter) { key in
+                try page.response(sorting: SettingDocument.subjects(of: .budget, tx), tx.meter) { key in
                     try BudgetScope(key: key).flatMap { try spending.view(of: $0, tx) }
                 }
             },
@@ -88,32 +88,32 @@ extension Spending {
         guard budget.period != .execution || scope.kind == .workflow else {
             throw NodeError.invalid(field: "per", "only a workflow can have a budget per execution")
         }
-        let isNew = !tx.documents.exists(DocumentKind.budget.name(scope.key))
+        let document = try SettingDocument(toChange: .budget, scope.key, tx)
         try Slots.createIfMissing(&tx)
-        let creation = isNew ? [Budget.creations[Name("\(tx.cluster.myLog)")].set(true)] : []
-        let stamp = try tx.putOrCreate(DocumentKind.budget.name(scope.key), [Budget.stored.set(budget)] + creation)
-        return .with(
-            Reply(status: isNew ? 201 : 200, stamp: stamp),
-            try view(of: scope, tx) ?? BudgetView(scope: scope, budget: budget))
+        let creation = document.exists(tx) ? [] : [Budget.creations[Name("\(tx.cluster.myLog)")].set(true)]
+        let reply = try document.put([Budget.stored.set(budget)] + creation, &tx)
+        return .with(reply, try view(of: scope, tx) ?? BudgetView(scope: scope, budget: budget))
     }
 
     private static func delete(_ scope: BudgetScope, _ tx: inout Transaction) throws -> Response<NoContent> {
-        guard tx.documents.exists(DocumentKind.budget.name(scope.key)) else { throw unknown(scope) }
-        for key in tx.keys(of: .ledger).sorted() where key.splitAtSlash?.1 == scope.key {
+        guard SettingDocument(.budget, scope.key, tx).exists(tx) else { throw unknown(scope) }
+        let document = try SettingDocument(toChange: .budget, scope.key, tx)
+        for key in tx.keys(of: .ledger).sorted() where [scope.key, document.key].contains(key.splitAtSlash?.1) {
             try tx.put(DocumentKind.ledger.name(key), [.remove])
         }
-        return .noContent(stamp: try tx.put(DocumentKind.budget.name(scope.key), [.remove]))
+        return .noContent(stamp: try document.remove(&tx))
     }
 
     private struct BudgetView: JSONView {
         let scope: BudgetScope, budget: Budget
+        var isLocked = false
         var shares: [Unit: Shares] = [:]
 
         private static let dollars = JSONType<Double?>.optional(.number)
         static let schemaName: String? = "Budget"
         static let fields: [JSONField<Self>] = [
             .computed("scope", \.scope.kind, .choice), .computed("name", \.scope.name, .anyName).omitting(json: "\"\""),
-            .inline(computed: \.budget),
+            .inline(computed: \.budget), .locked { $0.isLocked },
             .computed(
                 "usd_spent", { $0.shares[.usd].map { Double($0.spent) / 1_000_000 } }, dollars,
                 "In the current period, including the reservations of running calls."
@@ -126,7 +126,7 @@ extension Spending {
 
     private mutating func view(of scope: BudgetScope, _ tx: borrowing Transaction) throws(NodeError) -> BudgetView? {
         guard let allowance = try Allowance(scope, tx) else { return nil }
-        var view = BudgetView(scope: scope, budget: allowance.budget)
+        var view = BudgetView(scope: scope, budget: allowance.budget, isLocked: allowance.isLocked)
         guard allowance.budget.period != .execution else { return view }
         let ledger = try ledger(of: allowance, tx)
         for (unit, amount) in allowance.budget.limits { view.shares[unit] = ledger.shares(unit, amount: amount) }
@@ -148,7 +148,9 @@ extension Spending {
         let model: Name, price: Price
 
         static let schemaName: String? = "Price"
-        static let fields: [JSONField<Self>] = [.computed("model", \.model, .anyName), .inline(computed: \.price)]
+        static let fields: [JSONField<Self>] = [
+            .computed("model", \.model, .anyName), .inline(computed: \.price), .locked { $0.price.isLocked },
+        ]
     }
 
     private static func price(_ model: Name, _ tx: borrowing Transaction) throws(NodeError) -> PriceView {
@@ -160,7 +162,7 @@ extension Spending {
 
     private static let priceRoutes: [Route<Self>] = [
         Route(.get, "/api/prices", "List the prices of models", tag: tag, needs: reading) { (_, page: Page<Name>, tx) in
-            try page.response(sorting: tx.keys(of: .price), tx.meter) { try price($0, tx) }
+            try page.response(sorting: SettingDocument.subjects(of: .price, tx), tx.meter) { try price($0, tx) }
         },
         Route(
             .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
@@ -168,9 +170,11 @@ extension Spending {
             statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."],
             audit: "price.set"
         ) { (_, request: Setting<PricePath, Price, PriceView>, tx) -> Response<PriceView> in
-            let isNew = !tx.documents.exists(DocumentKind.price.name(request.path.model))
-            let stamp = try tx.set(Price.stored, in: request.path.model, to: request.value)
-            return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), try price(request.path.model, tx))
+            let model = request.path.model
+            // A tenant's price at one provider would have no effect beside a locked one for all providers.
+            if let (_, general) = model.splitAtSlash { _ = try SettingDocument(toChange: .price, general, tx) }
+            let reply = try SettingDocument(toChange: .price, model, tx).put([Price.stored.set(request.value)], &tx)
+            return .with(reply, try price(model, tx))
         },
         Route(
             .get, "/api/prices/{model...}", "Get the price of a model", tag: tag, needs: reading,
@@ -182,7 +186,7 @@ extension Spending {
             audit: "price.deleted"
         ) { (_, path: PricePath, tx) -> Response<NoContent> in
             _ = try price(path.model, tx)
-            return .noContent(stamp: try tx.put(DocumentKind.price.name(path.model), [.remove]))
+            return .noContent(stamp: try SettingDocument(toChange: .price, path.model, tx).remove(&tx))
         },
     ]
 }

@@ -21,6 +21,7 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var paid: TaskPayment?
     package private(set) var trace: TraceContext?
     private(set) var allowedAgents: AllowedAgents?
+    private(set) var starters: Payers?
     private(set) var checkpoint = JSONValue.null
     /// By `JournalLine.answerKey`.
     private(set) var answers: [Name: StoredAnswer] = [:]
@@ -91,6 +92,7 @@ package struct TaskRecord: Equatable, Sendable {
             switch name {
             case TaskField.allowedAgents.name: allowedAgents = try value(AllowedAgents.jsonType)
             case TaskField.cancellation.name: latestCancellation = try value(StoredCancellation.jsonType)
+            case TaskField.starters.name: starters = try value(Payers.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)

@@ -13,6 +13,8 @@ extension DocumentKind {
 enum TaskField {
     static let terms = Stored(.task, "terms", TaskTerms.jsonType)
     static let allowedAgents = Stored(.task, "agents", AllowedAgents.jsonType)
+    /// Missing if the poster is the only starter.
+    static let starters = Stored(.task, "starters", Payers.jsonType)
     static let trace = Stored(.task, "trace", TraceContext.jsonType)
     static let incarnation = WorkIncarnation.field(of: .task)
     /// The start of the `TaskAddress.prefix` of a posted task with an `WorkIncarnation`. The fields that are written by

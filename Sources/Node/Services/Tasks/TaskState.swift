@@ -48,7 +48,7 @@ package struct TaskState: Equatable, Sendable {
         let prefix = address.prefix
         for field in fields {
             if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name
-                || field.name.hasPrefix(Transaction.reportedPrefix)
+                || field.name == TaskField.starters.name || field.name.hasPrefix(Transaction.reportedPrefix)
             {
                 try record.read(field, named: field.name)
             } else if let name = field.name.dropping(prefix: prefix) {
@@ -109,7 +109,7 @@ package struct TaskState: Equatable, Sendable {
 
     var attempts: Int { highest?.attempt ?? 0 }
     /// The agent that held it last.
-    var last: Name? { highest?.namedAgent }
+    package var last: Name? { highest?.namedAgent }
     /// The claim did not reach its agent.
     var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
     /// Whether deleted or void work has had its id.

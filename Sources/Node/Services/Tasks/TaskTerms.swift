@@ -171,10 +171,12 @@ package struct TaskTerms: Equatable, JSONRecord {
 /// A request to post a task. It may be a task that the client has read, with the fields that the node has added.
 struct NewTask: JSONRecord {
     var terms = TaskTerms(), status = TaskState.Status.open
+    var forTask: Name?
 
     static let requestSchemaName: String? = "NewTask"
     static let fields: [JSONField<Self>] = [
-        .inline(\.terms), .field("status", \.status, .choice).echoed, .readOnly(TaskView.fieldNames),
+        .inline(\.terms), .forTask(\.forTask), .field("status", \.status, .choice).echoed,
+        .readOnly(TaskView.fieldNames),
     ]
 }
 

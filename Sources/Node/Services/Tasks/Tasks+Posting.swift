@@ -4,6 +4,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Spending
 
 extension Tasks {
     mutating func post(_ request: NewTask, _ tx: inout Transaction) throws -> Response<TaskView> {
@@ -21,12 +22,24 @@ extension Tasks {
         }
         // A task with an id and a reward was forwarded to the coordinator of its id.
         let id = request.terms.id.isEmpty ? nil : terms.id
-        if id == nil || terms.reward == 0, !tx.documents.exists(DocumentKind.task.name(terms.id)),
+        let (isForwarded, isNew) = (
+            id != nil && terms.reward > 0, !tx.documents.exists(DocumentKind.task.name(terms.id))
+        )
+        var starters = Payers(tx.caller, as: terms.createdBy)
+        if isNew, let task = request.forTask {
+            let nowMs = tx.nowMs
+            let inherited = try find(task, tx).flatMap {
+                $0.record.inherited($0.starters, by: terms.createdBy, atMs: nowMs)
+            }
+            if inherited == nil, !isForwarded, let wait = try Response<TaskView>.waitForClaim(&tx) { return wait }
+            starters = try Starters.joining(inherited, of: task, starters)
+        }
+        if isNew, !isForwarded,
             let wait = try Response<TaskView>.waitToCreate(.task, id: id, concurrencyKey: terms.concurrencyKey, &tx)
         {
             return wait
         }
-        return try .spending(&self, &tx) { [terms] in try $0.place(terms, &$1) }
+        return try .spending(&self, &tx) { [terms, starters] in try $0.place(terms, starters, &$1) }
     }
 
     /// The caller with its rights over agents. `write task ID` includes all agents that are not denied, unless that grant
@@ -39,7 +52,9 @@ extension Tasks {
     }
 
     /// Reserves the reward of a task and writes the task, unless it exists.
-    private mutating func place(_ terms: TaskTerms, _ tx: inout Transaction) throws(NodeError) -> Spent<TaskView> {
+    private mutating func place(_ terms: TaskTerms, _ starters: Payers, _ tx: inout Transaction) throws(NodeError)
+        -> Spent<TaskView>
+    {
         if let known = try find(terms.id, tx) {
             try tx.check(.read, .task, terms.id)
             guard known.terms == terms else {
@@ -58,6 +73,7 @@ extension Tasks {
         let name = DocumentKind.task.name(terms.id)
         var changes = [TaskField.terms.set(terms)]
         if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
+        if starters.names != [terms.createdBy] { changes.append(TaskField.starters.set(starters)) }
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
         guard let reward = try Self.reserveReward(for: terms, &tx) else {
             return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)

@@ -16,6 +16,8 @@ package struct TaskWorker: Sendable {
     /// For a prompt, the `not use model` grants of the callers who started the execution. The gateway calls the model
     /// with its own token, so the node has to apply them.
     package let modelDenials: [Grant]
+    /// The `Starters` who also pay.
+    package let starters: Payers
     /// A call may end after the task's details have moved to the disk, and is then recorded without reading them.
     let address: TaskAddress, workflow: Name?
 }
@@ -59,14 +61,18 @@ extension Tasks {
         return TaskWorker(
             task: task, incarnation: state.incarnation, agent: payer, token: found.token,
             execution: state.offer?.owner,
-            modelDenials: denials, address: state.address, workflow: state.offer?.listedWorkflow)
+            modelDenials: denials,
+            starters: Starters.pay(for: found, in: state.record, atMs: tx.nowMs) ? state.starters : Payers(),
+            address: state.address, workflow: state.offer?.listedWorkflow)
     }
 
     /// Counts a model call that this node has relayed, and publishes it.
     package mutating func count(
-        _ usage: Usage, by agent: Name, for worker: TaskWorker?, isEstimated: Bool, _ tx: inout Transaction
+        _ usage: Usage, by agent: Name, payers: Payers, for worker: TaskWorker?, isEstimated: Bool,
+        _ tx: inout Transaction
     ) throws(NodeError) {
-        let call = CountedCall(agent: agent, task: worker?.task, usage: usage, isEstimated: isEstimated)
+        let call = CountedCall(agent: agent, task: worker?.task, usage: usage, isEstimated: isEstimated, payers: payers)
+        try Spending.count(usage, for: payers, &tx)
         try count(call, id: nil, for: worker, &tx)
     }
 
@@ -143,10 +149,12 @@ extension Tasks {
 private struct CountedCall: JSONView {
     let agent: Name?, task: Name?, usage: Usage
     var isEstimated = false
+    var payers = Payers()
 
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent, .optional(.name)), .computed("task_id", \.task, .optional(.name)),
         .inline(computed: \.usage), .computed("estimated", \.isEstimated, .bool).omitting(json: "false"),
+        .computed("payers", \.payers, .record).omitting(json: "[]"),
     ]
 }
 

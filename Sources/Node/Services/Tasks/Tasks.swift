@@ -21,7 +21,7 @@ package struct Tasks: Service {
                 TaskField.attempts.prefix, TaskField.trace.name, TaskField.usage.prefix,
                 TaskField.reward + "/", TaskField.incarnation.name, TaskField.incarnationPrefix,
                 TaskField.payments.prefix, TaskField.stopping.prefix, TaskField.stopped.prefix, MovedDetails.prefix,
-                TaskField.journal.prefix,
+                TaskField.journal.prefix, TaskField.starters.name,
             ])
         ],
         reports: [

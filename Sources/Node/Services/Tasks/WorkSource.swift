@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Spending
 
 /// A service that offers tasks in its own documents, as `Workflows` offers the steps of executions.
 ///
@@ -175,6 +176,7 @@ package struct Offer: Equatable, Sendable {
     package var restrictions: [Grants] = []
     /// The `not use model` grants that apply if a gateway does the work; nil if the work is no longer wanted.
     package var modelDenials: [Grant]?
+    package var starters = Payers()
     /// Whether the source itself sends the work to the agent, so that no worker is needed.
     package var isDispatched = false
     /// Nil if its document has no messages.

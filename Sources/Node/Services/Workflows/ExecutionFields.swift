@@ -4,6 +4,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Spending
 import Tasks
 
 extension DocumentKind {
@@ -120,6 +121,8 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// The most executions that it and its descendants may start. A parent divides its allowance evenly among its
     /// children, so the size of a tree is limited without any node having to count it.
     var descendants = Workflows.maximumDescendants
+    /// Nil if the author is the only starter.
+    var storedStarters: Payers?
 
     /// The workflow in the topics of its events and log lines.
     var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }
@@ -169,7 +172,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .ifSet("timeout_ms", \.timeoutMs, .count), .ifSet("call", \.call, .record), .flag("posted", \.isForPostedTask),
         .field("priority", \.priority, .integer(-100...100)).omitting(json: "0"),
         .field("labels", \.labels, .labels).omitting(json: "{}"), .concurrencyKey(\.concurrencyKey),
-        .ifSet("conversation_id", \.conversation, .anyName),
+        .ifSet("conversation_id", \.conversation, .anyName), .ifSet("starters", \.storedStarters, .record),
     ]
 }
 

@@ -116,6 +116,7 @@ struct StepSource: WorkSource {
         }
         if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
         offer.round = execution.round(ofPart: part.name)
+        offer.starters = execution.terms.starters
         offer.isWithoutUsage = !execution.hasUsage
         offer.isForPostedTask = execution.terms.isForPostedTask
         guard execution.openParts[part.name] != nil else { return offer }

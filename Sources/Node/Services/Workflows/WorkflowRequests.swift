@@ -57,7 +57,7 @@ extension Workflows {
         var labels: [String: String] = [:]
         var concurrencyKey: Name?, conversation: Name?
         var waitMs = 60_000
-        var trace: TraceContext?
+        var trace: TraceContext?, forTask: Name?
 
         package static let fields: [JSONField<Self>] = [
             .field("input", \.input, .json, "The input of the steps."),
@@ -68,7 +68,7 @@ extension Workflows {
             .field("labels", \.labels, .labels, "Your own fields, by which lists can be filtered."),
             .ifSet(
                 "conversation_id", \.conversation, .name, "Groups the turns of a conversation. Its steps receive it."),
-            .concurrencyKey(\.concurrencyKey), .traceparent(\.trace),
+            .concurrencyKey(\.concurrencyKey), .traceparent(\.trace), .forTask(\.forTask),
             JSONField.waitMs(\.waitMs).inQuery,
         ]
 

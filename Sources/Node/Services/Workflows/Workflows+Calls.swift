@@ -4,6 +4,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Spending
 import Tasks
 
 /// Starts the child executions of calls, and reads their outcomes (docs/reference/journal.md, "Calls").
@@ -24,7 +25,11 @@ extension Workflows {
         throws(NodeError) -> (id: Name, terms: ExecutionTerms, workflow: Workflow)
     {
         let workflow = try Workflow(WorkflowDefinition(steps: Self.steps(of: request)))
-        var terms = try inheritedTerms(from: state, agent: Author(json: request.author), tx)
+        let agent = try Author(json: request.author)
+        var terms = try inheritedTerms(from: state, agent: agent, tx)
+        // An operator may report for an agent without acting as it.
+        terms.starters =
+            state.starters + Payers(subject: agent.subject, isAuthenticated: agent.isAuthenticated, agent: state.last)
         let link = CallLink(
             name: entry.name, restarts: state.record.line.restarts, isDetached: entry.isDetached,
             hasKey: request.concurrencyKey != nil, postedTask: state.offer == nil ? state.id : nil)

@@ -159,7 +159,7 @@ extension Workflows {
             trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1,
             priority: priority == 0 ? parent.priority : priority,
             basis: execution.basis(part),
-            descendants: share - 1)
+            descendants: share - 1, storedStarters: parent.storedStarters)
         try begin(id, terms, &tx)
         if parent.call != nil, !parent.isForPostedTask { NameReservation.noteCall(of: name, by: parent.workflow, &tx) }
     }

@@ -12,7 +12,7 @@ extension Workflows {
         var from = ""
         var newID: Name?
         var input: JSONValue?
-        var trace: TraceContext?
+        var trace: TraceContext?, forTask: Name?
         var outputs: [(key: Name, value: JSONValue)] = []
 
         static let fields: [JSONField<Self>] = [
@@ -20,7 +20,7 @@ extension Workflows {
             .required("from", \.from, .text(bytes: 1...2_048), "The first step or operation that runs again."),
             .ifSet("input", \.input, .json, "The input; by default that of the original execution."),
             .field("outputs", \.outputs, .entries(of: .json), "Outputs that replace the results of these steps."),
-            .newExecutionID(\.newID), .traceparent(\.trace),
+            .newExecutionID(\.newID), .traceparent(\.trace), .forTask(\.forTask),
         ]
 
         /// A hash of the original's id, `from` and `outputs`.
@@ -58,13 +58,14 @@ extension Workflows {
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         // A partitioned node may have deleted the old execution and then its version, so the fork has its own copy.
         let definition = old.terms.definition ?? old.workflow.definition.json
-        let terms = ExecutionTerms(
+        var terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
             by: tx.caller.name ?? "", author: Author(tx.caller, tx),
             definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
             labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, conversation: old.terms.conversation,
             trace: request.trace, forkOf: id, forkDigest: request.digest)
         try mandate(of: terms, tx).check(old.workflow, tx)
+        if let wait = try inheritStarters(of: request.forTask, into: &terms, &tx) { return wait }
         // An approval was given for the old execution, so the fork asks again.
         var visited: [Name: Bool] = [:]
         let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }

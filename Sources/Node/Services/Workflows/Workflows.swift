@@ -321,7 +321,7 @@ package struct Workflows: Service {
         let (version, workflow) = if let brought { (brought.version, brought) } else { try self.workflow(name, tx) }
         let isOwn = brought == nil ? false : try !runsAsStored(workflow, named: name, tx)
         let id = request.id ?? Name(tx.newID().text)
-        let terms = ExecutionTerms(
+        var terms = ExecutionTerms(
             workflow: name, version: version, input: request.input, by: tx.caller.name ?? "", author: author,
             definers: [isOwn ? author : try Self.definer(of: name, tx)], definition: definition?.json,
             timeoutMs: request.timeoutMs, labels: request.labels, concurrencyKey: request.concurrencyKey,
@@ -329,6 +329,7 @@ package struct Workflows: Service {
         // The response shows the execution, so a caller who could not read it must not start it.
         try tx.check(.read, .task, name)
         try mandate(of: terms, tx).check(workflow, tx)
+        if let wait = try inheritStarters(of: request.forTask, into: &terms, &tx) { return wait }
         if let wait = try Response<ExecutionView>.waitToCreate(
             .execution, id: request.id, concurrencyKey: terms.concurrencyKey, &tx)
         {

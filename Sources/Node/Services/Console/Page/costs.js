@@ -14,7 +14,7 @@ export const useCosts = () => use(api`/api/costs/summary`, { everyMs: 5_000 });
 export const useBudgets = () => useList(api`/api/budgets`, { limit: 500, everyMs: 3_000 });
 /** A date in UTC, by which the nodes count costs. */
 export const today = (daysAgo = 0) => new Date(Date.now() - daysAgo * 86_400_000).toISOString().slice(0, 10);
-export const budgetName = ({ scope, name }) => (scope === "cluster" ? "The whole cluster" : `${scope} ${line(name, 60)}`);
+export const budgetName = ({ scope, name, locked }) => (scope === "cluster" ? (locked ? "The tenant's cap" : "The whole cluster") : `${scope} ${line(name, 60)}`);
 
 /** The budget's limits, each with its `amount`, the `spent` part if there is one, a `format` and a `unit`. */
 const limits = (budget) =>
@@ -62,10 +62,10 @@ function budgetList(budgets, mayWrite) {
     const state = budgetState(budget);
     const amounts = limits(budget).map(({ amount, spent, format, unit }) => `${spent === undefined ? "" : `${format(spent)} of `}${format(amount)}${unit}`);
     return h("li", { key: `${budget.scope} ${budget.name}` },
-      h("p", {}, h("strong", {}, budgetName(budget)), " ", state && badge(state)),
+      h("p", {}, h("strong", {}, budgetName(budget)), " ", budget.locked && [badge("locked"), " "], state && badge(state)),
       meter(usedShare(budget), 1, state ? (state === "nearly used up" ? "warn" : "bad") : "good"),
       h("p.muted", {}, `${amounts.join(", ")} ${PERIODS.find(([name]) => name === budget.per)[1]}`),
-      mayWrite && h("div.actions", {}, [["Change", editBudget], ["Remove", removeBudget]].map(([verb, act]) =>
+      budget.locked ? h("p.muted", {}, "Only the cluster's operator can change it.") : mayWrite && h("div.actions", {}, [["Change", editBudget], ["Remove", removeBudget]].map(([verb, act]) =>
         h("button", { type: "button", "aria-label": `${verb} the budget: ${budgetName(budget)}`, onclick: () => act(budget) }, verb))));
   }));
 }
@@ -108,9 +108,10 @@ export function costsView() {
     show(costs, (all) => (hasCalls ? spending(all) : h("div.card", {}, noCalls))),
     card("Budgets", show(budgets, (all) => budgetList(all, mayWrite), noBudgets), mayWrite && button("Set a budget", () => editBudget(null, budgets.data))),
     hasCalls && show(costs, (all) =>
-      h("div.columns.three", {},
+      h("div.columns.costs", {},
         breakdown("Agent", all.by_agent, agentLink),
         breakdown("Model", all.by_model, (model) => line(model)),
-        breakdown("Workflow", all.by_workflow, (workflow) => link(["executions"], line(workflow), { workflow })))),
+        breakdown("Workflow", all.by_workflow, (workflow) => link(["executions"], line(workflow), { workflow })),
+        breakdown("Payer", all.by_payer, (payer) => line(payer)))),
   ];
 }
