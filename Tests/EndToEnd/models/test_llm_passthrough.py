@@ -57,7 +57,7 @@ def test_dialects_are_found_by_real_calls(served):
             assert post(gateway, body, path).status_code == 404 and post(gateway, body, path).ok and paths(provider) == [path, path]
             provider.default = lambda request: "ok" if request.path == CHAT else unknown
             for stream in (True, False):
-                assert "said" in post(gateway, body | {"stream": stream}, path, "hypha:finder").text
+                assert "said" in post(gateway, body | {"stream": stream}, path).text
             assert paths(provider) == [path, CHAT, CHAT]
     stored = {"model": "openai", "input": "x", "previous_response_id": "r"}
     assert "previous_response_id" in post(gateway, stored, RESPONSES).json()["error"]["message"]
@@ -72,20 +72,15 @@ def test_an_upgraded_server_is_noticed(served):
     poll(lambda: post(gateway, {"model": "ollama", "input": "x"}, RESPONSES).ok and paths(provider) == [RESPONSES], 30, "calls pass through")
 
 
-def test_a_server_may_refuse_a_path_without_reading_the_body(served):
+def test_a_server_may_refuse_a_path_without_reading_the_body(three, gateways, providers):
     class Impatient(Handler):
         def do_POST(self):
             super().do_POST() if self.path == CHAT else self.send_whole(404, b"404 page not found", {"Connection": "close"})
-            self.close_connection = True
 
-        def do_GET(self):
-            self.send_whole(200, {"data": [{"id": "big"}]}, {"Connection": "close"})
-
-    gateway, provider = served
-    provider.server.RequestHandlerClass, provider.default = Impatient, (200, completion(), {"Connection": "close"})
-    # These calls use up the connections that were opened earlier.
-    assert all(post(gateway, {"model": "ollama"}).ok for _ in range(8))
-    assert post(gateway, {"model": "ollama", "input": "x" * (12 << 20)}, RESPONSES).json()["object"] == "response"
+    provider = providers(default=completion())
+    provider.server.RequestHandlerClass = Impatient
+    gateways(three, providers={"p": provider})
+    assert post(three[0], {"input": "x" * (12 << 20)}, RESPONSES).json()["object"] == "response"
 
 
 def test_bytes_query_and_headers_pass_through(served):
@@ -137,8 +132,6 @@ def test_no_added_field_makes_a_call_fail(three, served):
     paths(provider)
     for own in ({"reasoning_effort": "low"}, {"max_completion_tokens": 32_000}, {"stream": True, "stream_options": {"include_usage": True}}):
         assert post(gateway, {"model": "openai"} | own).status_code in (400, 422) and len(paths(provider)) == 1
-    provider.default = refusal("max_tokens is too large")
-    assert post(gateway, body | {"model": "chat"}, MESSAGES).status_code == 400 and len(paths(provider)) == 8
 
 
 def test_claude_codes_request_is_translated(served):

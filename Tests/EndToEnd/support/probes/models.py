@@ -5,7 +5,7 @@ import time
 
 from support.cluster import poll
 from support.folders import Folder
-from support.gateways import Gateway
+from support.gateways import Gateway, post
 from support.probes.inputs import DELETE, GET, HOUR, KIB, MIB, MINUTE, POST, PUT, fields, introduce, name, names, sized, text
 from support.probes.table import Section
 from support.probes.target import PATIENCE_S
@@ -83,6 +83,19 @@ def model_request_shape(t):
     t.boundary(256, lambda size: complete(prompt(model=name(0, size))), 400)
     t.boundary(1_000_000, lambda count: complete({"model": "m", "input": [0] * (count - 2)}, path="/v1/embeddings"), 400)
     t.boundary(1_024, lambda count: complete({"model": "m", "prompt": ["a"] * count}, path="/v1/completions"), 400)
+
+
+@probe("requests that a gateway sends in one attempt; names in `Hypha-Dropped`")
+def adapted_requests(t):
+    provider = start_provider(t)
+    start_gateway(t, provider)
+    hints = [f"{number:098}" for number in range(9)] + ["x" * 100]
+    for extra, end in (([], ""), (["y"], ", ...")):
+        response = post(t.node, prompt(max_tokens=9) | dict.fromkeys(hints + extra, 1), "/v1/messages")
+        assert response.headers["Hypha-Dropped"] == ", ".join(hints) + end
+    provider.seen, provider.default = [], (400, {"error": {"message": "max_tokens is too large"}}, {})
+    t.send(complete(prompt(max_tokens=1_000_000), path="/v1/messages"), 400)
+    assert len(provider.seen) == 8
 
 
 @probe("a model's response that is not streamed", slow=True)
