@@ -25,7 +25,8 @@ package enum Commands {
         TasksRetryCommand.self, TasksDeleteCommand.self, ApprovalsCommand.self,
         WorkflowCommand.self, ExecutionCommand.self, ExecutionCancelCommand.self, ExecutionPauseCommand.self,
         ExecutionResumeCommand.self, ExecutionRetryCommand.self, ExecutionForkCommand.self,
-        ExecutionDeleteCommand.self, LogsCommand.self, CostsCommand.self,
+        ExecutionDeleteCommand.self, LogsCommand.self, CostsCommand.self, BudgetsCommand.self,
+        BudgetsReleaseCommand.self,
     ]
     package static let blobs: [any Command.Type] = [
         BlobPutCommand.self, BlobGetCommand.self, BlobListCommand.self, BlobDeleteCommand.self,

@@ -104,7 +104,7 @@ struct TenantCapCommand: AsyncCommand {
         let columns: Columns = [
             "PER": "per", "USD": "usd", "USD SPENT": "usd_spent", "TOKENS": "tokens", "TOKENS SPENT": "tokens_spent",
         ]
-        printOutput(settings.options.json ? line(cap) : tableText([cap], columns))
+        printOutput(settings.options.json ? line(cap) : tableText([cap], columns) + unavailableSharesText(of: [cap]))
     }
 
     private static func locked(_ path: Client.Path, _ tenant: Client) async throws -> [JSONValue] {

@@ -92,6 +92,8 @@ struct Ledger: Sendable {
     let key: Name
     private var stakes: [Unit: [ReplicaID: Shares.Stake]] = [:]
     private var own: Entry
+    /// The number of slots that do not count in this period, by the node that may have spent them.
+    private(set) var lostSlots: [ReplicaID: Int64] = [:]
 
     /// Reads a ledger. With `opening`, unclaimed slots count for their owners, and `write` claims those of
     /// this node.
@@ -110,7 +112,11 @@ struct Ledger: Sendable {
         }
         if let (slots, beganMs) = opening {
             let claimed = claims.values.reduce(0, |)
-            for (index, slot) in slots.all.enumerated() where claimed >> index & 1 == 0 && slot.validFromMs < beganMs {
+            for (index, slot) in slots.all.enumerated() where claimed >> index & 1 == 0 {
+                guard slot.validFromMs < beganMs else {
+                    lostSlots[slot.lostBy ?? slot.owner, default: 0] += 1
+                    continue
+                }
                 claims[slot.owner, default: 0] |= 1 << index
                 if slot.owner == me { own.slots |= 1 << index }
             }
@@ -126,6 +132,15 @@ struct Ledger: Sendable {
     }
 
     func shares(_ unit: Unit, amount: UInt64) -> Shares { Shares(stakes[unit] ?? [:], amount: amount) }
+
+    /// The shares if the nodes that have lost their data still had their slots.
+    func sharesWithLostSlots(_ unit: Unit, amount: UInt64) -> Shares {
+        var all = stakes[unit] ?? [:]
+        for (node, count) in lostSlots {
+            all[node, default: Shares.Stake()] += Shares.Stake(parts: count * (Shares.whole / Int64(Slots.count)))
+        }
+        return Shares(all, amount: amount)
+    }
 
     /// The nodes that have a stake, in order.
     var holders: [ReplicaID] {

@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 import Kit
 
@@ -22,31 +23,39 @@ struct Slots: Sendable {
         /// The slot counts only in periods that began after this time on the hybrid logical clock. Until then it belonged
         /// to a node that lost its data, and with it the record of its spending.
         var validFromMs: UInt64 = 0
+        /// That node.
+        var lostBy: ReplicaID?
         /// When the slot was last handed over.
         var movedMs: UInt64 = 0
 
         static let fields: [JSONField<Self>] = [
             .required("owner", \.owner, .replica), .field("from", \.validFromMs, .count),
+            .ifSet("lost_by", \.lostBy, .replica),
         ]
     }
 
     static let count = 60
     static let key: Name = "all"
     private static let founders = Stored(.budgetSlots, "founders", .list(of: .replica, count: 1...Int.max))
+    private static let releasedNodes = Stored(.budgetSlots, "released", JSONType<[ReplicaID]>.list(of: .replica))
     private static let moved = Table(.budgetSlots, "slot", Slot.jsonType)
     /// How long a node keeps a slot that it was handed. The previous owner may still look present while it stops.
     private static let restMs: UInt64 = 5_000
 
     private(set) var all: [Slot] = []
+    /// Nodes that have lost their data, and whose shares may be spent as the remaining records show them.
+    private(set) var released: Set<ReplicaID> = []
 
     /// There are no slots before the first budget.
     init(_ tx: borrowing Transaction) throws(NodeError) {
         guard let founders = try Self.founders.value(of: Self.key, tx) else { return }
+        released = Set(try Self.releasedNodes.value(of: Self.key, tx) ?? [])
         all = (0..<Self.count).map { Slot(owner: founders[$0 % founders.count]) }
         for entry in try Self.moved.entries(of: Self.key, tx) {
             guard let index = Int(entry.key.text), all.indices.contains(index) else { continue }
             all[index] = entry.value
             all[index].movedMs = entry.field.stamp.milliseconds
+            if entry.value.lostBy.map(released.contains) == true { all[index].validFromMs = 0 }
         }
     }
 
@@ -69,16 +78,16 @@ struct Slots: Sendable {
         guard !roster.isEmpty else { return false }
         let misplaced = all.indices.filter { all[$0].owner != roster[$0 % roster.count] }
         guard !misplaced.isEmpty else { return false }
-        let owners = Set(all.map(\.owner)).sorted()
-        let (gone, removed) = (
-            tx.inherited(from: owners, needsRemoval: false), tx.inherited(from: owners, needsRemoval: true)
-        )
+        let gone = tx.inherited(from: Set(all.map(\.owner)).sorted())
         var changes: [DocumentMap.Change] = []
         for index in misplaced {
             var slot = all[index]
             let target = roster[index % roster.count]
             if gone.contains(slot.owner) {
-                if !removed.contains(slot.owner) { slot.validFromMs = tx.cluster.stampMs }
+                if !tx.cluster.isRemoved(slot.owner) {
+                    slot.validFromMs = tx.cluster.stampMs
+                    slot.lostBy = slot.owner
+                }
             } else if slot.owner != me || !availability.available.contains(target)
                 || tx.cluster.stampMs < slot.movedMs + Self.restMs
             {
@@ -91,21 +100,46 @@ struct Slots: Sendable {
         return true
     }
 
+    /// Whether this node has founded its cluster from a backup: it is the only member, and has no slot of its own.
+    func areFromBackup(_ tx: borrowing Transaction) -> Bool {
+        let owners = Set(all.map(\.owner))
+        return !owners.contains(tx.cluster.me) && tx.isSoleVoter && owners.contains { !tx.cluster.isRemoved($0) }
+    }
+
+    /// Releases the shares of all nodes that have left the roster, and returns those that were not released before. Nodes
+    /// that no slot or stake refers to any longer are dropped from the record.
+    @discardableResult
+    func release(_ tx: inout Transaction) throws(NodeError) -> [ReplicaID] {
+        var nodes = Set(all.map(\.owner) + all.compactMap(\.lostBy))
+        for key in tx.keys(of: .ledger) { nodes.formUnion(try Ledger(key, tx).holders) }
+        nodes.subtract(tx.cluster.availability.roster)
+        let added = nodes.subtracting(released).sorted()
+        if !added.isEmpty { try tx.set(Self.releasedNodes, in: Self.key, to: nodes.sorted()) }
+        return added
+    }
+
     /// Hands all slots of this node to peers.
     func handOver(to peers: [ReplicaID], _ tx: inout Transaction) throws(NodeError) {
         let me = tx.cluster.me
         let changes = all.indices.filter { all[$0].owner == me }.enumerated().map { number, index in
-            Self.moved["\(index)"].set(Slot(owner: peers[number % peers.count], validFromMs: all[index].validFromMs))
+            var slot = all[index]
+            slot.owner = peers[number % peers.count]
+            return Self.moved["\(index)"].set(slot)
         }
         if !changes.isEmpty { try tx.put(DocumentKind.budgetSlots.name(Self.key), changes) }
     }
 }
 
 extension Transaction {
+    /// Whether this node is the whole cluster. A node that is pending may just not know its peers yet.
+    fileprivate var isSoleVoter: Bool { cluster.isOnlyMember && cluster.member(cluster.me)?.isPending == false }
+
     /// The nodes among `holders` that have left the roster, if this node is their heir for budgets.
-    func inherited(from holders: [ReplicaID], needsRemoval: Bool) -> [ReplicaID] {
+    func inherited(from holders: [ReplicaID]) -> [ReplicaID] {
+        // No peer can have further writes of theirs, so the only member need not wait for the end of their logs.
+        if isSoleVoter { return holders.filter { $0 != cluster.me } }
         let succession = cluster.succession(
-            of: holders, in: DocumentKind.budgetSlots.rawValue, needsRemoval: needsRemoval)
+            of: holders, in: DocumentKind.budgetSlots.rawValue, needsRemoval: false)
         return succession?.heir == cluster.me ? succession?.gone ?? [] : []
     }
 }

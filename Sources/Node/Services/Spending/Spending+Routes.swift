@@ -31,6 +31,13 @@ extension Spending {
                     try BudgetScope(key: key).flatMap { try spending.view(of: $0, tx) }
                 }
             },
+            Route(
+                .post, "/api/budgets/release", "Release the shares of nodes that have lost their data",
+                about:
+                    "Spending on record still counts. A budget can be exceeded by the spending that was lost with a node.",
+                tag: tag, needs: [.write(.cluster, "budgets")], statuses: [200: "Another node takes the shares over."],
+                audit: "budget.released"
+            ) { (_, _: NoInput, tx) in try release(&tx) },
         ] + budgetRoutes("/api/budgets/cluster", "the cluster's budget", ClusterScope.self) { _ in .cluster }
         + budgetRoutes(
             "/api/budgets/{scope}/{name...}", "the budget of an agent, workflow or execution", NamedScope.self
@@ -104,9 +111,27 @@ extension Spending {
         return .noContent(stamp: try document.remove(&tx))
     }
 
+    private struct Release: JSONView {
+        let nodes: [String]
+
+        static let fields: [JSONField<Self>] = [
+            .computed("nodes", \.nodes, .list(of: .text), "The nodes whose shares this request has released.")
+        ]
+    }
+
+    private static func release(_ tx: inout Transaction) throws -> Response<Release> {
+        // All budgets use the same slots, so the caller must be allowed to change each of them.
+        for subject in SettingDocument.subjects(of: .budget, tx) {
+            _ = try SettingDocument(toChange: .budget, subject, tx)
+        }
+        let nodes = try Slots(tx).release(&tx)
+        return .ok(Release(nodes: nodes.map { tx.cluster.name(of: $0) }))
+    }
+
     private struct BudgetView: JSONView {
         let scope: BudgetScope, budget: Budget
         var isLocked = false
+        var remainder = Remainder()
         var shares: [Unit: Shares] = [:]
 
         private static let dollars = JSONType<Double?>.optional(.number)
@@ -118,9 +143,17 @@ extension Spending {
                 "usd_spent", { $0.shares[.usd].map { Double($0.spent) / 1_000_000 } }, dollars,
                 "In the current period, including the reservations of running calls."
             ).omittingNull,
-            .computed("usd_left", { $0.shares[.usd].map { Double($0.left) / 1_000_000 } }, dollars).omittingNull,
+            .computed(
+                "usd_left", { $0.remainder.left[.usd].map { Double($0) / 1_000_000 } }, dollars,
+                "The amount that calls at this node can use now."
+            ).omittingNull,
+            .computed("usd_unavailable", { $0.remainder.unavailable[.usd].map { Double($0) / 1_000_000 } }, dollars)
+                .omittingNull,
             .computed("tokens_spent", { $0.shares[.tokens]?.spent }, .optional(.count)).omittingNull,
-            .computed("tokens_left", { $0.shares[.tokens]?.left }, .optional(.count)).omittingNull,
+            .computed("tokens_left", { $0.remainder.left[.tokens] }, .optional(.count)).omittingNull,
+            .computed("tokens_unavailable", { $0.remainder.unavailable[.tokens] }, .optional(.count)).omittingNull,
+            .computed("unavailable", \.remainder.shares, .record, "The shares that calls at this node cannot use now.")
+                .omitting(json: "[]"),
         ]
     }
 
@@ -130,6 +163,7 @@ extension Spending {
         guard allowance.budget.period != .execution else { return view }
         let ledger = try ledger(of: allowance, tx)
         for (unit, amount) in allowance.budget.limits { view.shares[unit] = ledger.shares(unit, amount: amount) }
+        view.remainder = Remainder(of: allowance.budget, in: ledger, try slots(tx), tx)
         return view
     }
 

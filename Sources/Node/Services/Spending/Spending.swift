@@ -35,6 +35,8 @@ package struct Spending: Service {
     private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
     var days = ReconcileQueue(.spend)
     private var cachedSlots: (version: UInt64?, slots: Slots)?
+    /// The value of `Slots.released` for which the ledgers were last checked.
+    private var checkedRelease: Set<ReplicaID> = []
     /// The sum of this node's unsettled reservations, by ledger.
     private var running: [Name: Charge] = [:]
     private var lastRequests: [Name: Instant] = [:]
@@ -42,11 +44,15 @@ package struct Spending: Service {
 
     package init() {}
 
-    mutating func ledger(of allowance: Allowance, _ tx: borrowing Transaction) throws(NodeError) -> Ledger {
+    mutating func slots(_ tx: borrowing Transaction) throws(NodeError) -> Slots {
         let version = tx.documents.version(of: DocumentKind.budgetSlots.name(Slots.key))
         let slots = if let cachedSlots, cachedSlots.version == version { cachedSlots.slots } else { try Slots(tx) }
         cachedSlots = (version, slots)
-        return try Ledger(allowance.key, opening: (slots, allowance.beganMs), tx)
+        return slots
+    }
+
+    mutating func ledger(of allowance: Allowance, _ tx: borrowing Transaction) throws(NodeError) -> Ledger {
+        try Ledger(allowance.key, opening: (slots(tx), allowance.beganMs), tx)
     }
 
     // MARK: - Reserving
@@ -116,9 +122,9 @@ package struct Spending: Service {
         }
         let wanted = charge(length)
         if let short = firstShort(length) {
-            let (allowance, unit, shares) = limits[short]
+            let (allowance, unit, _) = limits[short]
             guard try mayFitLater(length) else {
-                return .refused(Self.shortage(of: wanted[unit], unit, in: shares, allowance.scope, tx))
+                return .refused(try shortage(of: wanted[unit], unit, in: allowance, tx))
             }
             return .awaitingRefunds(
                 NodeError(
@@ -147,23 +153,12 @@ package struct Spending: Service {
     }
 
     /// The reason why the nodes that are present cannot provide an amount.
-    private static func shortage(
-        of wanted: UInt64, _ unit: Unit, in shares: Shares, _ scope: BudgetScope, _ tx: borrowing Transaction
-    ) -> NodeError {
-        func text(_ amount: UInt64) -> String { unit == .usd ? "$\(Double(amount) / 1_000_000)" : "\(amount) tokens" }
-        let roster = tx.cluster.availability.roster
-        guard shares.free(among: roster) < wanted else {
-            let absent = roster.subtracting(tx.cluster.presentNodes).filter { shares.free(at: $0) > 0 }
-            return .unavailable(
-                "the rest of the budget of \(scope) is held by \(tx.cluster.names(of: absent.sorted())), which is "
-                    + "unreachable; call there, wait for it, or run `hypha members remove` if it will not return")
-        }
-        let reason =
-            shares.left < wanted
-            ? "has \(text(shares.left)) left, and this call may use \(text(wanted)); lower the call's length limit, or raise"
-            : "is used up, except for the share of a node that lost its data and may have spent it; "
-                + "delete and re-create"
-        return NodeError(.budgetExceeded, "the budget of \(scope) \(reason) the budget at \(scope.path)")
+    private mutating func shortage(
+        of wanted: UInt64, _ unit: Unit, in allowance: Allowance, _ tx: borrowing Transaction
+    ) throws(NodeError) -> NodeError {
+        let reserved = try Ledger.running(in: allowance.key, at: tx.cluster.presentNodes, tx)[unit]
+        let remainder = try Remainder(of: allowance.budget, in: ledger(of: allowance, tx), slots(tx), tx)
+        return remainder.shortage(of: wanted, unit, reserved: reserved, in: allowance.scope)
     }
 
     /// Replaces a reservation with the call's real usage. Pass nil if that is unknown: the provider may then have billed
@@ -265,12 +260,18 @@ package struct Spending: Service {
 
     // MARK: - Reconciling
 
-    private func checkSlots(_ tx: inout Transaction) throws(NodeError) -> NextCheck {
-        NextCheck(atMs: try Slots(tx).rebalance(&tx) ? tx.nowMs + 1_000 : nil, isLive: true)
+    private mutating func checkSlots(_ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let slots = try Slots(tx)
+        if slots.areFromBackup(tx) { try slots.release(&tx) }
+        if slots.released != checkedRelease {
+            checkedRelease = slots.released
+            for key in tx.keys(of: .ledger).sorted() { ledgers.recheck(key) }
+        }
+        return NextCheck(atMs: try slots.rebalance(&tx) ? tx.nowMs + 1_000 : nil, isLive: true)
     }
 
-    /// Deletes a ledger that is no longer used, and inherits the stakes of nodes that an operator has removed.
-    private func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+    /// Deletes a ledger that is no longer used, and inherits the stakes of nodes that were removed or released.
+    private mutating func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let document = DocumentKind.ledger.name(key)
         guard tx.documents.exists(document), let (period, budget) = key.splitAtSlash else { return .onChange }
         var dueMs = Allowance.interval(of: period).map { $0.upperBound + Self.ledgerKeptMs }
@@ -291,10 +292,12 @@ package struct Spending: Service {
         if running[key] == nil, try Ledger.running(in: key, at: [tx.cluster.me], tx) != Charge() {
             try ledger.write(running: Charge(), &tx)
         }
-        let roster = tx.cluster.availability.roster
-        let departed = ledger.holders.filter { !roster.contains($0) && tx.cluster.isRemoved($0) }
+        let (roster, released) = (tx.cluster.availability.roster, try slots(tx).released)
+        let departed = ledger.holders.filter {
+            !roster.contains($0) && (tx.cluster.isRemoved($0) || released.contains($0))
+        }
         guard !departed.isEmpty else { return NextCheck(atMs: dueMs, isLive: true) }
-        let gone = tx.inherited(from: departed, needsRemoval: true)
+        let gone = tx.inherited(from: departed)
         for node in gone { ledger.moveStake(of: node, to: tx.cluster.me) }
         if !gone.isEmpty { try ledger.write(&tx) }
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)

@@ -5,7 +5,7 @@ import { barChart, meter } from "./charts.js";
 import { h } from "./dom.js";
 import { compact, count, day, dollars, line } from "./format.js";
 import { use, useGrant, useList, write } from "./store.js";
-import { agentLink, badge, button, card, code, confirm, empty, facts, field, heading, link, muted, select, show, table } from "./ui.js";
+import { agentLink, badge, button, card, code, confirm, empty, facts, field, heading, link, muted, select, show, table, tone } from "./ui.js";
 
 const [DAYS, MAX_ROWS] = [30, 25];
 const PERIODS = [["total", "in total"], ["day", "per day"], ["month", "per month"], ["execution", "per execution"]];
@@ -28,6 +28,7 @@ const usedShare = (budget) => Math.max(...limits(budget).map(({ amount, spent = 
 /** Null unless the budget needs attention. A call is refused if its reservation does not fit, so a little always remains. */
 export function budgetState(budget) {
   if (limits(budget).some(({ amount }) => amount === 0)) return "stopped";
+  if (budget.unavailable && usedShare(budget) < 0.95) return "partly unavailable";
   return usedShare(budget) >= 0.95 ? "used up" : usedShare(budget) >= 0.8 ? "nearly used up" : null;
 }
 
@@ -57,14 +58,26 @@ function removeBudget(budget) {
   confirm({ title: `Remove the budget: ${budgetName(budget)}`, body, action: "Remove", kind: "danger", run: () => write("DELETE", budgetPath(budget)) });
 }
 
+function releaseShares() {
+  const body = h("p", {}, "This applies to all budgets. Spending on record still counts, but a budget can be exceeded by the spending that was lost with a node.");
+  confirm({ title: "Release the lost shares", body, action: "Release", kind: "danger", run: () => write("POST", api`/api/budgets/release`) });
+}
+
+function unavailableShare(share, mayWrite) {
+  const amounts = limits(share).map(({ amount, format, unit }) => `${format(amount)}${unit}`);
+  const message = share.message.split("`").map((part, at) => (at % 2 ? code(part) : part));
+  return h("p.note", {}, `${amounts.join(" and ")} unavailable: `, message, ". ", mayWrite && share.reason === "lost" && button("Release lost shares", releaseShares));
+}
+
 function budgetList(budgets, mayWrite) {
   return h("ul.budgets", {}, budgets.toSorted((a, b) => usedShare(b) - usedShare(a)).slice(0, 100).map((budget) => {
     const state = budgetState(budget);
     const amounts = limits(budget).map(({ amount, spent, format, unit }) => `${spent === undefined ? "" : `${format(spent)} of `}${format(amount)}${unit}`);
     return h("li", { key: `${budget.scope} ${budget.name}` },
       h("p", {}, h("strong", {}, budgetName(budget)), " ", budget.locked && [badge("locked"), " "], state && badge(state)),
-      meter(usedShare(budget), 1, state ? (state === "nearly used up" ? "warn" : "bad") : "good"),
+      meter(usedShare(budget), 1, state ? tone(state) : "good"),
       h("p.muted", {}, `${amounts.join(", ")} ${PERIODS.find(([name]) => name === budget.per)[1]}`),
+      (budget.unavailable ?? []).map((share) => unavailableShare(share, mayWrite)),
       budget.locked ? h("p.muted", {}, "Only the cluster's operator can change it.") : mayWrite && h("div.actions", {}, [["Change", editBudget], ["Remove", removeBudget]].map(([verb, act]) =>
         h("button", { type: "button", "aria-label": `${verb} the budget: ${budgetName(budget)}`, onclick: () => act(budget) }, verb))));
   }));

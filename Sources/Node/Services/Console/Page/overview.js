@@ -14,7 +14,7 @@ import { clusterProblems, useTopology, useWarnings, warningText } from "./health
 import { href } from "./routes.js";
 import { strongestSignals } from "./signals.js";
 import { use, useList } from "./store.js";
-import { badge, card, heading, invalid, link, problem, show, tabs, tile, when } from "./ui.js";
+import { badge, card, heading, invalid, link, problem, show, tabs, tile, tone, when } from "./ui.js";
 
 const DAY_MS = 86_400_000;
 /** The most entries of one kind in the list of problems. */
@@ -59,7 +59,7 @@ function attention(failedToday) {
     some(groups.filter(groupProblem), (group) =>
       entry(backlog(group) ? "backlog" : "queue", "warn", href(["groups", group.group]), line(group.group, 60), groupProblem(group)), 0, ["groups"]),
     some(budgets.filter(budgetState), (budget) =>
-      entry("budget", budgetState(budget) === "nearly used up" ? "warn" : "bad", href(["costs"]), budgetName(budget), `The budget is ${budgetState(budget)}.`), 0, ["costs"]),
+      entry("budget", tone(budgetState(budget)), href(["costs"]), budgetName(budget), `The budget is ${budgetState(budget)}.`), 0, ["costs"]),
   ].flat(2).filter(Boolean);
   // A token that may not read one kind of object still sees the others.
   const error = sources.find((source) => source.error && source.error.status !== 403)?.error;

@@ -28,7 +28,7 @@ const TONES = new Map(
   Object.entries({
     good: ["completed", "online", "alive", "approved", "answered"],
     bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "denied", "silent", "unknown", "undo failed"],
-    warn: ["waiting", "paused", "suspect", "open", "nearly used up", "retrying", "abandoned", "unfinished"],
+    warn: ["waiting", "paused", "suspect", "open", "nearly used up", "partly unavailable", "retrying", "abandoned", "unfinished"],
     info: ["running", "claimed", "undoing", "delegated", "resumed"],
   }).flatMap(([tone, statuses]) => statuses.map((status) => [status, tone])),
 );
