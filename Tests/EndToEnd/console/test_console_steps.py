@@ -114,7 +114,8 @@ def test_tool_calls_show_their_outcomes_and_no_records_of_the_integrations(page,
         step("check", {"output": "polite", "verdict": False}, metadata={"span": {"type": "guardrail"}}),
         tool("route", {"result": {"$": "Command", "value": {"goto": {"$": "tuple", "value": ["end", 2**60]}}}}))
     open_run(page, holder, "?operation=look%231")
-    expect(page.locator("tr.step .gist")).to_have_text(["'B42'"] * 3 + ["triage", "'B42'", "'B42' → found", "polite", f"""'B42' → {{"goto":["end",{2**60}]}}"""])
+    expect(page.locator("tr.step .gist")).to_have_text(
+        ["'B42'"] * 3 + ["triage", "'B42'", "'B42' → found", "polite", f"""'B42' → {{"goto":["end",{2**60}]}}"""])
     expect(page.locator("tr.step:not(.good) .badge")).to_have_text(["asked for approval", "denied", "delegated"])
     expect(page.get_by_role("group", name="Value of the step")).to_have_text("found")
 
