@@ -81,7 +81,7 @@ let features: [Target] = [
     adapter("NATS"),
     adapter("CloudEvents"),
     adapter("Registry", uses: ["Agents", "Mailboxes"]),
-    adapter("Aethermind", uses: ["Tasks", "Workflows", "Spending"]),
+    adapter("Aethermind", uses: ["Agents", "Tasks", "Workflows", "Spending"]),
     adapter("Soorma", "Soorma/Shared", uses: ["Access"]),
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
     adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),

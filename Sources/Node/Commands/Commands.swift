@@ -21,7 +21,8 @@ package enum Commands {
         RetentionEraseCommand.self,
     ]
     package static let agents: [any Command.Type] = [
-        AgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self, TasksCommand.self,
+        AgentsCommand.self, PromptAgentsCommand.self, MessagesCommand.self, ChatsCommand.self, ContextCommand.self,
+        TasksCommand.self,
         TasksRetryCommand.self, TasksDeleteCommand.self, ApprovalsCommand.self,
         WorkflowCommand.self, ExecutionCommand.self, ExecutionCancelCommand.self, ExecutionPauseCommand.self,
         ExecutionResumeCommand.self, ExecutionRetryCommand.self, ExecutionForkCommand.self,

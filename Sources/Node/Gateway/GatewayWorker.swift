@@ -94,35 +94,13 @@ final class GatewayWorker: Sendable {
         return parts
     }
 
-    /// The content of a chat message. Of files, providers agree only on images.
-    private static func content(_ parts: [TaskPart]) throws -> JSONValue {
-        guard parts.contains(where: \.isFile) else { return .string(parts.input.plain) }
-        return .array(
-            try parts.map { part in
-                guard part.isFile else { return ["type": "text", "text": .string([part].input.plain)] }
-                guard let type = part.mediaType, type.hasPrefix("image/") else {
-                    throw TaskFailure(
-                        "a prompt agent accepts text, data and images, but not \([part].input.plain.shown); "
-                            + "send its content as text",
-                        isRetryable: false)
-                }
-                return [
-                    "type": "image_url",
-                    "image_url": ["url": .string(part.url ?? "data:\(type);base64,\(part.base64 ?? "")")],
-                ]
-            })
-    }
-
     private func perform(_ task: AssignedTask, as name: String, _ client: Client) async throws -> JSONValue {
         guard let prompt = task.json["prompt"] else {
             throw TaskFailure(
                 "\(name) is a model gateway; give the task to an agent that has a model", isRetryable: false)
         }
         let parts = try await Self.loadParts(of: task)
-        var messages: [JSONValue] = [["role": "user", "content": try Self.content(parts)]]
-        if let system = prompt["system_prompt"], system != "" {
-            messages.insert(["role": "system", "content": system], at: 0)
-        }
+        let messages = try PromptMessages.make(system: prompt["system_prompt"]?.string ?? "", input: parts)
         let body = JSONValue.members([
             "model": prompt["model"], "messages": .array(messages), "temperature": prompt["temperature"],
             "max_tokens": prompt["max_tokens"],

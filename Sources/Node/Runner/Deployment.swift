@@ -106,7 +106,7 @@ final class Deployment: Sendable {
     func report(problem: String) async {
         guard predecessors.withLock({ $0.isEmpty }), !context.isRetired(program.name) else { return }
         try? await context.register(
-            program.name, capabilities: program.capabilities, description: program.description,
+            program.name, capabilities: .texts(program.capabilities), description: program.description,
             clusterMaximum: program.clusterMaximum, problem: problem)
     }
 
@@ -135,7 +135,7 @@ final class Deployment: Sendable {
             try await worker.run(
                 register: register ?? { [self] in
                     try await context.register(
-                        program.name, capabilities: program.capabilities, description: program.description,
+                        program.name, capabilities: .texts(program.capabilities), description: program.description,
                         clusterMaximum: program.clusterMaximum)
                 },
                 onConnect: { [self] node in log("takes tasks at \(node)") },

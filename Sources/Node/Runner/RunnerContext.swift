@@ -169,7 +169,7 @@ final class RunnerContext: Sendable {
 
     /// Registers an agent. A problem shows in its manifest.
     func register(
-        _ agent: String, capabilities: [String] = [], description: String = "", clusterMaximum: Int?,
+        _ agent: String, capabilities: JSONValue, description: String = "", clusterMaximum: Int?,
         problem: String? = nil
     )
         async throws
@@ -180,7 +180,7 @@ final class RunnerContext: Sendable {
         try await client.request(
             .put, "/api/agents/\(agent)",
             body: [
-                "status": problem == nil ? "active" : "failed", "capabilities": .texts(capabilities),
+                "status": problem == nil ? "active" : "failed", "capabilities": capabilities,
                 "description": .string(description), "metadata": ["problem": .optional(problem)],
                 "cluster_concurrency": clusterMaximum.map { .number($0) } ?? .null,
             ])

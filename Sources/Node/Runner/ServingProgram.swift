@@ -36,7 +36,7 @@ final class ServingProgram: Sendable {
     @Sendable private func register() async throws {
         let (capabilities, description) = manifest.withLock { $0 }
         try await deployment.context.register(
-            deployment.program.name, capabilities: capabilities, description: description,
+            deployment.program.name, capabilities: .texts(capabilities), description: description,
             clusterMaximum: deployment.program.clusterMaximum)
     }
 

@@ -35,9 +35,11 @@ package struct A2A: Service {
         }
         // A notification could not receive an error, and A2A defines none.
         guard request.id != nil else { return Exchange(nil, .end(RemoteCall.refusal(.request), status: 400)) }
-        let key = call.headers["idempotency-key"].map { "a2a-\($0)" }
-        let known = A2ARequest(
-            request: request, target: agent, base: call.base, atMs: call.atMs, newTaskID: key ?? call.uniqueID)
+        let messageID = request.params["message"]?.field("messageId")?.plain
+        let key =
+            call.headers["idempotency-key"].map { ("Idempotency-Key", $0) }
+            ?? ("message.messageId", messageID ?? call.uniqueID)
+        let known = A2ARequest(request: request, target: agent, base: call.base, atMs: call.atMs, key: key)
         let version = (call.headers["a2a-version"] ?? "").split(separator: ".")
         guard version.isEmpty || version[0] == "1" || version.starts(with: ["0", "3"]) else {
             let message = "A2A-Version \(version.joined(separator: ".").prefix(16)) is not supported; use 1.0 or 0.3"

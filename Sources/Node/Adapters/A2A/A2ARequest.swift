@@ -17,11 +17,13 @@ struct A2ARequest: Sendable {
     /// The node's URL, for links to files.
     let base: String
     let atMs: UInt64
-    /// The id of the task, if the request creates one.
-    let newTaskID: String
+    /// The header or field by which a repeated message is recognized.
+    let key: (name: String, value: String)
     /// The agent that the client acts as.
     var agent = ""
 
+    /// The id of the task, if the request creates one. Every node derives the same id, so `POST /api/tasks` deduplicates.
+    private var newTaskID: String { UUID(named: ["a2a", agent, target ?? "", key.name, key.value]).text }
     private var params: JSONValue { request.params }
     private var configuration: JSONValue { params.field("configuration") ?? [:] }
     private var version: A2AVersion { request.method.contains("/") ? .legacy : .current }
@@ -239,21 +241,33 @@ struct A2ARequest: Sendable {
 
             "conversation_id": message.field("contextId") ?? .string(newTaskID), "metadata": metadata,
         ])
-        @Sendable func post(skill: JSONValue?) -> ExchangeStep {
+        @Sendable func post(skill: JSONValue?, onConflict: (@Sendable () -> ExchangeStep)? = nil) -> ExchangeStep {
             let body = fields.overwritten(by: parts.taskFields).overwritten(
                 by: .members(["skills_required": skill.map { [$0] }]))
             return .ask(.post("/api/tasks", body)) { response in
+                if response.status == 409 { return onConflict?() ?? refuseReusedKey(code: response.body["code"]) }
                 guard response.isGood else { return refuse(response, missing: .invalidParams) }
+                // The stream of a repeated message begins with the history and the output so far.
+                if isStream, response.status == 200 {
+                    return find(newTaskID) { proceed($0, isStream: true, after: $1) }
+                }
                 return proceed(A2ATask(version: version, task: response.body), isStream: isStream, after: nil)
             }
         }
         guard let target, let skill = metadata["skill"] else { return post(skill: metadata["skill"]) }
         // For a named agent, a value that is none of its skills is only metadata.
         return .ask(.get("/api/agents/\(target)")) { manifest in
-            post(
-                skill: manifest.body["capabilities"]?.elements?.contains { .string($0.skillName) == skill } == true
-                    ? skill : nil)
+            let hasSkill = manifest.body["capabilities"]?.elements?.contains { .string($0.skillName) == skill } == true
+            // The agent's skills may have changed since the first copy of this message.
+            return post(skill: hasSkill ? skill : nil) { post(skill: hasSkill ? nil : skill) }
         }
+    }
+
+    private func refuseReusedKey(code: JSONValue?) -> ExchangeStep {
+        refuse(
+            .invalidParams,
+            "\(key.name): \(agent.shown) has already sent \(key.value.shown) with different content; give each message "
+                + "a new id, such as a UUID", code: code)
     }
 
     private func answer(

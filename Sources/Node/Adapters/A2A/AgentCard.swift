@@ -70,7 +70,10 @@ struct AgentCard: Sendable {
         let shown = skills.compactMap { skill -> JSONValue? in
             let id = skill.skillName
             guard seen.insert(id).inserted else { return nil }
-            let about = skill["description"]?.string ?? id
+            // A skill has no field for a schema, and strict clients refuse unknown fields.
+            var about = skill["description"]?.string ?? id
+            if let schema = skill["input_schema"] { about += "\n\nInput (JSON Schema): \(schema.plain)" }
+            if let schema = skill["output_schema"] { about += "\n\nResult (JSON Schema): \(schema.plain)" }
             return ["id": .string(id), "name": .string(id), "description": .string(about), "tags": [.string(id)]]
         }
         let types: JSONValue = ["text/plain", "application/json", "*/*"]

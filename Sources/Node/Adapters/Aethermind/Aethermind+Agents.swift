@@ -1,3 +1,4 @@
+import Agents
 import CRDT
 import Engine
 import JSON
@@ -34,11 +35,11 @@ extension Aethermind {
             statuses: [404: unknown, 409: "The agent is not prompt-based."]
         ) { (workflows: inout Workflows, agent: AgentPath, tx) -> Response<NoContent> in
             let name = try agent.name(to: .act, workflows, tx)
-            guard tx.documents.exists(DocumentKind.prompt.name(name)) else {
+            guard Prompt.exists(name, tx) else {
                 throw NodeError.conflict(
                     "agent \(name.shown) is not a prompt agent; retire it with DELETE /api/agents/\(name)")
             }
-            return .noContent(stamp: try tx.put(DocumentKind.prompt.name(name), [.remove]))
+            return .noContent(stamp: try tx.with(Agents.self) { try $0.deletePrompt(of: name, &$1) })
         },
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent, by its name or id", tag: tag,
@@ -51,12 +52,8 @@ extension Aethermind {
     private static func create(
         _ agent: NewAgent, _ workflows: borrowing Workflows, _ tx: inout Transaction
     ) throws -> Response<RunnableAgent> {
-        try tx.check(.act, .agent, agent.name)
-        try tx.check(.use, .model, agent.settings.model)
-        let document = DocumentKind.prompt.name(agent.name)
-        let isNew = !tx.documents.exists(document)
-        let stamp = try tx.putOrCreate(document, [Prompt.stored.set(agent.settings)])
-        return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), RunnableAgent(agent.name, workflows, tx))
+        let reply = try tx.with(Agents.self) { try $0.setPrompt(agent.settings, of: agent.name, &$1) }
+        return .with(reply, RunnableAgent(agent.name, workflows, tx))
     }
 }
 
@@ -91,13 +88,13 @@ private struct NewAgent: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .required("name", \.name, .name), .field("model", \.settings.model, .name),
         .ifSet("provider", \.provider, .name, "A provider of the gateway. The model becomes `PROVIDER/MODEL`."),
-        .ifSet("systemPrompt", \.settings.system, .text(bytes: 0...65_536)),
-        .ifSet("temperature", \.settings.temperature, .number(0...2)),
-        .ifSet("maxTokens", \.settings.maximumTokens, .integer(1...1 << 31)),
+        .ifSet("systemPrompt", \.settings.system, Prompt.systemType),
+        .ifSet("temperature", \.settings.temperature, Prompt.temperatureType),
+        .ifSet("maxTokens", \.settings.maximumTokens, Prompt.tokensType),
         .ifSet(
-            "timeout", \.settings.timeoutMs, .integer(1...86_400_000),
+            "timeout", \.settings.timeoutMs, Prompt.timeoutType,
             "The default timeout of an attempt, in milliseconds."),
-        .ifSet("maxRetries", \.settings.retries, .integer(0...100), "The default number of retries."),
+        .ifSet("maxRetries", \.settings.retries, Prompt.retriesType, "The default number of retries."),
         .ifSet(
             "config", \.settings.metadata, .object,
             "The other fields may also be set here. Any further ones are kept, and returned in `config`."),
@@ -117,7 +114,12 @@ private struct NewAgent: JSONRecord {
                 + (others.isEmpty ? [] : [(key: "config", value: .object(others))]))
     }
 
-    mutating func validate() { if let provider { settings.model = "\(provider)/\(settings.model)" } }
+    mutating func validate() throws(NodeError) {
+        if let provider { settings.model = "\(provider)/\(settings.model)" }
+        guard settings.model.bytes.count <= Name.maximumBytes else {
+            throw .invalid(field: "model", "may have \(Name.maximumBytes) bytes with its provider; use a shorter name")
+        }
+    }
 }
 
 private struct RunnableAgent: JSONView {

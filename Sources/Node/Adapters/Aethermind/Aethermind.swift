@@ -11,10 +11,6 @@ import Workflows
 /// Most routes are native routes mounted under a prefix, with response fields renamed to Aethermind's. A route has its
 /// own declaration here only if its request or response structure differs.
 package struct Aethermind: Service {
-    package static let declarations = Declarations(limits: [
-        CountLimit("prompt_agents", 10_000, of: [.prompt], remedy: "delete some")
-    ])
-
     package static let prefix = "/compat/aethermind"
 
     package static let routes =

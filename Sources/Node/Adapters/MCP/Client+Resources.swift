@@ -17,6 +17,7 @@ extension MCP.Client {
         case ("signals", "all"): .get("/api/signals")
         case ("signals", _): .get("/api/signals?scope=\(encoded: name)")
         case ("agents", "all"): .get("/api/agents?limit=1000")
+        case ("agent", _): .get("/api/agents/\(encoded: name)")
         case ("tasks", "open"): .get("/api/tasks?status=open&limit=1000")
         case ("cluster", "members"): .get("/api/cluster")
         case ("context", _): .get("/api/context/\(encoded: name)?limit=1000")

@@ -105,6 +105,8 @@ extension MCP.Client {
                     return "\(name) (\(working.contains(name) ? "working" : agent["online_status"]?.plain ?? ""))"
                         + (names.isEmpty ? "" : ": \(names)")
                 }, most: 40, more: "the resource agents://all")
+            let skills = SkillList(of: list(1), matching: arguments.word).lines
+            if !skills.isEmpty { lines += ["\n\(SkillList.title)"] + skills.map { "- \($0)" } }
             let openTasks = add(
                 "Open tasks:",
                 list(2).filter { isWanted($0) }.map(Self.line),
@@ -119,7 +121,7 @@ extension MCP.Client {
                 }, most: 10, more: "the resource signals://all")
             let output = ClusterOverview(
                 agent: agent, waitingMessages: waiting, ownTasks: ownTasks, agents: agents, openTasks: openTasks,
-                signals: strongest)
+                signals: strongest, skills: skills)
             return succeed(lines.joined(separator: "\n"), output)
         }
     }

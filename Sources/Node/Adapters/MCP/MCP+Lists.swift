@@ -29,6 +29,7 @@ extension MCP {
         """
         signals://{scope}     | Signals of a scope | Rated approaches in one scope
         context://{namespace} | Shared context     | The keys and values of a namespace
+        agent://{id}          | Agent              | An agent, and its skills with their schemas
         task://{id}           | Task               | A task and its status
         chat://{id}           | Chat               | The newest messages of a chat
         trace://{trace_id}    | Trace              | An execution or a trace as a tree

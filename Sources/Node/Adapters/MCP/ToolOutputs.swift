@@ -108,12 +108,13 @@ struct TaskContent {
 
 struct ClusterOverview: ToolOutput {
     let agent: String, waitingMessages: Int, ownTasks: [String], agents: [String], openTasks: [String],
-        signals: [String]
+        signals: [String], skills: [String]
 
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent, .text, "Your name."), .computed("waiting_messages", \.waitingMessages, .count),
         .computed("your_tasks", \.ownTasks, .list(of: .text)), .computed("agents", \.agents, .list(of: .text)),
         .computed("open_tasks", \.openTasks, .list(of: .text)), .computed("signals", \.signals, .list(of: .text)),
+        .computed("skills", \.skills, .list(of: .text)),
     ]
 }
 

@@ -43,11 +43,16 @@ struct AgentsCommand: AsyncCommand {
         if !agent.isEmpty { return try await changeOrShow() }
         let path = Client.Path("/api/agents").query(["status": status, "capability": capability])
         try await options.list(
-            path, "agent", limit: limit,
+            path, "agent", limit: limit, row: Self.withCapabilityNames,
             [
                 "AGENT": "agent_id", "CONNECTED": "online_status", "STATUS": "status", "CAPABILITIES": "capabilities",
                 "ACTIVITIES": "current_activities",
             ])
+    }
+
+    private static func withCapabilityNames(_ manifest: JSONValue) -> JSONValue {
+        let names = (manifest["capabilities"]?.elements ?? []).map { $0["name"] ?? $0 }
+        return manifest.overwritten(by: ["capabilities": .array(names)])
     }
 
     private func changeOrShow() async throws {

@@ -64,7 +64,7 @@ package struct AgentView: Sendable {
     package var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
 
     func onlineStatus(_ tx: borrowing Transaction) -> String {
-        tx.clients.presence.isOnline(id, now: tx.now) ? "online" : "offline"
+        tx.clients.presence.isOnline(id, now: tx.now) || Agents.isRunByGateway(id, tx) ? "online" : "offline"
     }
 
     func names(_ field: AgentField) -> [Name] { self[field].map(\.name) }

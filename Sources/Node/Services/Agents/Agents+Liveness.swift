@@ -28,13 +28,15 @@ extension Agents {
 
     /// Whether an agent has the status `offline`, or has no connection to any node and no recent heartbeat.
     package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
-        view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx)
+        view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx) && !Self.isRunByGateway(view.id, tx)
     }
 
     /// Like `isOffline(_:_:)`, but reads the index, which must be up to date. `number` is the agent's number in the
     /// index, and `offline` is the number of the search term for the status `offline`.
     private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
-        index.has(number, offline) || isSilent(index.id(number), since: index.aliveMs(number), tx)
+        index.has(number, offline)
+            || isSilent(index.id(number), since: index.aliveMs(number), tx)
+                && !(index.hasPromptType(number) && Self.isRunByGateway(index.id(number), tx))
     }
 
     private func isSilent(

@@ -3,14 +3,16 @@ import JSON
 import Kit
 
 extension Agents {
-    private static let tag = Tag("Agents")
+    static let tag = Tag("Agents")
 
     package static let unknown = "No agent with this id is registered."
     package static let otherAgent = "The request comes from another agent."
     package static let full = "The limit of agents is reached."
     private static let tooLarge = "The change is too large for one write."
 
-    package static let routes: [Route<Self>] = [
+    package static let routes = manifestRoutes + promptRoutes
+
+    private static let manifestRoutes: [Route<Self>] = [
         Route(
             .get, "/api/agents", "Find agents by status, type, resource or capability",
             about: "Ordered by id. All conditions must hold.", tag: tag, needs: [.read(.agent)]

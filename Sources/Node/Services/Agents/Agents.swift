@@ -4,6 +4,7 @@ import Engine
 import JSON
 import Kit
 import Mailboxes
+import Tasks
 
 /// The agent registry (docs/reference/agents.md).
 ///
@@ -17,7 +18,9 @@ package struct Agents: Service {
         reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)],
         limits: [
             CountLimit(
-                "agents", 1_000_000, of: [.agent], remedy: "retire unused ones with DELETE /api/agents/{agent_id}")
+                "agents", 1_000_000, of: [.agent], remedy: "retire unused ones with DELETE /api/agents/{agent_id}"),
+            CountLimit(
+                "prompt_agents", 10_000, of: [.prompt], remedy: "delete some with DELETE /api/prompt-agents/{agent_id}"),
         ])
 
     /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
@@ -153,9 +156,15 @@ package struct Agents: Service {
     {
         try caller.check(is: agent)
         try tx.agents.check(agent)
+        return try remove(agent, by: caller, &tx)
+    }
+
+    /// Retires an agent for a caller whose rights have been checked.
+    func remove(_ agent: Name, by caller: Caller, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         try tx.with(Chats.self) { try $0.retire(agent, &$1) }
         let attention = DocumentKind.attention.name(agent)
         if tx.documents.exists(attention) { try tx.put(attention, [.remove]) }
+        if Prompt.exists(agent, tx) { try tx.put(DocumentKind.prompt.name(agent), [.remove]) }
         let stamp = try tx.put(DocumentKind.agent.name(agent), [.remove])
         try tx.with(Mailboxes.self) { $0.retire(agent, &$1) }
         try tx.publish(AgentRetired(agent: agent, by: caller.agent), source: caller.agent ?? agent)

@@ -8,10 +8,13 @@ package typealias AgentCapability = Either<Name, DescribedCapability>
 
 package struct DescribedCapability: JSONRecord {
     package var name: Name = "", description: String?, metadata: JSONValue?
+    var inputSchema: JSONValue?, outputSchema: JSONValue?
 
     package static let schemaName: String? = "DescribedCapability"
     package static let fields: [JSONField<Self>] = [
         .required("name", \.name, .name), .field("description", \.description, .optional(.text)).omittingNull,
+        .ifSet("input_schema", \.inputSchema, .object, "A JSON Schema that describes a task's input to clients."),
+        .ifSet("output_schema", \.outputSchema, .object, "A JSON Schema that describes a task's result to clients."),
         .field("metadata", \.metadata, .optional(.object), "Free-form data.").omittingNull,
     ]
 

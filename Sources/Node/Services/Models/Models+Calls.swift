@@ -91,7 +91,7 @@ extension Models {
                 try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, route.model) }
                 for grant in call.worker?.modelDenials ?? []
                 where [call.model, route.model].contains(where: { grant.pattern.matches($0.canonical.span.bytes) }) {
-                    throw .forbidden("the caller of this execution has the grant `\(grant)`, which forbids this")
+                    throw .forbidden("the caller who started this work has the grant `\(grant)`, which forbids this")
                 }
             } catch {
                 problem = problem ?? error

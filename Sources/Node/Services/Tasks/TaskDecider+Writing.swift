@@ -37,6 +37,7 @@ extension TaskDecider {
             )
             (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
             claim.namesBasis = highest.namesBasis
+            claim.gateway = highest.gateway
             if new == .claimed { claim.waiting = highest.waiting }
             if new == .claimed {
                 (claim.seat, claim.instance, claim.version) = (highest.seat, highest.instance, highest.version)

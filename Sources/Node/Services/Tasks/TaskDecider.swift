@@ -128,7 +128,7 @@ struct TaskDecider: Sendable {
             )
         }
         try checkMajority()
-        // A gateway may claim a step on behalf of its agent.
+        // The agent of a step was checked against its `Workers.Need`.
         if state.offer == nil { try state.terms.checkIsFor(agent) }
         storeFinalInterruption(into: &effects)
         let token = state.offer?.unambiguous(nextToken, for: agent) ?? nextToken
@@ -138,6 +138,7 @@ struct TaskDecider: Sendable {
         claim.lease = lease(for: claim, ms: leaseMs)
         (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
         claim.version = worker?.version
+        if worker?.agent != agent { claim.gateway = worker?.agent }
         claim.namesBasis = state.offer?.isDispatched == true && state.sharesID
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }
         // No agent knows of an award yet, so it ranks like an ending and yields to a claim on another side.

@@ -21,6 +21,7 @@ package struct TaskRecord: Equatable, Sendable {
     private(set) var paid: TaskPayment?
     package private(set) var trace: TraceContext?
     private(set) var allowedAgents: AllowedAgents?
+    private(set) var modelDenials: [Grant] = []
     private(set) var starters: Payers?
     private(set) var checkpoint = JSONValue.null
     /// By `JournalLine.answerKey`.
@@ -91,6 +92,11 @@ package struct TaskRecord: Equatable, Sendable {
         } else {
             switch name {
             case TaskField.allowedAgents.name: allowedAgents = try value(AllowedAgents.jsonType)
+            case TaskField.deniedModels.name:
+                let patterns = try value(JSONType<[String]>.list(of: .text)).compactMap {
+                    AddressPattern(Array($0.utf8))
+                }
+                modelDenials = patterns.map { Grant(.use, .model, $0, isDenial: true) }
             case TaskField.cancellation.name: latestCancellation = try value(StoredCancellation.jsonType)
             case TaskField.starters.name: starters = try value(Payers.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
@@ -207,7 +213,7 @@ package struct TaskRecord: Equatable, Sendable {
             var attempt = TaskAttempt()
             (attempt.number, attempt.agent, attempt.token) = (result.attempt, result.agent, result.token)
             (attempt.lastToken, attempt.startedMs, attempt.endedMs) = (result.token, result.startedMs, result.atMs)
-
+            attempt.gateway = result.gateway
             add(attempt)
         }
         var sorted = all.values.sorted { ($0.token, $0.agent) < ($1.token, $1.agent) }
@@ -249,6 +255,8 @@ package struct TaskRecord: Equatable, Sendable {
 extension TaskRecord {
     /// Whether an agent has had the task, and may therefore see it without the grant `read task`.
     package func wasGiven(to agent: Name?) -> Bool {
-        attempts.contains { $0.agent == agent } || claims.contains { $0.agent == agent }
+        guard let agent else { return false }
+        return attempts.contains { $0.agent == agent || $0.gateway == agent }
+            || claims.contains { $0.agent == agent || $0.gateway == agent }
     }
 }

@@ -13,6 +13,8 @@ extension DocumentKind {
 enum TaskField {
     static let terms = Stored(.task, "terms", TaskTerms.jsonType)
     static let allowedAgents = Stored(.task, "agents", AllowedAgents.jsonType)
+    /// The patterns of the poster's `not use model` grants, for a prompt agent.
+    static let deniedModels = Stored(.task, "denied_models", JSONType<[String]>.list(of: .text))
     /// Missing if the poster is the only starter.
     static let starters = Stored(.task, "starters", Payers.jsonType)
     static let trace = Stored(.task, "trace", TraceContext.jsonType)
@@ -132,6 +134,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var connection = GrantConnection()
     /// The process at the other end of `connection`, if it has named itself; or the one that has suspended the task.
     var instance: WorkerInstance?
+    /// The gateway that does the work, if `agent` is a prompt agent.
+    var gateway: Name?
     /// See `WorkerVersion`.
     var version: String?
     /// Nil unless this claim of a strict task waits for its confirmation.
@@ -177,7 +181,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     }
 
     var worker: Workers.Worker? {
-        seat.map { Workers.Worker(connection: $0, agent: agent, instance: instance, version: version) }
+        seat.map { Workers.Worker(connection: $0, agent: gateway ?? agent, instance: instance, version: version) }
     }
 
     package static let fields: [JSONField<Self>] = [
@@ -194,6 +198,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .inline(\.connection), .field("proposal", \.proposal, .optional(.choice)).omittingNull,
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .ifSet("version", \.version, .text), .ifSet("report", \.report, .record),
+        .ifSet("gateway", \.gateway, .anyName),
         .field("code", \.code, .choice).omitting(json: #""failed""#),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),
@@ -229,6 +234,8 @@ package struct TaskResult: Equatable, JSONRecord {
     package internal(set) var isLate = false
     /// Another node accepted an earlier result, and this one was revoked.
     var isSuperseded = false
+    /// See `TaskClaim.gateway`.
+    var gateway: Name?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     package internal(set) var writtenMs: UInt64 = 0
 
@@ -239,14 +246,14 @@ package struct TaskResult: Equatable, JSONRecord {
         .ifSet("metadata", \.output.metadata, .object),
         .field("started", \.startedMs, .moment), .field("at", \.atMs, .moment),
         .flag("late", \.isLate), .ifSet("journal", \.journal, .record),
-        .flag("superseded", \.isSuperseded),
+        .flag("superseded", \.isSuperseded), .ifSet("gateway", \.gateway, .anyName),
     ]
 
     package init() {}
 
     init(of attempt: TaskAttempt, _ output: TaskOutput, at atMs: UInt64) {
         (agent, token, self.attempt, startedMs) = (attempt.agent, attempt.token, attempt.number, attempt.startedMs)
-        (self.output, self.atMs) = (output, atMs)
+        (self.output, self.atMs, gateway) = (output, atMs, attempt.gateway)
     }
 }
 
@@ -262,6 +269,8 @@ package struct TaskAttempt: Equatable, JSONRecord {
     package internal(set) var endedMs: UInt64?
     package internal(set) var error: String?
     package internal(set) var usage: [Usage] = []
+    /// See `TaskClaim.gateway`.
+    var gateway: Name?
     /// See `TaskClaim.namesBasis`.
     package internal(set) var namesBasis = false
 
@@ -270,19 +279,19 @@ package struct TaskAttempt: Equatable, JSONRecord {
         .required("token", \.token, .record),
         .required("last", \.lastToken, .record), .field("started", \.startedMs, .moment),
         .ifSet("ended", \.endedMs, .moment), .ifSet("error", \.error, .text),
-        .flag("names_basis", \.namesBasis),
+        .flag("names_basis", \.namesBasis), .ifSet("gateway", \.gateway, .anyName),
     ]
 
     package init() {}
 
     init(_ claim: TaskClaim) {
-        (number, agent, startedMs) = (claim.attempt, claim.agent, claim.startedMs)
+        (number, agent, gateway, startedMs) = (claim.attempt, claim.agent, claim.gateway, claim.startedMs)
         (token, lastToken, namesBasis) = (claim.firstToken, claim.token, claim.namesBasis)
     }
 
-    /// Whether an agent may report with a token for this attempt.
+    /// Whether an agent or its gateway may report with a token for this attempt.
     package func covers(_ agent: Name, _ token: FencingToken) -> Bool {
-        self.agent == agent && self.token <= token && token <= lastToken
+        (self.agent == agent || gateway == agent) && self.token <= token && token <= lastToken
     }
 
     func isSame(as other: TaskAttempt) -> Bool { token == other.token && agent == other.agent }

@@ -48,7 +48,8 @@ package struct TaskState: Equatable, Sendable {
         let prefix = address.prefix
         for field in fields {
             if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name
-                || field.name == TaskField.starters.name || field.name.hasPrefix(Transaction.reportedPrefix)
+                || field.name == TaskField.starters.name || field.name == TaskField.deniedModels.name
+                || field.name.hasPrefix(Transaction.reportedPrefix)
             {
                 try record.read(field, named: field.name)
             } else if let name = field.name.dropping(prefix: prefix) {

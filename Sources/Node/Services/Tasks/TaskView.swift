@@ -13,7 +13,8 @@ package struct TaskView: JSONView {
     private let ending: TaskClaim?
     private let decidedBy: String
     private let question: JournalEntry?
-    private var waitingFor: String?, keyHolder: Name?
+    var waitingFor: String?
+    private var keyHolder: Name?
     private let attempts: [Attempt]
     private var status: TaskState.Status
     private var detailsError: String?
@@ -69,7 +70,7 @@ package struct TaskView: JSONView {
             .omittingNull,
         .computed(
             "waiting_for", \.waitingFor, .optional(.text),
-            "Set if it is suspended, or a concurrency key or a limit delays it."
+            "Set if it is suspended, needs a gateway, or a concurrency key or a limit delays it."
         ).omittingNull,
         .computed("key_holder_id", \.keyHolder, .optional(.anyName), "The work that holds the key for which it waits.")
             .omittingNull,

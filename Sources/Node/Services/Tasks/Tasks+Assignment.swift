@@ -9,7 +9,8 @@ extension TaskState {
         guard let offer else {
             return Workers.Need(
                 agents: bids.isEmpty ? terms.reservedFor : bids.map(\.agent), skills: terms.skills, isRegistered: true,
-                maximumPrice: terms.reward, restrictions: record.allowedAgents.map { [$0.grants] } ?? [])
+                maximumPrice: terms.reward, restrictions: record.allowedAgents.map { [$0.grants] } ?? [],
+                prompts: terms.reservedFor.filter { Prompt.exists($0, tx) })
         }
         var need = Workers.Need(step: terms.reservedFor.first, skills: terms.skills, tx)
         need.restrictions = offer.restrictions
@@ -98,7 +99,7 @@ extension Tasks {
             return tx.nowMs + Self.stoppingCheckMs
         } else if mayStart(state, tx), !decider.lacksMajority {
             try place(&decider, &tx)
-        } else if let worker = state.worker, state.claimed?.isProposal == false,
+        } else if let claim = state.claimed, let worker = claim.worker, !claim.isProposal,
             !worker.connection.session.isPoll
         {
             if workers.isConnected(worker) {
@@ -115,12 +116,12 @@ extension Tasks {
                 return nil
             }
             if let same {
-                try apply(.claim(worker.agent, leaseMs: nil, at: same), to: &decider, &tx)
+                try apply(.claim(claim.agent, leaseMs: nil, at: same), to: &decider, &tx)
             } else if let other, let absentUntilMs, absentUntilMs <= max(tx.nowMs, timerMs ?? 0) {
                 // Another process starts the work again, so the holder has had time to return. A strict move is refused
                 // until the majority has renewed this node's lease, and the retry must not start the wait again.
                 absent[state.id] = absentUntilMs
-                try apply(.claim(worker.agent, leaseMs: nil, at: other), to: &decider, &tx)
+                try apply(.claim(claim.agent, leaseMs: nil, at: other), to: &decider, &tx)
                 absent[state.id] = nil
             } else if let absentUntilMs, absentUntilMs == timerMs {
                 try apply(.lost, to: &decider, &tx)
@@ -166,7 +167,9 @@ extension Tasks {
         if state.offer?.isDispatched == true {
             return try grant(to: state.terms.reservedFor.first ?? "", at: nil, &decider, &tx)
         }
-        if let worker = workerWithSlot(for: state, tx) { return try grant(to: worker.agent, at: worker, &decider, &tx) }
+        if let (agent, worker) = workerWithSlot(for: state, tx) {
+            return try grant(to: agent, at: worker, &decider, &tx)
+        }
         if !state.bids.isEmpty, let (connection, agent) = choose(for: state, tx), connection == nil {
             return try grant(to: agent, at: nil, &decider, &tx)
         }
@@ -186,38 +189,38 @@ extension Tasks {
         let (terms, last, need) = (state.terms, state.last, state.need(tx))
         let all = workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx)
         if let instance = state.ticket.suspendedBy,
-            let same = all.first(where: { $0.worker.agent == last && $0.worker.instance == instance })
+            let same = all.first(where: { $0.agent == last && $0.worker.instance == instance })
         {
-            return (same.worker, same.worker.agent)
+            return (same.worker, same.agent)
         }
-        let others = all.filter { $0.worker.agent != last }
+        let others = all.filter { $0.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {
-            let connection = free.first { $0.worker.agent == bid.agent }?.worker
+            let connection = free.first { $0.agent == bid.agent }?.worker
             // A bidder that is not connected has to claim the task.
             if connection != nil || !workers.isConnected(bid.agent) { return (connection, bid.agent) }
         }
-        guard free.count > 1 else { return free.first.map { ($0.worker, $0.worker.agent) } }
+        guard free.count > 1 else { return free.first.map { ($0.worker, $0.agent) } }
         guard terms.choice == .signals else {
             // Reputations that differ little count as equal, or one agent would get everything.
-            let ranked = free.map { worker, load in
-                let quality = Int(Reputation(of: worker.agent, tx).quality * 10)
+            let ranked = free.map { agent, worker, load in
+                let quality = Int(Reputation(of: agent, tx).quality * 10)
                 let distance = worker.connection.node == tx.cluster.me ? 0 : 1
                 return (
-                    rank: (-quality, load, tx.agents.price(of: worker.agent), distance, worker.connection),
-                    worker: worker
+                    rank: (-quality, load, tx.agents.price(of: agent), distance, worker.connection),
+                    agent: agent, worker: worker
                 )
             }
-            return ranked.min { $0.rank < $1.rank }.map { ($0.worker, $0.worker.agent) }
+            return ranked.min { $0.rank < $1.rank }.map { ($0.worker, $0.agent) }
         }
         // The choice is random, but every node makes the same one.
         let text = Array("\(terms.id)\u{0}\(state.attempts)".utf8)
-        let weights = free.map { Tasks.strength(of: $0.worker.agent, for: terms, tx) }
+        let weights = free.map { Tasks.strength(of: $0.agent, for: terms, tx) }
         var point = Double(XXH64.hash(text.span.bytes) >> 11) / Double(1 << 53) * weights.reduce(0, +)
         for (one, weight) in zip(free, weights) {
             point -= weight
-            if point < 0 { return (one.worker, one.worker.agent) }
+            if point < 0 { return (one.worker, one.agent) }
         }
-        return free.last.map { ($0.worker, $0.worker.agent) }
+        return free.last.map { ($0.worker, $0.agent) }
     }
 }

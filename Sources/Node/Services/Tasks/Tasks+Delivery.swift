@@ -257,7 +257,7 @@ extension Tasks {
             polls[session]?.tasks.append(assignment)
             tx.wake(Self.work(for: session))
         } else {
-            guard tx.clients.sessions[session]?.agent == claim.agent else { return }
+            guard tx.clients.sessions[session]?.agent == claim.worker?.agent else { return }
             // After a restart, the session's id may belong to another process of the agent.
             guard tx.clients.presence.mine[session]?.work?.instance == claim.instance else { return }
             guard tx.clients.sessions[session]?.caller.may(.work, .task, state.subject) == true else {
@@ -306,10 +306,7 @@ extension Tasks {
     }
 
     private func assignment(_ state: TaskState, _ claim: TaskClaim, _ tx: borrowing Transaction) -> Assignment {
-        var prompt: (Name, Prompt)?
-        if let agent = state.terms.reservedFor.first, !state.terms.reservedFor.contains(claim.agent) {
-            prompt = Prompt(of: agent, tx).map { (agent, $0) }
-        }
+        let prompt = claim.gateway == nil ? nil : Prompt(of: claim.agent, tx).map { (claim.agent, $0) }
         return Assignment(
             state: state, claim: claim, input: (try? input(of: state, tx)) ?? TaskInput(), prompt: prompt,
             concurrencyKey: concurrencyKey(of: state, tx), confirmsStop: runsUnderPermit(state, tx))

@@ -74,6 +74,10 @@ extension Tasks {
         var changes = [TaskField.terms.set(terms)]
         if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
         if starters.names != [terms.createdBy] { changes.append(TaskField.starters.set(starters)) }
+        // An agent may become a prompt agent while the task waits.
+        if !terms.reservedFor.isEmpty, case let denials = tx.caller.modelDenials, !denials.isEmpty {
+            changes.append(TaskField.deniedModels.set(denials.map { String(decoding: $0.pattern.text, as: UTF8.self) }))
+        }
         if let trace = terms.trace { changes.append(TaskField.trace.set(trace)) }
         guard let reward = try Self.reserveReward(for: terms, &tx) else {
             return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)

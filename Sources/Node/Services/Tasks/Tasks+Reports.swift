@@ -136,7 +136,8 @@ extension Tasks {
         for report: TaskReport<Body>, stamp: HybridTimestamp? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Receipt>? {
         let state = try state(of: report.task, tx)
-        let claim = try Self.claim(of: tx.agent(or: report.agent), report.body.token, in: state)
+        let agent = state.agent(representedBy: try tx.agent(or: report.agent), token: report.body.token?.rawValue)
+        let claim = try Self.claim(of: agent, report.body.token, in: state)
         guard !claim.isProposal else { return nil }
         let receipt = Receipt(
             id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs, cancellation: state.cancellation)
@@ -158,16 +159,17 @@ extension Tasks {
 
     /// Returns the stamp of the write to the task, if there is one.
     private mutating func accept<Body>(_ report: TaskReport<Body>, _ tx: inout Transaction) throws -> HybridTimestamp? {
-        let (task, agent) = (report.task, try Self.reporter(report.agent, tx))
+        let (task, sender) = (report.task, try Self.reporter(report.agent, tx))
         try check([.work], task, tx)
         if let given = report.body.token {
-            try checkIsNotVoid(report.body.statement, about: task, by: agent, given, &tx)
+            try checkIsNotVoid(report.body.statement, about: task, by: sender, given, &tx)
         }
         guard var state = try find(task, tx) else {
             throw NodeError.conflict(
-                "\(agent.shown) was not given \(task.shown); if it was claimed at another node, send "
+                "\(sender.shown) was not given \(task.shown); if it was claimed at another node, send "
                     + "the Hypha-Clock of that response")
         }
+        let agent = state.agent(representedBy: sender, token: report.body.token?.rawValue)
         if !state.record.wasGiven(to: agent) { try check([.read], task, tx) }
         var token: FencingToken {
             get throws(NodeError) {

@@ -13,7 +13,7 @@ package struct TaskWorker: Sendable {
     package let token: FencingToken
     /// The execution that the task is a step of.
     package let execution: Name?
-    /// For a prompt, the `not use model` grants of the callers who started the execution. The gateway calls the model
+    /// For a prompt, the `not use model` grants of the callers who started the work. The gateway calls the model
     /// with its own token, so the node has to apply them.
     package let modelDenials: [Grant]
     /// The `Starters` who also pay.
@@ -46,18 +46,10 @@ extension Tasks {
         _ agent: Name, of task: Name, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) -> TaskWorker? {
         guard let state = try find(task, tx) else { return nil }
-        let own = state.record.attempts.filter { $0.agent == agent }
-        let found = own.last { attempt in
-            token.map { attempt.token.rawValue <= $0 && $0 <= attempt.lastToken.rawValue } ?? true
-        }
-        guard let found else { return nil }
-        var (payer, denials) = (agent, [Grant]())
-        if let owner = state.terms.reservedFor.first, !state.terms.reservedFor.contains(agent),
-            Prompt(of: owner, tx) != nil
-        {
-            guard state.offer == nil || state.offer?.modelDenials != nil else { return nil }
-            (payer, denials) = (owner, state.offer?.modelDenials ?? [])
-        }
+        let payer = state.agent(representedBy: agent, token: token)
+        guard let found = state.record.attempts.last(where: { $0.agent == payer && $0.includes(token) }),
+            let denials = payer == agent ? [] : state.modelDenials
+        else { return nil }
         return TaskWorker(
             task: task, incarnation: state.incarnation, agent: payer, token: found.token,
             execution: state.offer?.owner,

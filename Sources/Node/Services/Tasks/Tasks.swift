@@ -148,7 +148,9 @@ package struct Tasks: Service {
     }
 
     func view(of state: TaskState, _ tx: borrowing Transaction) -> TaskView {
-        TaskView(state, input: try? input(of: state, tx), tx)
+        var view = TaskView(state, input: try? input(of: state, tx), tx)
+        view.waitingFor = view.waitingFor ?? state.reasonToWaitForGateway(workers, tx)
+        return view
     }
 
     /// Refuses a caller without the grants for a task's id, or for the workflow of a step. Returns the task's document.
@@ -394,7 +396,7 @@ package struct Tasks: Service {
             if tx.agents.clusterConcurrency(of: agent) != nil {
                 for task in workers.tasks(of: agent) { documents.recheck(task) }
             }
-            workers.noteCapacity(of: agent)
+            workers.noteChange(of: agent, tx)
         case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
         case .document(.task, let key):
             let name = DocumentKind.task.name(key)
@@ -403,7 +405,9 @@ package struct Tasks: Service {
             if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }
             workers.noteSlotsChanged()
         case .document(.prompt, _): documents.recheckLive()
-        case .everything: (index, cache) = (TaskIndex(), TaskCache())
+        case .everything:
+            (index, cache) = (TaskIndex(), TaskCache())
+            for agent in workers.agents { workers.noteChange(of: agent, tx) }
         case .event(let event):
             let topic = tx.events.read(at: event.position, for: .node) { json in
                 let address = json.extracting(event.view.address)

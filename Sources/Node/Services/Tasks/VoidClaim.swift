@@ -24,7 +24,8 @@ extension Offer {
     /// Whether a report about an attempt could also be about void work.
     func isAmbiguous(_ attempt: TaskAttempt) -> Bool {
         voidAttempts.contains { other in
-            if other.agent == attempt.agent, other.token <= attempt.lastToken, attempt.token <= other.lastToken {
+            let sharesSender = other.agent == attempt.agent || other.gateway != nil && other.gateway == attempt.gateway
+            if sharesSender, other.token <= attempt.lastToken, attempt.token <= other.lastToken {
                 return true
             }
             return isDispatched && other.number == attempt.number && !other.namesBasis && !attempt.namesBasis

@@ -31,14 +31,12 @@ package struct Workers: Sendable {
         var maximumPrice = 0
         /// Each of these must allow `write agent` for it.
         var restrictions: [Grants] = []
-        /// Whether the only agent is a `Prompt`. A gateway does its work unless a process takes work under its name.
-        var isPrompt = false
+        /// Those of `agents` that are a `Prompt`. A gateway does the work of each, unless a process takes work under its name.
+        var prompts: [Name] = []
         /// Those of `Workers.knownScopes` that include the task. With these instead of the task's name, all tasks that
         /// the same workers may do share one queue.
         var scopes: Set<WorkScope> = []
         var excludedVersions = BugPause.Versions()
-
-        static let gateway = Need(skills: [AgentDirectory.gatewaySkill])
 
         func fits(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
             guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
@@ -57,7 +55,7 @@ package struct Workers: Sendable {
         }
 
         /// The keys of `Workers.needsByAgent`.
-        fileprivate var keys: [Name?] { agents + (agents.isEmpty || isPrompt ? [nil] : []) }
+        fileprivate var keys: [Name?] { agents + (agents.isEmpty || !prompts.isEmpty ? [nil] : []) }
     }
 
     /// A task's place in its queue: by priority, and then the oldest first.
@@ -76,6 +74,8 @@ package struct Workers: Sendable {
 
     /// The number of tasks that each connection of each agent takes at a time.
     private var limits: [Name: [Worker: Int]] = [:]
+    /// The keys of `limits` that are model gateways.
+    private var gateways: Set<Name> = []
     /// By agent and version: the latest `WorkerVersion.startedMs` of its connections.
     private var versionStartsMs: [Name: [String: UInt64]] = [:]
     /// For the connections that may not do every task.
@@ -120,6 +120,8 @@ package struct Workers: Sendable {
     }
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }
+
+    package var hasGateway: Bool { !gateways.isEmpty }
 
     func tasks(of agent: Name) -> Set<Name> { tasksByAgent[agent] ?? [] }
     package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
@@ -172,7 +174,7 @@ package struct Workers: Sendable {
         divideQueues(tx.meter)
         var concerned: [Name] = []
         for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
-            noteCapacity(of: agent)
+            noteChange(of: agent, tx)
             for task in tasksByAgent[agent] ?? [] {
                 guard let holder = holders[task], !holder.connection.session.isPoll,
                     before[agent]?[holder] == nil || limits[agent]?[holder] == nil
@@ -201,9 +203,12 @@ package struct Workers: Sendable {
         return need
     }
 
-    /// The connections of an agent whose grants allow a task, with their limits.
+    /// The connections that work for an agent and whose grants allow a task, with their limits.
     private func connections(of agent: Name, for need: Need) -> [Worker: Int] {
-        let all = limits[agent] ?? [:]
+        var all = limits[agent] ?? [:]
+        if need.prompts.contains(agent), all.values.max() ?? 0 == 0 {
+            for gateway in gateways { all.merge(limits[gateway] ?? [:]) { $1 } }
+        }
         return scopes.isEmpty ? all : all.filter { scopes[$0.key].map(need.scopes.contains) ?? true }
     }
 
@@ -223,6 +228,12 @@ package struct Workers: Sendable {
         tasksByAgent[worker.agent, default: []].insert(task)
     }
 
+    /// Notes that an agent's manifest or its connections have changed.
+    mutating func noteChange(of agent: Name, _ tx: borrowing Transaction) {
+        if isConnected(agent), tx.agents.isGateway(agent) { gateways.insert(agent) } else { gateways.remove(agent) }
+        noteCapacity(of: agent)
+    }
+
     /// Notes that an agent may be able to take more tasks, or other ones.
     mutating func noteCapacity(of agent: Name) {
         promising.formUnion(needsByAgent[agent] ?? [])
@@ -232,14 +243,15 @@ package struct Workers: Sendable {
     mutating func noteSlotsChanged() { promising.formUnion(exchange(&awaitingSlots, with: [])) }
 
     private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
-        let need = need.isPrompt && limits[need.agents[0]]?.values.max() ?? 0 == 0 ? .gateway : need
         let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
         tx.meter.charge(steps: 4 * agents.count)
-        return agents.filter { limits[$0] != nil && need.fits($0, tx) }
+        return agents.filter { (isConnected($0) || hasGateway && need.prompts.contains($0)) && need.fits($0, tx) }
     }
 
     /// The agents that fit and have capacity, each with its connection of the best `Rank`.
-    func free(_ need: Need, for ticket: Ticket, _ tx: borrowing Transaction) -> [(worker: Worker, load: Int)] {
+    func free(_ need: Need, for ticket: Ticket, _ tx: borrowing Transaction) -> [(
+        agent: Name, worker: Worker, load: Int
+    )] {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
             if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
@@ -255,7 +267,7 @@ package struct Workers: Sendable {
                 )
             }
             guard let best = ranked.min(by: { $0.rank < $1.rank }) else { return nil }
-            return (best.worker, tasksByAgent[agent]?.count ?? 0)
+            return (agent, best.worker, tasksByAgent[agent]?.count ?? 0)
         }
     }
 
@@ -276,8 +288,8 @@ package struct Workers: Sendable {
             return "no \(need.text) has free capacity"
         }
         if !agents.isEmpty { return "no connected \(need.text) has the grant `work task \(workflow)`" }
-        if need.isPrompt {
-            return "its agent is a prompt agent and needs a gateway: start one with hypha llm"
+        if !need.prompts.isEmpty, !hasGateway {
+            return Prompt.needsGateway
         }
         return "no \(need.text) accepts tasks at any of \(nodes) node\(nodes == 1 ? "" : "s")"
     }
@@ -325,7 +337,7 @@ package struct Workers: Sendable {
         tx.meter.charge(steps: 4 * promising.count)
         let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }
         for (need, ticket) in heads.sorted(by: { $0.ticket < $1.ticket }) {
-            let agents = free(need, for: ticket, tx).map(\.worker.agent)
+            let agents = free(need, for: ticket, tx).map(\.agent)
             if agents.contains(where: { !rivals.comeFirst(at: $0, before: ticket.priority, tx) }) {
                 dequeue(ticket.task)
                 return ticket.task
@@ -369,8 +381,7 @@ package struct Workers: Sendable {
 extension Workers.Need {
     /// The need of a step, which names one agent or none.
     package init(step agent: Name?, skills: [Name], _ tx: borrowing Transaction) {
-        self.init(
-            agents: agent.map { [$0] } ?? [], skills: skills,
-            isPrompt: agent.map { tx.documents.exists(DocumentKind.prompt.name($0)) } ?? false)
+        let agents = agent.map { [$0] } ?? []
+        self.init(agents: agents, skills: skills, prompts: agents.filter { Prompt.exists($0, tx) })
     }
 }

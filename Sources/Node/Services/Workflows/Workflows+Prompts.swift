@@ -26,7 +26,7 @@ extension Workflows {
     }
 
     package func canRun(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
-        tx.agents.exists(agent) || tx.documents.exists(DocumentKind.prompt.name(agent))
+        tx.agents.exists(agent) || Prompt.exists(agent, tx)
             || tx.reading(Tasks.self) { $0.workers.isConnected(agent) }
     }
 

@@ -32,7 +32,7 @@ struct Mandate: Sendable {
     var restrictions: [Grants] { callers.compactMap(\.grants).filter { !$0.allows(.write, .agent, all: .everything) } }
 
     /// The `not use model` grants of the callers.
-    var modelDenials: [Grant] { callers.flatMap { $0.grants?.all.filter { $0.isDenial && $0.kind == .model } ?? [] } }
+    var modelDenials: [Grant] { callers.flatMap(\.modelDenials) }
 
     /// Refuses a workflow with a step that the authors may not run, as far as that is known before it runs.
     func check(_ workflow: Workflow, _ tx: borrowing Transaction) throws(NodeError) {

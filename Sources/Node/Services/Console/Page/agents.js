@@ -60,9 +60,10 @@ const agentTable = (agents) =>
 
 /** The capabilities that are only names, and then the described ones. */
 function capabilityList(all) {
-  const isDescribed = (one) => one.description || one.metadata;
+  const hasDetails = (one) => one.metadata || one.input_schema || one.output_schema;
+  const isDescribed = (one) => one.description || hasDetails(one);
   const names = all.filter((one) => !isDescribed(one)).map((one) => one.name ?? one);
-  const described = all.filter(isDescribed).map(({ name, ...about }) => [name, about.metadata ? about : about.description]);
+  const described = all.filter(isDescribed).map(({ name, ...about }) => [name, hasDetails(about) ? about : about.description]);
   return [(names.length > 0 || all.length === 0) && outline(names), described.length > 0 && outline(Object.fromEntries(described))];
 }
 

@@ -58,12 +58,12 @@ extension Tasks {
     }
 
     /// A connection with capacity, of an agent at which a task has a slot.
-    func workerWithSlot(for state: TaskState, _ tx: borrowing Transaction) -> Workers.Worker? {
+    func workerWithSlot(for state: TaskState, _ tx: borrowing Transaction) -> (agent: Name, worker: Workers.Worker)? {
         let agents = Self.permits(of: .task(state.id), tx).filter { $0.resource == .agent && $0.state == .granted }
             .map(\.name)
         guard !agents.isEmpty else { return nil }
-        return workers.free(workers.narrow(state.need(tx), to: state.subject), for: state.ticket, tx).map(\.worker)
-            .first { agents.contains($0.agent) }
+        return workers.free(workers.narrow(state.need(tx), to: state.subject), for: state.ticket, tx)
+            .first { agents.contains($0.agent) }.map { ($0.agent, $0.worker) }
     }
 
     // MARK: - Claims by id
