@@ -104,6 +104,21 @@ def test_the_framework_still_handles_the_errors_of_tools(run):
     assert run.invoke(durable(graph, retry=Retry(1)), plan("notify")).text() == "done notify" and effects["notify"] == 1
 
 
+def test_a_tool_whose_error_middleware_has_handled_does_not_run_again(run):
+    graph, failures["notify"] = create_agent(Model(), [notify], middleware=[ToolRetryMiddleware(max_retries=0)]), 1
+    crash = run.cluster.crash(before_record="tools")
+    assert "notify is down" in run.invoke(durable(graph), plan("notify")).text() and crash.has_happened and not effects["notify"]
+
+
+def test_a_tool_asks_through_its_middleware(run):
+    def confirm() -> str:
+        """Asks."""
+        return interrupt("x")
+
+    graph = durable(create_agent(Model(), [confirm], middleware=[ToolRetryMiddleware()]))
+    assert run.invoke(graph, plan("confirm")).answer(str.upper).text() == "done X"
+
+
 def test_a_tool_whose_error_was_handled_does_not_run_again(run):
     bare, failures["notify"] = handmade(Model(), [notify], handle_tool_errors=True), 1
     tools = bare.nodes["tools"].bound
@@ -447,7 +462,35 @@ def test_the_caller_resumes_updates_and_travels_in_time(run):
     assert result == asyncio.run(function(bare))
 
 
+def test_a_returned_interrupt_leaves_no_open_step(run):
+    graph = durable(chain(lambda _: {"notes": [Model().invoke(" ").text, interrupt("x")]}), interrupts="return")
+
+    async def function():
+        await run.call(graph, "invoke", {}, config := new_thread())
+        return await run.call(graph, "invoke", Command(resume="X"), config)
+
+    run.start(function).result()
+    assert [(it["status"], it["metadata"]["span"].get("outcome")) for it in run.steps("node")] == [("completed", "deferred"), ("completed", None)]
+    run.id = run.client.fork(run.id, next(it["name"] for it in run.steps("internal") if "/checkpoint#" in it["name"])).id
+    assert run.result() == {"notes": ["done", "X"]}
+
+
 # Streams
+
+
+def test_parallel_streams_name_their_steps(run):
+    builder, barrier, texts = StateGraph(MessagesState), threading.Barrier(2, timeout=30), {}
+
+    def node(_):
+        for _ in Model().stream(" "):
+            barrier.wait()
+
+    for name in ("joke", "poem"):
+        builder.add_node(name, node).add_edge(START, name)
+    run.invoke(durable(builder.compile()), plan("")).result()
+    for text in run.client.task_output(f"{run.id}:run"):
+        texts[text.step] = texts.get(text.step, "") + text
+    assert {name.split("/")[1]: it for name, it in texts.items()} == {"joke#1": "done", "poem#1": "done"}
 
 
 def test_streamed_text_reaches_the_output_once(run):

@@ -1,9 +1,12 @@
 """Tests of the threads of `hypha_cluster.langgraph`: stopped and repeated turns, partitions, limits and grants."""
 
+import functools
 import threading
+from typing import Annotated, TypedDict
 
 import pytest
 from hypha_cluster import Client, Retry, agent, workflow
+from hypha_cluster._frameworks import block
 from hypha_cluster.errors import ExecutionFailed, NonRetryableError
 from hypha_cluster.langgraph import Checkpointer, _threads, durable
 from hypha_cluster.langgraph._codec import Codec
@@ -11,7 +14,9 @@ from hypha_cluster.testing import LocalCluster, eventually, serving
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import HumanMessage, RemoveMessage
-from langgraph.graph import MessagesState
+from langgraph.channels.delta import DeltaChannel
+from langgraph.graph import MessagesState, add_messages
+from langgraph.prebuilt import ToolNode
 from langgraph.types import interrupt
 
 from programs.langgraph_fixtures import Model, Notes, chain, effect, effects, failures, handmade, latest, new_thread, notify, noting, plan, refund
@@ -128,6 +133,57 @@ def test_forks_of_older_turns_keep_the_later_ones(run):
     assert run.invoke(graph, {}, config).result() == {"notes": ["a", 6, "b", 5, "c", 3, 7], "last": 7, "first": 6}
 
 
+@pytest.mark.parametrize("frequency", [2, 100])
+def test_delta_channels_merge_a_retried_turn(run, frequency):
+    def delta(combine):
+        return DeltaChannel(lambda old, new: functools.reduce(combine, new, old), snapshot_frequency=frequency)
+
+    class State(TypedDict):
+        messages: Annotated[list, delta(add_messages)]
+        files: Annotated[dict, delta(dict.__or__)]
+
+    def ask(state):
+        return {"messages": Model().invoke(state["messages"])}
+
+    saver, config, failures["notify"] = Checkpointer(run.client), new_thread(), 1
+    nodes = ask, ToolNode([refund, notify]), lambda state: {"files": {state["messages"][-1].text: 1}}
+    graph = durable(chain(*nodes, state=State, checkpointer=saver), retry=Retry(1))
+    failed = run.invoke(graph, {"messages": HumanMessage("refund:1+notify")}, config).ended("failed").id
+    run.invoke(graph, {"messages": HumanMessage("refund:2")}, config).result()
+    run.client.retry(failed)
+    run.client.result(failed, timeout=60)
+    if run.is_async:
+        saver.prune([config["configurable"]["thread_id"]])
+    state = run.invoke(graph, {"messages": HumanMessage("refund:3")}, config).result()
+    assert outline(state) == "user refund+notify? refund1 notify user refund? refund2 user refund? refund3"
+    assert list(state["files"]) == ["notify", "refund2", "refund3"] and graph.get_state(config).values == state
+
+
+@pytest.mark.parametrize("delayed", ["replace", "append"])
+def test_pruning_keeps_a_concurrent_write(cluster, monkeypatch, delayed):
+    class State(Notes):
+        choice: list
+
+    saver, config, held = Checkpointer(cluster.client), new_thread(), []
+    graph, ids = chain(lambda _: None, state=State, checkpointer=saver), [config["configurable"]["thread_id"]]
+    for text in ("abc", "def"):
+        graph.invoke({"notes": list(text), "choice": list(text)}, config)
+    actions = {"replace": lambda: saver.prune(ids), "append": lambda: graph.invoke({"notes": ["g"], "choice": list("abc")}, config, durability="exit")}
+
+    async def hold(*args, original=getattr(_threads.Thread, delayed), **options):  # noqa: B008
+        held.append(original(*args, **options))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(_threads.Thread, delayed, hold)
+        actions.pop(delayed)()
+    actions.popitem()[1]()
+    block(*held)
+    for checkpoints in (2, 1):
+        assert latest(cluster.client, config) == {"notes": list("abcdefg"), "choice": list("abc")}
+        assert len(list(saver.list(config))) == checkpoints
+        saver.prune(ids)
+
+
 def test_a_replay_continues_the_thread_whose_id_was_random(run):
     graph = durable(chain(lambda _: {"notes": [interrupt("x")]}))
 
@@ -214,10 +270,11 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
     def split() -> list:
         return graph.invoke({}, config)["notes"]
 
-    other, bare = new_thread(), new_thread()
+    other, bare, pruned = new_thread(), new_thread(), new_thread()
+    delta = TypedDict("delta", {"notes": Annotated[list, DeltaChannel(lambda old, new: sum(new, old))]}), new_thread()
 
-    def add(client, text):
-        return "".join(chain(lambda _: None, checkpointer=Checkpointer(client)).invoke({"notes": [text]}, bare)["notes"])
+    def add(client, text, state=Notes, thread=bare):
+        return "".join(chain(lambda _: None, state=state, checkpointer=Checkpointer(client)).invoke({"notes": [text]}, thread)["notes"])
 
     @workflow
     def talk(text: str) -> str:
@@ -227,7 +284,8 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
         clients = [it.client() for it in cluster.nodes]
         cluster.serve(split, talk, at=cluster.nodes[0])
         clients[0].execute(talk, "a", timeout=60)
-        add(clients[0], "a")
+        for thread in ((), delta, (Notes, pruned)):
+            add(clients[0], "a", *thread)
         id = clients[0].start(split, None).id
         eventually(lambda: entered, "the first side")
         cluster.partition(cluster.nodes[:1])
@@ -238,11 +296,16 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
             assert client.result(id) == [side]
             client.execute(talk, "bc"[side], timeout=60)
             add(client, "bc"[side])
+            add(client, "bc"[side], *delta)
+        Checkpointer(clients[0]).prune([pruned["configurable"]["thread_id"]])
+        add(clients[1], "b", Notes, pruned)
         cluster.heal()
+        eventually(lambda: all(latest(it, pruned)["notes"] == list("ab") for it in clients), "the turn beside the pruning")
         eventually(lambda: clients[0].result(id) == clients[1].result(id), "the merge")
         eventually(lambda: all(latest(it, config)["notes"] == it.result(id) for it in clients), "the same thread")
         eventually(lambda: all(latest(it, other)["notes"] == list("aAbBcC") for it in clients), "the turns of both sides")
         eventually(lambda: all(latest(it, bare)["notes"] == list("abc") for it in clients), "both sides without `durable`")
         assert [add(clients[0], it) for it in "de"] == ["abcd", "abcde"]
+        assert [add(clients[0], it, *delta) for it in "de"] == ["abcd", "abcde"]
         assert len(list(Checkpointer(clients[0]).list(bare))) == 5 * 3
         assert [clients[0].execute(talk, it, timeout=60) for it in "de"] == ["aAbBcCdD", "aAbBcCdDeE"]

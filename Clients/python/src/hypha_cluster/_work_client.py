@@ -29,6 +29,7 @@ from .models import (
     Execution,
     ExecutionStatus,
     LogLine,
+    OutputText,
     Part,
     Retraction,
     Step,
@@ -65,6 +66,9 @@ class _Output:
                 for piece in filter(None, [chunk["text"]]) if "text" in chunk else chunk["data"]:
                     indexes.append(self._count)
                     self._count += 1
+                    if isinstance(piece, str):
+                        piece = OutputText(piece)
+                        piece.step = step
                     yield piece
 
 
@@ -178,6 +182,7 @@ class WorkClient(BaseClient):
     async def task_output(self, id: str) -> AsyncIterator[Any]:
         """Yields the output of a task's attempts, from its beginning until the task ends. Adjacent texts may be joined.
 
+        A text is an `OutputText`, whose `step` tells parallel streams apart.
         Only the latest try of a step counts. If pieces of an earlier one were already yielded, a `Retraction` names them.
         """
         cursor, wait_ms, output = None, 0, _Output()

@@ -19,7 +19,14 @@ class _Model(BaseModel):
     model_config = ConfigDict(extra="allow", defer_build=True)
 
 
-class Retraction(str):
+class OutputText(str):
+    """A text in `task_output`. The texts of parallel steps arrive interleaved."""
+
+    #: The name of the step that has produced it, if any.
+    step: str | None
+
+
+class Retraction(OutputText):
     """An empty text in `task_output`. A step has begun another try, so the pieces of its earlier one no longer count."""
 
     step: str

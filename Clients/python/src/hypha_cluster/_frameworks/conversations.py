@@ -102,11 +102,14 @@ class ConversationLog:
 
     async def append(self, value: Any, id: str | None = None) -> Position:
         """Adds an entry unless one has this id, and returns the position before it."""
-        return await self._access(self._append([pack(value)], id or random_id(), replaces=False))
+        return await self._access(self._append([pack(value)], id or random_id()))
 
-    async def replace(self, values: list[Any], id: str | None = None) -> None:
-        """Atomically replaces all values, and frees the space of the old ones."""
-        await self._access(self._replace(pack(values), id or random_id()))
+    async def replace(self, values: list[Any], id: str | None = None, position: Position | None = None) -> None:
+        """Atomically replaces the values at a position, or all, and frees their space.
+
+        An entry that was appended since then stays, like one from the other side of a partition, and may keep its ancestors.
+        """
+        await self._access(self._replace(pack(values), id or random_id(), position))
 
     async def delete(self) -> None:
         await self._access(self._client.delete_conversation(self.id))
@@ -158,8 +161,9 @@ class ConversationLog:
             total -= _cache.popitem(last=False)[1][1]
         return entries
 
-    async def _append(self, values: list[Any], id: str, *, replaces: bool) -> Position:
-        line = await self._fetch(tips := await self._names("tips"))
+    async def _append(self, values: list[Any], id: str, replaced: Position | None = None) -> Position:
+        replaces = replaced is not None
+        line = await self._fetch(tips := await self._names("tips") if replaced is None else replaced)
         if (earlier := next((it for it in line.values() if it.id == id), None)) is not None:
             return earlier.parents
         if len(line) >= _MAX_ENTRIES and not replaces:
@@ -186,8 +190,8 @@ class ConversationLog:
         condition = {"If-None-Match": "*"} if etag is None else {"If-Match": etag}
         await self._client._transport.send("PUT", f"{self._path}/{segment(key)}", {"value": value}, headers=condition)
 
-    async def _replace(self, values: list[Any], id: str) -> None:
-        await self._append(values, id, replaces=True)
+    async def _replace(self, values: list[Any], id: str, position: Position | None) -> None:
+        await self._append(values, id, await self._names("tips") if position is None else position)
         for name in set(await self._names("log")) - (await self._fetch(None)).keys():
             await self._client.delete_context(f"{self.prefix}log/{name}", namespace=self.namespace)
 

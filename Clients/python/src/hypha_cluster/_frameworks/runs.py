@@ -283,6 +283,21 @@ class AgentRun:
             if engine.ending is None and scope not in engine.history.records:
                 engine.writer.defer(entry | {"preview": shown})
 
+    def close_paused_steps(self) -> None:
+        """Shows them as deferred, because another run continues their work. One that a fork reaches runs again."""
+        engine = self._scope.engine
+        with engine.lock:
+            for record in engine.history.records.values():
+                known, is_own = record.metadata, record.name.startswith(f"{self.name}/")
+                is_idle = record.status == "open" and "tries" in known and "running" not in known
+                if is_own and is_idle and known.get("span", {}).get("type") not in (None, "model"):
+                    metadata = known | {
+                        "span": known["span"] | {"outcome": "deferred"},
+                        "optional": True,
+                        "was_paused": True,
+                    }
+                    engine.writer.defer({"name": record.name, "kind": "step", "status": "completed", "metadata": metadata})
+
     def note_denial(self, tool: str, arguments: Any, key: Key, agent: str) -> None:
         with self.scope(f"{tool}.denied", key) as scope:
             self.note_call(scope, "denied", tool, arguments, agent)

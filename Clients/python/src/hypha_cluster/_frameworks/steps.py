@@ -112,6 +112,10 @@ class FrameworkStep(Step):
         self._siblings: list[FrameworkStep] = []
 
     async def run(self) -> Any:
+        with self._engine.lock:
+            if (record := self._pending.record) is not None and self._runs_again(record):
+                self._engine.history.reset_steps[record.name], self._engine.turns[record.name] = record, None
+                self._engine.forget(record)
         self._peers.add(self)
         try:
             return await super().run()
@@ -125,6 +129,10 @@ class FrameworkStep(Step):
                 self._work.state.unwatch(self)
 
     # Beginning
+
+    def _runs_again(self, record: Record) -> bool:
+        """See `AgentRun.close_paused_steps`."""
+        return "was_paused" in record.metadata
 
     @property
     def _failed_tries(self) -> int:
@@ -267,11 +275,10 @@ class SingleTry(FrameworkStep):
 
     _error: Exception | None = None
 
+    def _runs_again(self, record: Record) -> bool:
+        return record.status == "failed" or super()._runs_again(record)
+
     async def run(self) -> Any:
-        with self._engine.lock:
-            if (record := self._pending.record) is not None and record.status == "failed":
-                self._engine.history.reset_steps[record.name], self._engine.turns[record.name] = record, None
-                self._engine.forget(record)
         try:
             return await super().run()
         except StepFailed:

@@ -76,7 +76,7 @@ class Checkpointer(Saver):
         async def change(thread: Thread, snapshot: Snapshot) -> None:
             kept = choose(tables := await thread.load(self._codec, snapshot))
             if len(kept) < len(tables.checkpoints):
-                await thread.rewrite(tables.rows(kept.__contains__))
+                await thread.prune(tables.rows(kept.__contains__), snapshot, tables.latest() in kept)
 
         await self._change(id, change)
 

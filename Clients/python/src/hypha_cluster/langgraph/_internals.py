@@ -16,10 +16,12 @@ from typing import Any
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import patch_config
 from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt.tool_node import ToolCallRequest
 
 INTERRUPT = "__interrupt__"
 _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING = "__pregel_runtime", "__pregel_scratchpad", "__pregel_call", "__pregel_resuming"
 _TOOL_METHODS = "_execute_tool_sync", "_execute_tool_async"
+_MIDDLEWARE_METHODS = "_run_one", "_arun_one"
 
 
 def _find(name: str) -> Any:
@@ -38,9 +40,10 @@ def verify() -> None:
     changed = [it for it in (INTERRUPT, _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING) if it not in constants]
     changed += [it for it in ("resume", "interrupt_counter", "call_counter", "subgraph_counter") if it not in fields]
     changed += [] if _MESSAGE_STREAM else ["StreamMessagesHandler"]
-    for name in _TOOL_METHODS:
+    for name in _TOOL_METHODS + _MIDDLEWARE_METHODS:
+        first, last = ("request", "config") if name in _TOOL_METHODS else ("call", "tool_runtime")
         method = getattr(ToolNode, name, lambda: None)
-        if list(inspect.signature(method).parameters) != ["self", "request", "input_type", "config"]:
+        if list(inspect.signature(method).parameters) != ["self", first, "input_type", last]:
             changed.append(f"ToolNode.{name}")
     if changed:
         raise RuntimeError(
@@ -58,6 +61,15 @@ verify()
 def is_state_channel(name: str) -> bool:
     """The others determine the next nodes."""
     return not name.startswith(("__pregel", "__start__", "branch:", "join:"))
+
+
+def delta_channels(metadata: Mapping[str, Any]) -> list[str]:
+    """The `DeltaChannel`s that have no snapshot in this checkpoint."""
+    return list(metadata.get("counters_since_delta_snapshot") or ())
+
+
+def snapshot_value(value: Any) -> Any:
+    return value.value if type(value).__name__ == "_DeltaSnapshot" else value
 
 
 def transcript_change(value: Any) -> tuple[int, list[Any]] | None:
@@ -141,13 +153,24 @@ def copy_tool_node(node: ToolNode) -> ToolNode:
 
 
 def intercept_tools(node: ToolNode, plain: Callable[..., Any], asynchronous: Callable[..., Any]) -> None:
-    """The functions receive a request, its configuration, and a function that runs the tool with a configuration.
+    """The functions receive a span's type, a request, its configuration, and a function that runs it with a configuration.
 
+    An `internal` span includes the middleware around a tool.
     The public `wrap_tool_call` cannot be added to an existing node, and would change which exceptions the node handles.
     """
 
     def execute(intercept: Callable[..., Any], method: Any, request: Any, input_type: str, config: RunnableConfig) -> Any:
-        return intercept(request, config, functools.partial(method, node, request, input_type))
+        return intercept("tool", request, config, functools.partial(method, node, request, input_type))
 
+    def wrap(intercept: Callable[..., Any], method: Any, call: Any, input_type: str, runtime: Any) -> Any:
+        def run(config: RunnableConfig) -> Any:
+            return method(node, call, input_type, dataclasses.replace(runtime, config=config))
+
+        request = ToolCallRequest(call, node.tools_by_name.get(call["name"]), runtime.state, runtime)
+        return intercept("internal", request, runtime.config, run)
+
+    if node._wrap_tool_call or node._awrap_tool_call:
+        for name, intercept in zip(_MIDDLEWARE_METHODS, (plain, asynchronous), strict=True):
+            setattr(node, name, functools.partial(wrap, intercept, getattr(type(node), name)))
     for name, intercept in zip(_TOOL_METHODS, (plain, asynchronous), strict=True):
         setattr(node, name, functools.partial(execute, intercept, getattr(type(node), name)))

@@ -2,6 +2,7 @@
 
 Only a node is tried again. An error that a `ToolNode` handles is its tool's recorded result. Other exceptions of tools and
 tasks reach middleware and the calling code unchanged. The node's next try replays the finished ones and repeats the others.
+The middleware around a tool is a step too, which records the errors that it handles.
 """
 
 from __future__ import annotations
@@ -307,7 +308,9 @@ async def _inner_step(
     async def body(span: Span) -> Any:
         nonlocal has_run
         has_run = True
-        return await _Try(outer.place, span, config, is_tool=type == "tool").perform(work)
+        attempt = _Try(outer.place, span, config, is_tool=type != "node")
+        attempt.has_one_tool_call = type == "internal"
+        return await attempt.perform(work)
 
     value = await outer.place.run.try_step(
         type,
@@ -323,23 +326,26 @@ async def _inner_step(
     return _result(value, outer.place.turn, config, not has_run)
 
 
-def run_tool(request: ToolCallRequest, config: RunnableConfig, execute: Callable[[RunnableConfig], Any]) -> Any:
-    return execute(config) if running_loop() else drive(arun_tool(request, config, _plain(execute)))
+def run_tool(
+    type: SpanType, request: ToolCallRequest, config: RunnableConfig, execute: Callable[[RunnableConfig], Any]
+) -> Any:
+    return execute(config) if running_loop() else drive(arun_tool(type, request, config, _plain(execute)))
 
 
-async def arun_tool(request: ToolCallRequest, config: RunnableConfig, work: Work) -> Any:
-    if place_of(config) is None or (outer := _current_try.get()) is None or request.tool is None:
+async def arun_tool(type: SpanType, request: ToolCallRequest, config: RunnableConfig, work: Work) -> Any:
+    if place_of(config) is None or (outer := _current_try.get()) is None or (type == "tool" and request.tool is None):
         return await work(config)
-    call, name = request.tool_call, request.tool.name
+    call = request.tool_call
+    name = request.tool.name if request.tool and type == "tool" else f"{call['name']}.middleware"
     is_direct = config["configurable"]["checkpoint_ns"] == outer.config["configurable"]["checkpoint_ns"]
     # Providers repeat and omit the ids of calls. Middleware may add hidden arguments, such as credentials.
-    parameters = request.tool.args
+    parameters = request.tool.args if request.tool else call["args"]
     arguments = {name: it for name, it in call["args"].items() if name in parameters}
     key = short_digest([call.get("id"), arguments, is_direct or _position(config)])
     if not (is_direct and outer.has_one_tool_call):
         # A replayed tool starts no subgraph, so a shared count would give its checkpoints to the next tool.
         config = _internals.with_subgraphs_from(config, int(short_digest([name, key]), 16))
-    return await _inner_step(outer, "tool", name, key, arguments, config, work)
+    return await _inner_step(outer, type, name, key, arguments, config, work)
 
 
 def _task_as_step(function: Any) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from langchain_core.messages import BaseMessage
@@ -20,16 +20,19 @@ from langgraph.checkpoint.base import (
     Checkpoint,
     CheckpointMetadata,
     CheckpointTuple,
+    DeltaChannelHistory,
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
-from langgraph.types import Interrupt
+from langgraph.types import Interrupt, Overwrite
 
+from .._transport import logger
 from .._values import present
 from ._branches import Branches, Writer
 from ._codec import Codec, is_encoded_as, short_digest
+from ._deltas import as_writes, is_overwrite, with_writes, without_stale_edits
 from ._histories import completion, identity, is_message
-from ._internals import INTERRUPT, is_state_channel, transcript_change
+from ._internals import INTERRUPT, delta_channels, is_state_channel, snapshot_value, transcript_change
 
 #: The name of a table, the parts of a key, and a value.
 Row = list[Any]
@@ -42,6 +45,14 @@ _MERGED = "__hypha_merged"
 
 def _namespace(config: RunnableConfig) -> str:
     return str(config["configurable"].get("checkpoint_ns", ""))
+
+
+def _last_items(shared: Any) -> Iterator[str]:
+    if isinstance(shared, dict) and "$items" in shared:
+        yield shared["$items"]
+    elif isinstance(shared, dict | list):
+        for it in shared.values() if isinstance(shared, dict) else shared:
+            yield from _last_items(it)
 
 
 class Saver(BaseCheckpointSaver[str]):
@@ -71,6 +82,8 @@ class Tables(Saver):
         self._heads: dict[str, list[str]] = {}
         #: For a checkpoint that shows the merge of several heads, the versions of its channels.
         self._merges: dict[Address, dict[str, Any]] = {}
+        #: For those, the updates of each `DeltaChannel`. The next checkpoint stores them as `parent_deltas`.
+        self._merged_deltas: dict[Address, dict[str, Any]] = {}
         self._values: dict[tuple[str, str, str], Any] = {}
         self._writes: dict[Address, dict[tuple[str, int], Any]] = {}
         self._items: dict[str, tuple[str, Any]] = {}
@@ -96,7 +109,7 @@ class Tables(Saver):
 
     def _apply(self, row: Row) -> None:
         match row:
-            case "item", id, previous, value:
+            case "item", id, previous, value if id not in self._items:
                 self._items[id] = previous, value
                 self._successors[previous] = *self._successors.get(previous, ()), id
             case "value", namespace, channel, version, value:
@@ -237,6 +250,7 @@ class Tables(Saver):
             rest = {key: it for key, it in checkpoint.items() if key != "channel_values"}
             stored = {"checkpoint": rest, "metadata": get_checkpoint_metadata(config, metadata), "parent": parent}
             origin = present(merged=merged or None, writer=self.writer and [*self.writer])
+            origin |= present(parent_deltas=self._merged_deltas.get((namespace, parent or "")) or None)
             self._add(
                 "checkpoint",
                 namespace,
@@ -274,12 +288,68 @@ class Tables(Saver):
     ) -> None:
         self.put_writes(config, writes, task_id, task_path)
 
+    # Delta channels
+
+    def _updates(self, address: Address, channel: str, *, for_merge: bool) -> Row:
+        """Those since the last snapshot. A merge looks behind each snapshot that the stored writes explain."""
+        namespace, writes = address[0], list[tuple[str, Any]]()
+        merged = {} if for_merge else self._merged_deltas.get(address, {})
+        while address in self.checkpoints and channel not in (
+            merged := self.checkpoints[address].get("deltas", {}) | merged
+        ):
+            stored = self.checkpoints[address]
+            parent, metadata = (namespace, stored["parent"]), stored["metadata"]
+            own = [value for _, name, value in self._pending(parent) if name == channel]
+            if (key := self._channels(address).get(channel)) is not None:
+                step = self.checkpoints[parent]["metadata"].get("step", 0) + 1 if parent in self.checkpoints else None
+                is_explained = metadata.get("source") in ("input", "loop") or (
+                    metadata.get("source") == "update" and len(own) == 1
+                )
+                if not (for_merge and is_explained and metadata.get("step") == step):
+                    value = snapshot_value(self._codec.decode(self._expand(self._values[key])))
+                    writes.append((address[1], self._codec.encode(Overwrite(value))))
+                    break
+                # A new input discards the writes of an unfinished superstep.
+                own = [] if metadata["source"] == "input" else [*filter(is_overwrite, own)] or own
+            writes += [(address[1], it) for it in reversed(own)]
+            address, merged = parent, stored.get("parent_deltas", {})
+        return with_writes(self._expand(merged.get(channel, [])), reversed(writes))
+
+    def get_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        with self._lock:
+            address = self._address(config)
+            has_merge = any("deltas" in it or "parent_deltas" in it for it in self.checkpoints.values())
+            if address is None or not (has_merge or self._merged_deltas):
+                return super().get_delta_channel_history(config=config, channels=channels)
+            writes = {it: self._codec.decode(as_writes(self._updates(address, it, for_merge=False))) for it in channels}
+            return {name: {"writes": [("", name, it) for it in values]} for name, values in writes.items()}
+
+    async def aget_delta_channel_history(
+        self, *, config: RunnableConfig, channels: Sequence[str]
+    ) -> Mapping[str, DeltaChannelHistory]:
+        return self.get_delta_channel_history(config=config, channels=channels)
+
+    def _store_merged_updates(self, namespace: str, channel: str, merged: Row) -> Any:
+        branches = [self._updates((namespace, it), channel, for_merge=True) for it in self._heads[namespace]]
+        resets = [it for it in merged if is_overwrite(it.get("write"))]
+        if any(it not in branch for it in resets[-1:] for branch in branches):
+            logger.warning(
+                "a branch of the thread %s has overwritten %s, which drops the other's earlier updates",
+                self._thread,
+                channel,
+            )
+        return self._chain(without_stale_edits(merged, branches))
+
     # Branches
 
-    def _branches(self, namespace: str) -> Branches:
+    def _branches(self, namespace: str, deltas: Sequence[str] = ()) -> Branches:
         return Branches(
             {id: it for (other, id), it in self.checkpoints.items() if other == namespace},
-            lambda id: self._state((namespace, id)),
+            lambda id: (
+                self._state((namespace, id)) | {it: self._updates((namespace, id), it, for_merge=True) for it in deltas}
+            ),
             lambda id, channel, history: self.completion((namespace, id), channel, history),
             self.recorded_passes,
         )
@@ -301,13 +371,20 @@ class Tables(Saver):
                 return namespace, id
         if not heads:
             return None
-        merged = self._branches(namespace).merge(heads)
+        recent = (
+            self.checkpoints.get((namespace, it)) for id in heads for it in (id, self.checkpoints[namespace, id]["parent"])
+        )
+        deltas = sorted({name for it in recent if it for name in delta_channels(it["metadata"])})
+        merged = self._branches(namespace, deltas).merge(heads)
         address = namespace, merged.head
         own, versions = self._state(address), dict(self._checkpoint(address)["channel_versions"])
         for name, value in merged.values.items():
             if is_state_channel(name) and (name not in own or own[name] != value):
                 versions[name] = f"{versions.get(name, '000000001.')}{short_digest(heads)}"
-                self._add("value", namespace, name, versions[name], self._share(value))
+                if name in deltas:
+                    self._merged_deltas.setdefault(address, {})[name] = self._store_merged_updates(namespace, name, value)
+                else:
+                    self._add("value", namespace, name, versions[name], self._share(value))
         self._merges[address] = versions
         return address
 
@@ -358,20 +435,52 @@ class Tables(Saver):
         pending = [it for id, it in new.items() if id not in known]
         return completion(history, pending, self._expand(self._results.get(address, [])))
 
+    # Pruning
+
+    def _value_rows(self, addresses: Iterable[Address]) -> Rows:
+        """For a merged checkpoint, they include its own values."""
+        versions = (
+            (address[0], name, str(version))
+            for address in addresses
+            for checkpoint in (self.checkpoints[address]["checkpoint"], self._checkpoint(address))
+            for name, version in self._codec.decode(checkpoint["channel_versions"]).items()
+        )
+        return [["value", *key, self._values[key]] for key in dict.fromkeys(versions) if key in self._values]
+
+    def _item_ids(self, rows: Rows) -> dict[str, None]:
+        """Those of all items that the rows refer to."""
+        found: dict[str, None] = {}
+        for id in _last_items([it for it in rows if it[0] != "item"]):
+            while id and id not in found:
+                found[id], id = None, self._items[id][0]
+        return found
+
+    def _head_addresses(self, namespaces: Iterable[str]) -> Sequence[Address]:
+        return [(namespace, id) for namespace in namespaces for id in self._heads.get(namespace, ())]
+
+    def prunable_dependencies(self, rows: Rows, stored: Tables) -> Rows:
+        """The older rows that new ones need, except for those of the stored heads, which survive pruning."""
+        with self._lock:
+            safe = stored._value_rows(stored._head_addresses({"", *(it[1] for it in rows if it[0] != "item")}))
+            keys = {tuple(it[:4]) for it in safe + rows if it[0] == "value"}
+            values = self._value_rows((it[1], it[2]) for it in rows if it[0] == "checkpoint")
+            values = [it for it in values if tuple(it[:4]) not in keys]
+            known = stored._item_ids(safe).keys() | {it[1] for it in rows if it[0] == "item"}
+            return [["item", id, *self._items[id]] for id in self._item_ids(values + rows) if id not in known] + values
+
     def rows(self, keeps: Callable[[Address], bool]) -> Rows:
         """The rows of some checkpoints, and of the ancestors from which a `DeltaChannel` rebuilds their values."""
-        kept, copy = set(filter(keeps, self.checkpoints)), Tables(self._thread, self._codec)
+        kept, heads = set(filter(keeps, self.checkpoints)), dict[str, Row]()
         for address, stored in reversed(self.checkpoints.items()):
-            if address in kept and stored["metadata"].get("counters_since_delta_snapshot"):
+            if address in kept and delta_channels(stored["metadata"]):
                 kept.add((address[0], stored["parent"]))
-        for address in filter(kept.__contains__, self._history()):
-            for key in self._channels(address).values():
-                if key not in copy._values:
-                    copy._add("value", *key, copy._share(self._expand(self._values[key])))
-            for place, write in self._writes.get(address, {}).items():
-                copy._add("write", *address, *place, write | {"value": copy._share(self._expand(write["value"]))})
+        addresses = [it for it in self._history() if it in kept]
+        rows = self._value_rows([*addresses, *self._head_addresses(it for it in self._heads if self.latest(it) in kept)])
+        for address in addresses:
+            rows += [["write", *address, *place, write] for place, write in self._writes.get(address, {}).items()]
             if address in self._results:
-                copy._add("results", *address, copy._chain(self._expand(self._results[address])))
-            stored = self.checkpoints[address] | {"checkpoint": self._checkpoint(address)}
-            copy._add("checkpoint", *address, stored, copy._heads.get(address[0], []))
-        return copy.added
+                rows.append(["results", *address, self._results[address]])
+            merged = present(checkpoint=self._checkpoint(address), deltas=self._merged_deltas.get(address))
+            rows.append(["checkpoint", *address, self.checkpoints[address] | merged, heads.get(address[0], [])])
+            heads[address[0]] = [address[1]]
+        return [["item", id, *self._items[id]] for id in self._item_ids(rows)] + rows

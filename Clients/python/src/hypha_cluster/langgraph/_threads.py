@@ -1,4 +1,8 @@
-"""A thread as a conversation log. Each entry has rows of `Tables`, and names the last entry that its writer has read."""
+"""A thread as a conversation log. Each entry has rows of `Tables`, and names the last entry that its writer has read.
+
+Pruning writes an entry that `covers` the older ones, and `stands_for` the last of them. Each entry repeats the rows that it
+needs and that pruning would remove. So it stays valid if another process or node prunes at the same time, without a lock.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from typing import Any, TypedDict
 from .._client import AsyncClient, conversation_place
 from .._frameworks import ConversationLog, on_io_loop
 from .._frameworks.conversations import Position
+from .._transport import logger
 from .._values import segment
 from ..errors import Forbidden, NonRetryableError, NotFound
 from ._codec import Codec
@@ -62,12 +67,21 @@ class Thread(ConversationLog):
 
     async def _entries(self, position: Position | None = None) -> dict[str, Any]:
         """Omits the entries that build on those which the other side of a partition has deleted."""
-        entries: dict[str, Any] = {}
-        for it in await self.read(position):
-            if not isinstance(it, dict) or "rows" not in it:
-                raise NonRetryableError(f"the conversation {self.id} belongs to another framework; use another thread_id")
-            if it["after"] is None or it["after"] in entries:
+        stored = await self.read(position)
+        if not all(isinstance(it, dict) and "rows" in it for it in stored):
+            raise NonRetryableError(f"the conversation {self.id} belongs to another framework; use another thread_id")
+        entries, covered, bases = dict[str, Any](), set[str](), set[str | None]([None])
+        for it in sorted(stored, key=lambda it: (-it.get("generation", 0), -len(it.get("covers", ())))):
+            if it["id"] in covered or ("covers" in it and covered.issuperset(it["covers"])):
+                if it.get("stands_for") and it["stands_for"] in bases:
+                    bases.add(it["id"])
+                covered.add(it["id"])
+            elif it["after"] in bases:
                 entries[it["id"]] = it
+                bases |= {it["id"], it.get("stands_for")}
+            elif it["after"] in covered:
+                logger.warning("the thread %s lacks a concurrent write, because pruning has removed its checkpoint", self.id)
+            covered.update(it.get("covers", ()))
         return entries
 
     def _tables(self, entries: dict[str, Any]) -> Tables:
@@ -111,17 +125,32 @@ class Thread(ConversationLog):
     async def _entry(self, rows: Rows, after: str | None, pass_id: str | None = None) -> dict[str, Any]:
         if after is None:
             await self._access(self._client.set_context(f"{self.prefix}langgraph", self.id, namespace=self.namespace))
-        elif after not in await self._entries():
-            raise self._changed()
         return {"id": secrets.token_hex(8), "after": after, "pass": pass_id, "rows": rows}
 
     async def save(self, tables: Tables, idempotency_key: str | None = None) -> None:
         """Appends the rows that were added since the last call."""
         rows = tables.added[:]
-        entry = await self._entry(rows, tables.last_entry, tables.writer.pass_id if tables.writer else None)
+        entries, after, repeated = await self._entries(), tables.last_entry, []
+        if after is not None:
+            if after not in entries and all(it.get("stands_for") != after for it in entries.values()):
+                raise self._changed()
+            stored = self._tables(entries)
+            after, repeated = stored.last_entry, tables.prunable_dependencies(rows, stored)
+        entry = await self._entry(repeated + rows, after, tables.writer.pass_id if tables.writer else None)
         await self.append(entry, idempotency_key)
         tables.last_entry = entry["id"]
         del tables.added[: len(rows)]
+
+    async def prune(self, rows: Rows, snapshot: Snapshot, has_latest: bool) -> None:
+        old = await self.read(snapshot["position"])
+        if all(it["id"] != snapshot["last_entry"] for it in old):
+            raise self._changed()
+        entry = await self._entry(rows, None) | {
+            "covers": [it["id"] for it in old],
+            "generation": max(it.get("generation", 0) for it in old) + 1,
+            "stands_for": snapshot["last_entry"] if has_latest else None,
+        }
+        await self.replace([entry], position=snapshot["position"])
 
     async def rewrite(self, rows: Rows) -> None:
         await self.replace([await self._entry(rows, None)])

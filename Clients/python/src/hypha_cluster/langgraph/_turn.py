@@ -184,6 +184,8 @@ class Turn:
                 await request(self._append())
                 if not interrupts:
                     await request(thread.end_turn())
+            if tables.interrupts and not interrupts:
+                self.run.close_paused_steps()
             rows = tables.added if interrupts and thread is None else None
             asked = self.codec.encode(interrupts) or None
             saved = {"pass": tables.writer.pass_id} if tables.writer else {}
