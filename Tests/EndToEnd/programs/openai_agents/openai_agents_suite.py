@@ -14,7 +14,7 @@ import pytest
 from agents import GuardrailFunctionOutput, RunContextWrapper, SQLiteSession, function_tool, handoff
 from agents.mcp import MCPServerStdio
 from hypha_cluster import Retry, Worker, agent, approve, idempotency_key, now, step, workflow
-from hypha_cluster._frameworks import TOOL_FINISHED
+from hypha_cluster._frameworks import TOOL_BEGUN, TOOL_FINISHED
 from hypha_cluster.errors import Cancelled, ExecutionFailed
 from hypha_cluster.openai_agents import Agent, HyphaSession, Runner
 from hypha_cluster.testing import LocalCluster, eventually
@@ -591,6 +591,25 @@ def test_the_next_turn_sees_the_finished_tools_of_a_cancelled_one(world, streams
     world.script("Hello")
     world.result(world.start(body, "two"))
     assert [it.get("type") or it["content"] for it in world.provider.requests[-1]["input"]] == ["one", *TOOL, *TOOL, "two"]
+
+
+@both_modes
+def test_a_turn_that_is_cancelled_after_a_crash_keeps_its_begun_tool(world, streams):
+    def pay() -> None:
+        world.client.cancel(eventually(lambda: world.id, "the start"))
+
+    async def body(text):
+        try:
+            await run(support(tools=[function_tool(refund), function_tool(pay)]), streams, text, session=session)
+        finally:
+            effects.append("end")
+
+    world.script([REFUND], [("pay", {})])
+    world.id, session, crash = None, world.session(), world.cluster.crash(before_record="pay")
+    world.start(body, "one")
+    eventually(lambda: world.client.execution(world.id).status == "cancelled" and effects.count("end") == 2, "the replay has ended")
+    assert history(session) == ["one", *TOOL * 2] and crash.has_happened
+    assert asyncio.run(session.get_items())[-1]["output"] == TOOL_BEGUN
 
 
 @both_modes

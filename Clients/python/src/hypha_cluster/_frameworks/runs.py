@@ -230,6 +230,12 @@ class AgentRun:
         work = Work(self._task, body, inspect.iscoroutinefunction(body), state, None, lambda _: True, is_pause)
         return self._operation({"type": type, "name": name}, key, arguments, lambda it: SingleTry(it, work, set()).run())
 
+    def has_begun(self, name: str, key: Key) -> bool:
+        """Whether the journal knows such a step. After a cancellation or a failure, a replay does not enter it."""
+        history, full = self._scope.engine.history, f"{self._place().names.path}{escape(name)}:{escape(str(key))}#1"
+        record = history.records.get(full)
+        return full in history.reset_steps or (record is not None and "started_at" in record.entry)
+
     def watch(self, state: Any) -> None:
         """Tracks an object between steps too, so that a paused step's outcome includes its earlier changes."""
         with self._scope.engine.lock:

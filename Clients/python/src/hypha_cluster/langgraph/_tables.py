@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
@@ -324,7 +324,8 @@ class Tables(Saver):
             if address is None or not (has_merge or self._merged_deltas):
                 return super().get_delta_channel_history(config=config, channels=channels)
             writes = {it: self._codec.decode(as_writes(self._updates(address, it, for_merge=False))) for it in channels}
-            return {name: {"writes": [("", name, it) for it in values]} for name, values in writes.items()}
+            histories = {name: {"writes": [("", name, it) for it in values]} for name, values in writes.items()}
+            return cast("dict[str, DeltaChannelHistory]", histories)
 
     async def aget_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]

@@ -115,11 +115,13 @@ async def _run_function(
             span.error = str(output)
         return output, notes
 
+    if recorder.run.has_begun(tool.qualified_name, key := recorder.key(context.tool_call_id)):
+        _draft_call(recorder, context, TOOL_BEGUN)
     outcome = await recorder.callback(
         "tool",
         tool.qualified_name,
         body,
-        key=recorder.key(context.tool_call_id),
+        key=key,
         arguments=parsed(arguments),
         # Invalid arguments stay invalid.
         is_handled=lambda error: isinstance(error, ModelBehaviorError),
