@@ -1,4 +1,5 @@
 import CLISupport
+import CRDT
 import HyphaClient
 import JSON
 import ModelAPI
@@ -133,6 +134,8 @@ struct Provider: JSONRecord {
 
     fileprivate(set) var name: Name = "", key = ""
     private(set) var server = NodeURL.local
+    /// The value for `Announcement.servers`.
+    private(set) var serverID: Name = ""
     /// The parts of the URL before and after an endpoint's path, such as `/v1` and `?api-version=1`.
     private var path = "", query = ""
 
@@ -159,6 +162,7 @@ struct Provider: JSONRecord {
         (server, path, query) = (
             parts.node, parts.path.hasSuffix("/") ? String(parts.path.dropLast()) : parts.path, String(url[mark...])
         )
+        serverID = Self.identify(server.target, from: ProcessEnvironment.current.hostName)
         if keyHeader != nil, keyVariable == nil { throw .invalid(field: "key_header", "needs key_env") }
         for (name, value) in headers.map({ ($0.key.text, $0.value) }) + (keyHeader.map { [($0, "")] } ?? []) {
             let isReserved = [
@@ -170,6 +174,21 @@ struct Provider: JSONRecord {
                 throw .invalid(field: "headers", "\(name.shown) is a header that cannot be configured")
             }
         }
+    }
+
+    /// The usual names of loopback all stand for the gateway's machine, so they mean another server on each machine.
+    static func identify(_ address: HostPort, from machine: String) -> Name {
+        let isOwn = ["localhost", "127.0.0.1", "::1", "0.0.0.0"].contains(address.host.lowercased())
+        let text = Array("\(isOwn ? machine : address.host):\(address.port)".lowercased().utf8)
+        var digits: [UInt8] = []
+        digits.append(hex: SipHash.hash(text.span.bytes, key: 0), digits: 16)
+        return Name(bytes: digits)
+    }
+
+    /// The key for the ids of stored responses. All gateways with the same key for this provider have it.
+    var signingKey: UInt64 {
+        let bytes = Array(key.utf8)
+        return SipHash.hash(bytes.span.bytes, key: 1)
     }
 
     /// Whether the gateway announces the models that this provider lists, and watches its health.
@@ -198,7 +217,7 @@ struct Provider: JSONRecord {
 
     /// The head of a request to this provider. `features` are the client's headers, which the file's own override.
     func request(
-        _ method: String, _ endpoint: String, isBeta: Bool = false, features: [Name: String] = [:],
+        _ method: String, _ endpoint: String, parameters: [String] = [], features: [Name: String] = [:],
         contentType: String = "", bodyBytes: Int = 0
     ) -> [UInt8] {
         var lines = features
@@ -210,8 +229,8 @@ struct Provider: JSONRecord {
             let header = keyHeader?.lowercased() ?? (isAnthropic ? "x-api-key" : "authorization")
             lines[Name(header)] = header == "authorization" ? "Bearer \(key)" : key
         }
-        if method != "GET" { (lines["content-type"], lines["content-length"]) = (contentType, "\(bodyBytes)") }
-        let query = isBeta ? query + (query.isEmpty ? "?" : "&") + "beta=true" : query
+        if method == "POST" { (lines["content-type"], lines["content-length"]) = (contentType, "\(bodyBytes)") }
+        let query = parameters.reduce(query) { $0 + ($0.isEmpty ? "?" : "&") + $1 }
         return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines)
     }
 

@@ -37,7 +37,7 @@ final class GatewayListener: ClientHandler {
     }
 
     private static let requestHeaders =
-        ["authorization", "x-api-key", "content-type", "hypha-agent", "hypha-tenant", "hypha-clock"]
+        ["authorization", "x-api-key", "content-type", "hypha-agent", "hypha-tenant", "hypha-clock", "cache-control"]
         + ModelEndpoint.featureHeaders
     /// The headers of a node's response that the gateway's server writes itself.
     private static let ownHeaders: Set = [
@@ -106,8 +106,10 @@ final class GatewayListener: ClientHandler {
             let key = try check(connection, head, bytes)
             if accepted.account(of: key, now: loop.now) != nil { return .collect }
             // The list of models needs the same grant as a call.
+            var headers = headers(connection, head, bytes)
+            headers["cache-control"] = "only-if-cached"
             let probe = Forwarded(
-                line: "GET \(ModelEndpoint.listPath)", headers: headers(connection, head, bytes), body: [],
+                line: "GET \(ModelEndpoint.listPath)", headers: headers, body: [],
                 endpoint: endpoint)
             let (nodes, pool, outbox) = (gateway.nodes, pool, outbox)
             Task.detached {
@@ -166,15 +168,18 @@ final class GatewayListener: ClientHandler {
             }
             let isList = path == ModelEndpoint.listPath || path.hasPrefix(ModelEndpoint.listPath + "/")
             let isMetrics = path == "/metrics"
-            guard head.method == .post && endpoint != nil || head.method == .get && (isList || isMetrics) else {
+            let isLookup = path.hasPrefix(ModelEndpoint.responses.path + "/") && [.get, .delete].contains(head.method)
+            guard head.method == .post && endpoint != nil || isLookup || head.method == .get && (isList || isMetrics)
+            else {
                 throw Self.unknownRoute(path)
             }
             let key = try check(connection, head, bytes)
             var headers = headers(connection, head, bytes)
             if endpoint != nil { headers["content-length"] = "\(body.byteCount)" }
-            let query = endpoint == nil || head.query.isEmpty ? "" : "?" + bytes.text(head.query.range)
+            let query = endpoint == nil && !isLookup || head.query.isEmpty ? "" : "?" + bytes.text(head.query.range)
             let request = Forwarded(
-                line: "\(endpoint == nil ? "GET" : "POST") \(path)\(query)", headers: headers, body: body.array,
+                line: "\(bytes.text(head.methodName.range)) \(path)\(query)", headers: headers,
+                body: endpoint == nil ? [] : body.array,
                 endpoint: endpoint ?? .chat)
             let (source, pool, outbox) = (gateway, pool, outbox)
             let task = Task.detached {

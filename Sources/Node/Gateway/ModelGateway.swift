@@ -34,6 +34,7 @@ package final class ModelGateway: Sendable {
     let pool: ConnectionPool
     let providers: Providers
     let nodes: NodeList
+    let lanes = Lanes()
     let quirks = Mutex(RouteQuirks())
     private let identity: Mutex<String>
     private let attempts = Atomic(0), failures = Atomic(0)
@@ -64,14 +65,7 @@ package final class ModelGateway: Sendable {
     }
 
     private func run(_ options: GatewayOptions, fallbackName: String, url: String) async {
-        await withTaskGroup { group in
-            for provider in configuration.providers.values where provider.isDiscovered {
-                group.addTask {
-                    await self.providers.probe(provider)
-                    Task { try await self.providers.watch(provider) }
-                }
-            }
-        }
+        await providers.start()
         let agent = await Self.awaitAccess(.forUser(options.nodes, retryTimeout: .seconds(1)))
         identity.withLock { if $0.isEmpty { $0 = agent ?? fallbackName } }
         printError("serving models through all nodes, and at \(url)/v1")

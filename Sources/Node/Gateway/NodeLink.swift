@@ -8,7 +8,7 @@ import Synchronization
 actor NodeLink {
     private enum Attempt {
         case receiving(GatewayFrame.Offer, body: [UInt8])
-        case preparing
+        case preparing(Task<Void, Never>)
         case prepared(ProviderRequest)
         case running(Task<Void, Never>)
     }
@@ -21,6 +21,7 @@ actor NodeLink {
     private static let maximumQueued = 8
     /// How often the load of the providers is compared with the last status.
     private static let statusInterval = Duration.milliseconds(100)
+    private static let unknownProvider = AttemptFailure(.refused, "this gateway has no such provider")
     private static let lastID = Atomic(0)
 
     private let id = lastID.add(1, ordering: .relaxed).newValue
@@ -29,7 +30,6 @@ actor NodeLink {
     private var attempts: [UInt64: Attempt] = [:]
     private var queue: [[UInt8]] = []
     private var isFlushing = false, isClosed = false
-    private var listsWildcards = false
 
     init(_ socket: WebSocket, _ gateway: ModelGateway) { (self.socket, self.gateway) = (socket, gateway) }
 
@@ -39,6 +39,7 @@ actor NodeLink {
         defer {
             heartbeats.cancel()
             isClosed = true
+            for case .preparing(let task) in attempts.values { task.cancel() }
             for case .running(let task) in attempts.values { task.cancel() }
         }
         while true {
@@ -64,7 +65,7 @@ actor NodeLink {
         }
     }
 
-    private func announce() {
+    private func announce(listsWildcards: Bool = false) {
         enqueue([.announce(gateway.providers.announcement(as: gateway.name, listsWildcards: listsWildcards))], 0)
     }
 
@@ -72,27 +73,37 @@ actor NodeLink {
 
     private func handle(_ frame: GatewayFrame, _ number: UInt64) {
         switch (frame, attempts.removeValue(forKey: number)) {
-        case (.offer(let offer), nil): attempts[number] = .receiving(offer, body: [])
+        case (.offer(let offer), nil):
+            guard let lookup = offer.lookup else { return attempts[number] = .receiving(offer, body: []) }
+            guard let provider = gateway.configuration.providers[offer.route.provider] else {
+                return end(number, Self.unknownProvider)
+            }
+            launch(number, at: provider) { [gateway] in
+                (try await lookup.perform(offer, at: provider, gateway), GatewayFrame.Ending(), .responded)
+            }
         case (.body(let piece), .receiving(let offer, var body)?):
             if body.isEmpty { body.reserveCapacity(offer.bodyBytes) }
             body += piece
             guard body.count >= offer.bodyBytes else { return attempts[number] = .receiving(offer, body: body) }
-            attempts[number] = .preparing
             guard body.count > Self.inlineBytes else { return accept(prepare(offer, body), number) }
-            Task.detached { [body] in
-                await self.accept(self.prepare(offer, body), number)
-                await self.flush()
+            let task = Task.detached { [body, gateway] in
+                guard let prepared = try? await gateway.lanes.run(for: offer, { self.prepare(offer, body) }) else {
+                    return
+                }
+                await self.finishPreparing(prepared, number)
             }
+            attempts[number] = .preparing(task)
         case (.start(let cap), .prepared(let request)?): start(request, cap: cap, number)
         case (.cancel, .running(let task)?):
             task.cancel()
             attempts[number] = .running(task)
-        case (.cancel, _?): end(number, AttemptFailure(.transient, "the node has cancelled the attempt"))
-        case (.listModels, _):
+        case (.cancel, let attempt?):
+            if case .preparing(let task) = attempt { task.cancel() }
+            end(number, AttemptFailure(.transient, "the node has cancelled the attempt"))
+        case (.listModels(let busy), _):
             Task {
-                await gateway.providers.listWildcards()
-                listsWildcards = true
-                announce()
+                await gateway.providers.refresh(except: busy)
+                announce(listsWildcards: true)
                 await flush()
             }
         case (_, let attempt): attempts[number] = attempt
@@ -103,15 +114,20 @@ actor NodeLink {
     {
         Result {
             guard let provider = gateway.configuration.providers[offer.route.provider] else {
-                throw AttemptFailure(.refused, "this gateway has no such provider")
+                throw Self.unknownProvider
             }
             let quirks = gateway.quirks.withLock { $0.quirks(of: offer.route, now: .now) }
             return try ProviderRequest(offer, body: body, for: provider, quirks: quirks)
         }
     }
 
-    private func accept(_ prepared: Result<ProviderRequest, any Error>, _ number: UInt64) {
+    private func finishPreparing(_ prepared: Result<ProviderRequest, any Error>, _ number: UInt64) async {
         guard case .preparing? = attempts.removeValue(forKey: number) else { return }
+        accept(prepared, number)
+        await flush()
+    }
+
+    private func accept(_ prepared: Result<ProviderRequest, any Error>, _ number: UInt64) {
         switch prepared {
         case .success(let request):
             attempts[number] = .prepared(request)
@@ -127,28 +143,34 @@ actor NodeLink {
     }
 
     private func start(_ request: ProviderRequest, cap: Int?, _ number: UInt64) {
-        let (id, provider, providers) = (
-            Providers.CallID(link: id, attempt: number), request.provider.name, gateway.providers
-        )
-        let hasSlot = providers.begin(id, at: request.provider) { Task { await self.handle(.cancel, number) } }
-        guard hasSlot else {
-            end(number, AttemptFailure(.busy, "all its slots are taken"))
-            // The node counts the provider as full until it gets a status.
-            return enqueue([.status(providers.status(for: self.id))], 0)
-        }
         // The task takes the request out of this box, so that nothing else keeps its body in memory.
         let box = Handoff(request)
-        let task = Task.detached { [gateway] in
-            var call = ProviderCall(box.take(), gateway) {
-                providers.noteFirstToken(of: id, at: provider)
-            } send: { frames in
-                await self.send(frames, number)
-            }
+        launch(number, at: request.provider) { [gateway] in
+            var call = ProviderCall(box.take(), gateway) { await self.send($0, number) }
             let (frames, ending) = await call.run(cap: cap)
-            let isProvidersFault = ending.failure.map { $0.kind == .transient || $0.status == 401 || $0.status == 402 }
-            providers.end(
-                id, at: provider,
-                succeeded: Task.isCancelled || isProvidersFault == false ? nil : isProvidersFault == nil)
+            return (frames, ending, call.contact)
+        }
+    }
+
+    /// Runs a request in one of its provider's slots. `work` throws only if nothing can have been billed.
+    private func launch(
+        _ number: UInt64, at provider: Provider,
+        _ work: @escaping @Sendable () async throws -> ([GatewayFrame], GatewayFrame.Ending, ServerState.Contact)
+    ) {
+        guard let slot = gateway.providers.begin(at: provider, link: id) else {
+            end(number, AttemptFailure(.busy, "all its slots are taken"))
+            // The node counts the provider as full until it gets a status.
+            return enqueue([.status(gateway.providers.status(for: id))], 0)
+        }
+        let task = Task.detached { [gateway] in
+            var (frames, ending, contact) = ([GatewayFrame](), GatewayFrame.Ending(), ServerState.Contact.unknown)
+            do {
+                try await gateway.providers.awaitTurn(of: slot)
+                (frames, ending, contact) = try await work()
+            } catch {
+                ending.failure = ProviderCall.failure(for: error)
+            }
+            gateway.providers.end(slot, contact)
             gateway.count(ending)
             await self.finish(frames + [.end(ending)], number)
         }

@@ -31,9 +31,10 @@ struct ProviderCall {
     private var request: ProviderRequest
     private let gateway: ModelGateway
     private let send: @Sendable ([GatewayFrame]) async -> Void
-    private let onFirstToken: @Sendable () -> Void
     private var meter: ResponseMeter
     private var translator: ResponseTranslator?
+    private var streamEnd = StreamEnd()
+    private(set) var contact = ServerState.Contact.unknown
     private var head = GatewayFrame.Head()
     /// Whether the provider may bill the request.
     private var isBillable = false
@@ -41,10 +42,10 @@ struct ProviderCall {
     private var unsent: [UInt8] = [], hasBegun = false
 
     init(
-        _ request: ProviderRequest, _ gateway: ModelGateway, onFirstToken: @escaping @Sendable () -> Void,
+        _ request: ProviderRequest, _ gateway: ModelGateway,
         send: @escaping @Sendable ([GatewayFrame]) async -> Void
     ) {
-        (self.request, self.gateway, self.send, self.onFirstToken) = (request, gateway, send, onFirstToken)
+        (self.request, self.gateway, self.send) = (request, gateway, send)
         meter = ResponseMeter(request.target, typicalPromptTokens: request.typicalPromptTokens)
     }
 
@@ -61,7 +62,9 @@ struct ProviderCall {
             {
                 isBillable = false
             }
-            if let error = error as? ConnectionError, !error.mayHaveBeenReceived { isBillable = false }
+            if let error = error as? ConnectionError, !error.mayHaveBeenReceived {
+                (isBillable, contact) = (false, .unreachable)
+            }
             failure.message = String(
                 decoding: request.provider.redacting(Array(failure.message.utf8)).prefix(2_000), as: UTF8.self)
             ending.failure = failure
@@ -88,23 +91,20 @@ struct ProviderCall {
     }
 
     private mutating func takeFrames() -> [GatewayFrame] {
-        let (bytes, size) = (exchange(&unsent, with: []), GatewayFrame.maximumPieceBytes)
-        let pieces = stride(from: 0, to: bytes.count, by: size).map {
-            GatewayFrame.data(Array(bytes[$0..<min($0 + size, bytes.count)]))
-        }
+        let pieces = GatewayFrame.pieces(of: exchange(&unsent, with: []))
         guard !exchange(&hasBegun, with: true) else { return pieces }
-        onFirstToken()
         return [.head(head)] + pieces
     }
 
     /// Sends the request until the provider accepts it, or no `Adaptation` is left. Returns nil if the provider's error
     /// is the response for the client.
     private mutating func open(cap: Int?) async throws -> ResponseReader? {
-        var (body, count) = (try request.encode(cap: cap), 1)
+        var (body, count) = (try await changeRequest { try $0.encode(cap: cap) }, 1)
         while true {
             isBillable = true
             let response = try await post(body)
             let status = response.head.status
+            contact = .responded
             noteHeaders(of: response, cap: cap)
             if (200..<300).contains(status) {
                 let (found, route) = (request.adaptation.findings, request.offer.route)
@@ -116,13 +116,28 @@ struct ProviderCall {
             isBillable = Self.timeoutStatuses.contains(status)
             let error = ProviderError(status: status, body: (try? await response.body(until: deadline)) ?? [])
             try Task.checkCancellation()
-            guard count < Adaptation.maximumRequests, let adapted = try request.adapt(body, to: error, cap: cap) else {
-                unsent = try error.response(to: request, retryAfterMs: Self.retryAfterMs(of: response))
+            guard count < Adaptation.maximumRequests,
+                let adapted = try await changeRequest({ [body] in try $0.adapt(body, to: error, cap: cap) })
+            else {
+                unsent = try error.response(
+                    from: request.provider, at: request.target, for: request.offer.endpoint,
+                    retryAfterMs: Self.retryAfterMs(of: response))
                 head.status = status
                 return nil
             }
             (body, count) = (adapted, count + 1)
         }
+    }
+
+    private mutating func changeRequest<Value: Sendable>(
+        _ change: @escaping @Sendable (inout ProviderRequest) throws -> Value
+    ) async throws -> Value {
+        let value: Value
+        (value, request) = try await gateway.lanes.run(for: request.offer) { [request] in
+            var request = request
+            return (try change(&request), request)
+        }
+        return value
     }
 
     /// A request that may have been accepted is never sent twice, because only one is reserved.
@@ -177,6 +192,7 @@ struct ProviderCall {
         }
         try meter.read(response: value)
         guard var translator = translator.take() else {
+            unsent = request.tagger?.tag(unsent, value) ?? unsent
             guard request.isStream, request.target.generatesText else { return }
             throw AttemptFailure(.refused, "it does not stream; leave out stream, or use another model")
         }
@@ -222,14 +238,13 @@ struct ProviderCall {
                 quietSince = .now
             }
         }
-        let isText = request.target.generatesText
-        guard isComplete || meter.hasStopped || !isText else {
-            throw AttemptFailure(.transient, "its stream ended too early")
-        }
+        if request.target.generatesText { try streamEnd.check() }
         if var translator = translator.take() {
             unsent += translator.finish(usage: meter.usage)
             if !isWanted { unsent = translator.body.encoded() }
-        } else if !isComplete, isText {
+        } else if !isComplete, request.target == .messages {
+            unsent += serverEvent(["type": "message_stop"], named: "message_stop")
+        } else if !isComplete, request.target.generatesText {
             unsent += "data: [DONE]\n\n".utf8
         }
         // Read the end of the body, so that the connection can be used again.
@@ -243,6 +258,9 @@ struct ProviderCall {
             if let value { try meter.read(event: value) } else if event.data.isEmpty { .keepAlive } else {
                 event.data.elementsEqual("[DONE]".utf8) ? .last : .output
             }
+        if let value { streamEnd.read(value) }
+        // SDKs stop reading at the last event, so they would miss an error after it.
+        if role == .last, request.target.generatesText { try streamEnd.check() }
         if translator != nil {
             guard value != nil || role != .output else {
                 throw AttemptFailure(.transient, "an event of its stream is not JSON")
@@ -250,7 +268,8 @@ struct ProviderCall {
             // Azure begins with a chunk that has only the results of its content filter.
             if let value, role != .keepAlive, value["id"] != "" { unsent += try translator?.translate(value) ?? [] }
         } else if role != .usageOnly || request.includesUsage, role != .keepAlive || hasBegun || !event.data.isEmpty {
-            unsent += event.raw
+            let tagged = request.tagger?.tag(event, value ?? .null)
+            unsent += tagged ?? event.raw
         }
         return role
     }

@@ -81,8 +81,10 @@ struct ProviderError {
     // MARK: - Reporting
 
     /// The body for the client, if the error is in the request itself. Throws if another route may do better.
-    func response(to request: ProviderRequest, retryAfterMs: Int?) throws(AttemptFailure) -> [UInt8] {
-        let body = request.provider.redacting(body)
+    func response(from provider: Provider, at target: ModelEndpoint, for endpoint: ModelEndpoint, retryAfterMs: Int?)
+        throws(AttemptFailure) -> [UInt8]
+    {
+        let body = provider.redacting(body)
         let json = try? JSONValue(body)
         let reason = json.flatMap(Self.reason) ?? String(decoding: body.prefix(1_500), as: UTF8.self)
         var failure = AttemptFailure(.refused, "it responded with \(status): \(printable(reason))", status: status)
@@ -93,12 +95,14 @@ struct ProviderError {
         case _ where isOutOfCredit, ..<400, 402: failure.status = 402
         case 403, 404, 405, 501: break
         case 408, 409, 429, 500...: (failure.kind, failure.retryAfterMs) = (.transient, retryAfterMs)
+        // Another server, or another account, may hold the state that the request refers to.
+        case 400 where mentions("previous_response_not_found", "invalid_encrypted_content"):
+            failure.response = json.flatMap { body.count <= 4_096 ? $0 : nil }
         // The fault may be the translation's.
-        case _ where isInvalidRequest && request.isTranslated && !isAboutContext && !mentions("prompt is too long"):
+        case _ where isInvalidRequest && target != endpoint && !isAboutContext && !mentions("prompt is too long"):
             failure.status = 400
         default:
-            let endpoint = request.offer.endpoint
-            guard json == nil || endpoint.isAnthropic != request.target.isAnthropic else { return body }
+            guard json == nil || endpoint.isAnthropic != target.isAnthropic else { return body }
             return endpoint.errorBody(NodeError(.invalidRequest, reason), status: status).encoded()
         }
         throw failure

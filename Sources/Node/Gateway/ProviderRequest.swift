@@ -23,6 +23,8 @@ struct ProviderRequest: Sendable {
     private(set) var dropped = DroppedHints()
     /// The length limit that was sent, if the provider refuses the one that the gateway had chosen.
     private(set) var loweredLength: Int?
+    /// Nil unless the client uses the Responses API.
+    var tagger: ResponseTagger?
     /// The client's body, until the provider has accepted the request.
     private var body: [UInt8]
     /// Saves `encode` the work of the initializer. These trees are large, so they are not kept while the provider works.
@@ -66,6 +68,7 @@ struct ProviderRequest: Sendable {
             (estimate.inputTokens, typicalPromptTokens) = (body.count, json["input"]?.string?.unicodeScalars.count ?? 0)
         }
         (isStream, includesUsage) = (json["stream"] == true, json["stream_options"]?["include_usage"] == true)
+        if offer.endpoint == .responses { tagger = ResponseTagger(offer, at: provider, request: json) }
         guard json["background"] ?? false == false || json["background"] == .null else {
             throw AttemptFailure(
                 .invalid, "background: the cost of such a response cannot be counted; use stream instead")
@@ -125,7 +128,7 @@ struct ProviderRequest: Sendable {
             !(isTranslated ? ["openai-", "anthropic-"] : [otherVendor]).contains(where: name.text.hasPrefix)
         }
         return provider.request(
-            "POST", target.rawValue, isBeta: offer.isBeta && !isTranslated, features: features,
+            "POST", target.rawValue, parameters: offer.isBeta && !isTranslated ? ["beta=true"] : [], features: features,
             contentType: target.isMultipart ? offer.contentType : "application/json", bodyBytes: bodyBytes)
     }
 
@@ -147,6 +150,7 @@ struct ProviderRequest: Sendable {
         if provider.mayBeChatOnly, target == .responses || target == .messages { choices.assumedEndpoint = target }
         var changes = lengthChanges(to: json, cap: cap)
         changes["model"] = .name(offer.route.model)
+        changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
         if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
             !adaptation.quirks.contains(.refusesStreamOptions)
         {

@@ -5,76 +5,99 @@ import ModelAPI
 import Synchronization
 import Transport
 
-/// The load, the health and the discovered models of a gateway's providers.
+/// The load, the reachability and the model lists of a gateway's providers. It carries out the decisions of each
+/// `ServerState`.
 final class Providers: Sendable {
-    /// Identifies a running call: the connection to its node, and its number there.
-    struct CallID: Hashable, Sendable {
-        let link: Int, attempt: UInt64
+    /// A call's place at a provider.
+    struct Slot: Sendable {
+        fileprivate let number: Int, link: Int, provider: Name, server: Name
     }
 
     private struct State {
-        var callsByLink: [Int: Int] = [:]
-        /// Cancels each call that has no first token yet.
-        var unanswered: [CallID: @Sendable () -> Void] = [:]
-        var failures = 0
-        var restingUntil = ContinuousClock.now
-        var isUnreachable = false
-        /// The last list that the provider sent; nil before the first.
-        var models: [Name]?
+        var servers: [Name: ServerState] = [:]
+        /// For each provider, the number of calls from each connection to a node.
+        var calls: [Name: [Int: Int]] = [:]
+        var lastNumber = 0
+        /// The providers whose last poll has failed, which is logged once.
+        var reported: Set<Name> = []
     }
 
-    /// A provider that has failed this often in a row is tried last for `rest`.
-    private static let patience = 3, rest = Duration.seconds(30)
-    private static let probeInterval = Duration.seconds(2), probeTimeout = Duration.seconds(5)
+    private static let tick = Duration.milliseconds(250), pollTimeout = Duration.seconds(5)
+    /// How long a poll may keep a call waiting.
+    private static let pollPatience = Duration.seconds(1)
+    /// How long a node's request for the lists waits for them. The node itself waits for 3 seconds.
+    private static let listPatience = Duration.milliseconds(2_500)
 
     private let configuration: GatewayConfiguration
     private let pool: ConnectionPool
-    private let states: Mutex<[Name: State]>
+    private let state: Mutex<State>
     /// Increases whenever `announcement` changes.
     private let changes = Atomic(0)
 
     init(_ configuration: GatewayConfiguration, _ pool: ConnectionPool) {
         (self.configuration, self.pool) = (configuration, pool)
-        states = Mutex(configuration.providers.mapValues { _ in State() })
-    }
-
-    // MARK: - Load
-
-    /// Takes one of a provider's slots. Returns false if all are taken.
-    func begin(_ call: CallID, at provider: Provider, cancel: @escaping @Sendable () -> Void) -> Bool {
-        states.withLock { states in
-            guard states[provider.name]?.callsByLink.values.reduce(0, +) ?? 0 < provider.status.concurrency ?? .max
-            else { return false }
-            states[provider.name]?.callsByLink[call.link, default: 0] += 1
-            states[provider.name]?.unanswered[call] = cancel
-            return true
-        }
-    }
-
-    func noteFirstToken(of call: CallID, at provider: Name) { states.withLock { $0[provider]?.unanswered[call] = nil } }
-
-    /// Frees a slot. `succeeded` is nil if the call says nothing about the provider's health.
-    func end(_ call: CallID, at provider: Name, succeeded: Bool?) {
-        states.withLock { states in
-            guard var state = states.removeValue(forKey: provider) else { return }
-            state.unanswered[call] = nil
-            state.callsByLink[call.link] = state.callsByLink[call.link].flatMap { $0 > 1 ? $0 - 1 : nil }
-            if let succeeded {
-                state.failures = succeeded ? 0 : state.failures + 1
-                state.restingUntil = .now + (state.failures >= Self.patience ? Self.rest : .zero)
+        var state = State()
+        for (name, provider) in configuration.providers {
+            var server = state.servers[provider.serverID] ?? ServerState()
+            let wildcard = ModelRoute(provider: name, model: ModelRoute.wildcard)
+            if provider.isDiscovered || configuration.models[ModelRoute.wildcard]?.contains(wildcard) == true {
+                server.add(name, isDiscovered: provider.isDiscovered)
+                // A hosted provider may never be idle again.
+                if provider.server.isSecure { server.requestLists(now: .now) }
             }
-            states[provider] = state
+            state.servers[provider.serverID] = server
         }
+        self.state = Mutex(state)
+    }
+
+    private func withServer<Value: Sendable>(_ id: Name, _ body: (inout ServerState) -> Value) -> Value {
+        state.withLock { body(&$0.servers[id, default: ServerState()]) }
+    }
+
+    // MARK: - Calls
+
+    /// Takes one of a provider's slots. Returns nil if all are taken.
+    func begin(at provider: Provider, link: Int) -> Slot? {
+        state.withLock { state in
+            guard state.calls[provider.name]?.values.reduce(0, +) ?? 0 < provider.status.concurrency ?? .max else {
+                return nil
+            }
+            state.lastNumber += 1
+            let slot = Slot(number: state.lastNumber, link: link, provider: provider.name, server: provider.serverID)
+            state.calls[slot.provider, default: [:]][link, default: 0] += 1
+            state.servers[slot.server]?.enter(slot.number)
+            return slot
+        }
+    }
+
+    /// Returns once the call can neither disturb another request, nor be disturbed by one.
+    func awaitTurn(of slot: Slot) async throws {
+        let deadline = ContinuousClock.now + .milliseconds(configuration.timeoutMs) + Self.pollPatience
+        while case let ahead = withServer(slot.server, { $0.requests(before: slot.number) }), ahead > 0 {
+            guard .now < deadline else {
+                throw AttemptFailure(.transient, "it stayed busy with other calls", status: 504)
+            }
+            try await Task.sleep(for: .milliseconds(5 * ahead))
+        }
+    }
+
+    func end(_ slot: Slot, _ contact: ServerState.Contact) {
+        let isListing = state.withLock { state in
+            let count = state.calls[slot.provider]?[slot.link] ?? 0
+            state.calls[slot.provider]?[slot.link] = count > 1 ? count - 1 : nil
+            state.servers[slot.server]?.leave(slot.number, contact, now: .now)
+            return state.servers[slot.server]?.isListing == true
+        }
+        if isListing { pollIfDue(slot.server) }
     }
 
     /// The state of all providers, as the node on one connection needs it.
     func status(for link: Int) -> [Name: ProviderStatus] {
-        states.withLock { states in
+        state.withLock { state in
             configuration.providers.mapValues { provider in
                 var status = provider.status
-                guard let state = states[provider.name] else { return status }
-                status.otherCalls = state.callsByLink.reduce(0) { $0 + ($1.key == link ? 0 : $1.value) }
-                status.isFailing = state.isUnreachable || .now < state.restingUntil
+                status.otherCalls = state.calls[provider.name]?.reduce(0) { $0 + ($1.key == link ? 0 : $1.value) } ?? 0
+                status.isFailing = state.servers[provider.serverID]?.isFailing(now: .now) == true
                 return status
             }
         }
@@ -84,6 +107,14 @@ final class Providers: Sendable {
 
     var version: Int { changes.load(ordering: .relaxed) }
 
+    private func models(of provider: Provider) -> [Name: ModelLimits]? {
+        withServer(provider.serverID) { $0.list(of: provider.name)?.models }
+    }
+
+    func limits(of route: ModelRoute) -> ModelLimits {
+        configuration.providers[route.provider].flatMap(models)?[route.model] ?? ModelLimits()
+    }
+
     /// The file's routes, and one for each discovered model. The models of a server that has stopped responding stay, so
     /// that calls for them fail instead of going to a wildcard route.
     func announcement(as name: String, listsWildcards: Bool) -> Announcement {
@@ -91,18 +122,20 @@ final class Providers: Sendable {
         (announcement.name, announcement.models, announcement.retry) = (
             Name(name), configuration.models, configuration.retry
         )
+        announcement.servers = configuration.providers.mapValues(\.serverID)
         var listed: [Name] = []
-        let lists: [Name: [Name]] = states.withLock { $0.compactMapValues(\.models) }
-        for (provider, models) in lists.sorted(by: { $0.key < $1.key }) {
-            guard configuration.providers[provider]?.isDiscovered == true else {
+        for provider in configuration.providers.values.sorted(by: { $0.name < $1.name }) {
+            let models = models(of: provider)?.keys.sorted() ?? []
+            guard provider.isDiscovered else {
                 listed += models
                 continue
             }
+            announcement.discovers = true
             for model in models where announcement.pooled.count < Announcement.maximumModels - 1 {
                 // Ollama accepts a name without its default tag.
                 for name in model.text.hasSuffix(":latest") ? [model, Name(String(model.text.dropLast(7)))] : [model]
                 where configuration.models[name] == nil {
-                    announcement.pooled[name, default: []].append(ModelRoute(provider: provider, model: model))
+                    announcement.pooled[name, default: []].append(ModelRoute(provider: provider.name, model: model))
                 }
             }
         }
@@ -110,57 +143,87 @@ final class Providers: Sendable {
         return announcement
     }
 
-    /// Fetches the lists of the providers that wildcard routes lead to.
-    func listWildcards() async {
-        let names = (configuration.models[ModelRoute.wildcard] ?? []).filter { $0.model == ModelRoute.wildcard }.map(
-            \.provider)
-        await withTaskGroup { group in
-            for provider in names.compactMap({ configuration.providers[$0] }) {
-                group.addTask { try? await self.fetchModels(of: provider) }
+    // MARK: - Polls
+
+    private var servers: [Name] { state.withLock { Array($0.servers.keys) } }
+
+    /// Starts the polls, and waits for the first lists.
+    func start() async {
+        Task {
+            while true {
+                servers.forEach(pollIfDue)
+                try await Task.sleep(for: Self.tick)
             }
         }
+        await awaitLists(for: Self.pollTimeout)
     }
 
-    private func fetchModels(of provider: Provider) async throws {
-        let deadline = ContinuousClock.now + Self.probeTimeout
+    /// Reads the lists of all idle servers again. `busy` are the servers at which other gateways have calls.
+    func refresh(except busy: [Name]) async {
+        for server in servers where !busy.contains(server) {
+            withServer(server) { $0.requestLists(now: .now) }
+            pollIfDue(server)
+        }
+        await awaitLists(for: Self.listPatience)
+    }
+
+    /// A failing server may have just started, but it must not delay every list.
+    private func awaitLists(for patience: Duration) async {
+        let start = ContinuousClock.now
+        func isAwaited(_ server: ServerState) -> Bool {
+            server.isListing && .now - start < (server.isFailing(now: .now) ? Self.tick : patience)
+        }
+        while state.withLock({ $0.servers.values.contains(where: isAwaited) }) {
+            try? await Task.sleep(for: .milliseconds(5))
+        }
+    }
+
+    private func pollIfDue(_ server: Name) {
+        guard let name = withServer(server, { $0.beginPoll(now: .now) }), let provider = configuration.providers[name]
+        else { return }
+        Task {
+            let (before, result) = (models(of: provider), await poll(provider))
+            withServer(server) { $0.endPoll(result, now: .now) }
+            if case .list(let list) = result, list.models != before {
+                changes.add(1, ordering: .relaxed)
+                if provider.isDiscovered {
+                    printError("\(name) at \(provider.server) serves \(list.models.count) models")
+                }
+            }
+            pollIfDue(server)
+        }
+    }
+
+    private func poll(_ provider: Provider) async -> ServerState.PollResult {
+        let fetching = Task { try await fetchList(of: provider) }
+        let watching = Task {
+            try await Task.sleep(for: Self.pollPatience)
+            while !withServer(provider.serverID, \.isBusy) { try await Task.sleep(for: .milliseconds(20)) }
+            fetching.cancel()
+        }
+        defer { watching.cancel() }
+        do {
+            let list = try await fetching.value
+            state.withLock { _ = $0.reported.remove(provider.name) }
+            return .list(list)
+        } catch {
+            guard !fetching.isCancelled else { return .abandoned }
+            if state.withLock({ $0.reported.insert(provider.name).inserted }) {
+                printError("\(provider.name) at \(provider.server): \(ProviderCall.failure(for: error).message)")
+            }
+            guard let error = error as? ConnectionError else { return .noList }
+            return error.kind == .timedOut ? .silent : .unreachable
+        }
+    }
+
+    private func fetchList(of provider: Provider) async throws -> ModelList {
+        let deadline = ContinuousClock.now + Self.pollTimeout
         let response = try await pool.send(
             provider.request("GET", "/models"), to: provider.server, mayResend: true, until: deadline)
-        let list = try? JSONValue(await response.body(until: deadline))
-        guard response.head.status == 200, let entries = list?["data"]?.elements ?? (list?["data"] == .null ? [] : nil)
-        else {
-            throw AttemptFailure(
-                .refused, "GET /models returned \(response.head.status) without a list of models",
-                status: response.head.status)
+        let (status, body) = (response.head.status, try await response.body(until: deadline))
+        guard status == 200, let list = (try? JSONValue(body)).flatMap(ModelList.init) else {
+            throw AttemptFailure(.refused, "GET /models returned \(status) without a list of models", status: status)
         }
-        let names = entries.compactMap { $0["id"]?.string }.filter { (1...256).contains($0.utf8.count) && $0 != "*" }
-        let models = Set(names).sorted().prefix(Announcement.maximumModels).map { Name($0) }
-        guard states.withLock({ exchange(&$0[provider.name, default: State()].models, with: models) }) != models else {
-            return
-        }
-        changes.add(1, ordering: .relaxed)
-        if provider.isDiscovered { printError("\(provider.name) at \(provider.server) serves \(models.count) models") }
-    }
-
-    /// Fetches a provider's models. If it is silent, its calls that have no first token end, so that they can move on.
-    func probe(_ provider: Provider) async {
-        var failure: (any Error)?
-        do { try await fetchModels(of: provider) } catch { failure = error }
-        let isSilent = (failure as? ConnectionError)?.kind == .timedOut
-        let (wasUnreachable, stuck) = states.withLock { states in
-            let was = exchange(&states[provider.name, default: State()].isUnreachable, with: failure != nil)
-            if was, failure == nil { states[provider.name]?.restingUntil = .now }
-            return (was, was && isSilent ? Array(states[provider.name, default: State()].unanswered.values) : [])
-        }
-        for cancel in stuck { cancel() }
-        if let failure, !wasUnreachable {
-            printError("\(provider.name) at \(provider.server): \(ProviderCall.failure(for: failure).message)")
-        }
-    }
-
-    func watch(_ provider: Provider) async throws {
-        while true {
-            try await Task.sleep(for: Self.probeInterval)
-            await probe(provider)
-        }
+        return list
     }
 }

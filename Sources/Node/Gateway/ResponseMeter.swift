@@ -21,8 +21,8 @@ struct ResponseMeter {
     private var reported = TokenUsage()
     /// Whether `reported` is final. Anthropic's streams report the prompt first.
     private(set) var hasUsage = false
-    /// Whether the provider has said why it stopped. Some servers send no `[DONE]` after that.
-    private(set) var hasStopped = false
+    /// Whether a choice has had a finish reason.
+    private var hasStopped = false
     private var outputBytes = 0
 
     var hasOutput: Bool { outputBytes > 0 }

@@ -145,6 +145,27 @@ def test_a_model_call_needs_a_token_of_the_agent_that_it_names(cluster, gateway,
     assert len(provider.seen) == 4 and not any(eve in str(request.headers) for request in provider.seen)
 
 
+def test_only_its_creator_reads_or_deletes_a_stored_response(cluster, gateway, provider):
+    node, provider.stored = cluster[0], {}
+    ada, eve = key(cluster, "author"), key(cluster, "eve")
+
+    def create(token: str, **more) -> str:
+        return post(node, {"input": SECRET, **more}, "/v1/responses", token).json()["id"]
+
+    def statuses(token: str, name: str) -> set[int]:
+        return {status(node, method, f"/v1/responses/{name}{part}", {"Authorization": f"Bearer {token}"})
+                for method, part in (("GET", ""), ("GET", "/input_items"), ("DELETE", ""))}
+
+    private = create(ada)
+    [original] = provider.stored
+    own = create(eve, previous_response_id=original)
+    revealed = json.loads(fetch(node, "GET", f"/v1/responses/{own}", {"Authorization": f"Bearer {eve}"})[1])["previous_response_id"]
+    for name in (private, original, revealed, original + own[len(original):]):
+        assert statuses(eve, name) == {404}
+    assert statuses(key(cluster, "author", "--can", "use model either"), private) == {403}
+    assert len(provider.seen) == 3 and statuses(key(cluster, "author"), private) == {200}
+
+
 def test_a_grant_selects_the_models_of_a_caller(cluster, gateway, provider):
     node = cluster[1]
     for arguments, allowed in [

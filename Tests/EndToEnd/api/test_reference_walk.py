@@ -251,6 +251,11 @@ def model_calls(walk, gateways, provider):
     walk("POST", "/v1/messages", body=chat)
     for path in ("/v1/responses", "/v1/embeddings"):
         walk("POST", path, body={"model": "m", "input": "hello"})
+    provider.stored = {}
+    stored = walk("POST", "/v1/responses", body={"model": "m", "input": "hello"})
+    assert walk("GET", "/v1/responses/{id}", stored["id"]) == stored
+    assert walk("GET", "/v1/responses/{id}/input_items", stored["id"])["data"] == []
+    assert walk("DELETE", "/v1/responses/{id}", stored["id"])["deleted"]
     provider.plan = [{"input_tokens": 3}, {"choices": [{"text": "there"}]}, (200, b"sound", {"Content-Type": "audio/mpeg"})]
     assert walk("POST", "/v1/messages/count_tokens", body=chat) == {"input_tokens": 3}
     assert walk("POST", "/v1/completions", body={"model": "m", "prompt": "hello"})["choices"] == [{"text": "there"}]

@@ -70,7 +70,8 @@ class ServerProcess:
 @pytest.mark.parametrize("fault", ["server killed", "server frozen", "machine asleep", "gateway killed"])
 def test_no_call_fails_before_its_first_token_when_a_machine_goes_away(three, gateways, providers, fault):
     server, other = ServerProcess(), providers(default=slow, models=["m"])
-    gateway = gateways(three, **local(server))
+    # A frozen server looks like one that reads a long prompt, so only the timeout may end its calls.
+    gateway = gateways(three, **local(server), **{"timeout_ms": 3_000} if fault == "server frozen" else {})
     gateways(three, **local(other))
     try:
         with ThreadPoolExecutor(12) as pool:

@@ -7,6 +7,7 @@ import json
 import select
 import threading
 import time
+import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -115,7 +116,7 @@ def messages(body: dict):
             {"type": "message_stop"}]
 
 
-def responses(body: dict):
+def responses(body: dict, **fields):
     items = [{"content": body["input"]}] if isinstance(body["input"], str) else body["input"]
     tools = [(tool["name"], tool["parameters"]) for tool in body.get("tools") or []]
     reply = Reply.to(body, items, tools, (body.get("text") or {}).get("format", {}).get("schema"))
@@ -126,7 +127,7 @@ def responses(body: dict):
     usage = {"input_tokens": 1_000, "output_tokens": 200, "total_tokens": 1_200,
              "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0}, "output_tokens_details": {"reasoning_tokens": 0}}
     whole = {"id": "resp_1", "object": "response", "created_at": 1, "model": reply.model, "status": "completed", "output": [item],
-             "parallel_tool_calls": True, "tool_choice": "auto", "tools": [], "usage": usage}
+             "parallel_tool_calls": True, "tool_choice": "auto", "tools": [], "usage": usage, **fields}
     if not body.get("stream"):
         return whole
     place = {"item_id": "i1", "output_index": 0}
@@ -168,14 +169,18 @@ class Provider:
     a value with a `type` is sent under that name, a text as data, and bytes as they are.
     """
 
-    def __init__(self, embed=embedding, default="ok", models=("big",), tls=None):
+    def __init__(self, embed=embedding, default="ok", models=("big",), tls=None, port=0, stores=False):
         self.plan, self.seen, self.default, self.models, self.embed = [], [], default, models, embed
         #: The seconds between two events.
         self.pause = 0.0
         #: The requests that have no complete response yet, and the most that there have been.
         self.active = self.peak = 0
+        #: More fields for each listed model, the number of requests for the list, and a function that sees each of them.
+        self.about, self.polls, self.on_poll = {}, 0, lambda _: None
+        #: The responses by id, if it stores them.
+        self.stored = {} if stores else None
         self.lock = threading.Lock()
-        self.server = Server(("127.0.0.1", 0), Handler)
+        self.server = Server(("127.0.0.1", port), Handler)
         self.server.provider = self
         if tls:
             self.server.socket = tls.wrap_socket(self.server.socket, server_side=True)
@@ -200,8 +205,27 @@ class Provider:
             texts = body["input"] if isinstance(body["input"], list) else [body["input"]]
             return {"object": "list", "model": body["model"], "usage": {"prompt_tokens": 3, "total_tokens": 3},
                     "data": [{"object": "embedding", "index": at, "embedding": self.embed(text)} for at, text in enumerate(texts)]}
+        if path.endswith("/responses") and self.stored is not None:
+            return self.store(body)
         response = {"completions": chat, "messages": messages, "responses": responses}[path.rpartition("/")[2]](body)
         return [*response[:4], None] if step == "break" else response
+
+    def store(self, body: dict):
+        previous = body.get("previous_response_id")
+        if previous and previous not in self.stored:
+            return 400, {"error": {"message": f"{previous} was not found", "code": "previous_response_not_found"}}, {}
+        fields = {"id": f"resp_{uuid.uuid4().hex}", "previous_response_id": previous}
+        self.stored[fields["id"]] = responses(body | {"stream": False}, **fields)
+        return responses(body, **fields)
+
+    def look_up(self, method: str, request: Request) -> tuple[int, dict]:
+        self.seen.append(request)
+        name, _, part = request.path.partition("?")[0].removeprefix("/v1/responses/").partition("/")
+        if name not in (self.stored or {}):
+            return 404, {"error": {"message": f"{name} was not found"}}
+        if method == "DELETE":
+            return 200, {"id": self.stored.pop(name)["id"], "object": "response", "deleted": True}
+        return 200, {"object": "list", "data": [], "has_more": False} if part else self.stored[name]
 
     def count(self, change: int):
         with self.lock:
@@ -227,7 +251,14 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def do_GET(self):
-        self.send_whole(200, {"object": "list", "data": [{"id": name, "object": "model"} for name in self.server.provider.models]}, {})
+        provider, request = self.server.provider, Request(self.path, {}, b"", self.connection)
+        if "/responses/" in self.path:
+            return self.send_whole(*provider.look_up(self.command, request), {})
+        provider.polls += 1
+        provider.on_poll(request)
+        self.send_whole(200, {"object": "list", "data": [{"id": name, "object": "model"} | provider.about for name in provider.models]}, {})
+
+    do_DELETE = do_GET
 
     def do_POST(self):
         provider, data = self.server.provider, self.rfile.read(int(self.headers["Content-Length"]))

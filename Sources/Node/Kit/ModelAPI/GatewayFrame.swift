@@ -21,8 +21,8 @@ package enum GatewayFrame: Sendable {
     /// `outputTokens` is the length cap to add to the request, if any.
     case start(outputTokens: Int?)
     case cancel
-    /// Requests an announcement with the models that providers list.
-    case listModels
+    /// Requests an announcement with the models that providers list. Other gateways have calls at the `busy` servers.
+    case listModels(busy: [Name])
 
     // From the gateway.
     case announce(Announcement)
@@ -40,6 +40,13 @@ package enum GatewayFrame: Sendable {
     /// The longest time between two `status` frames.
     package static let heartbeatMs = 500
 
+    /// The `data` frames for a part of a response.
+    package static func pieces(of bytes: [UInt8]) -> [GatewayFrame] {
+        stride(from: 0, to: bytes.count, by: maximumPieceBytes).map {
+            .data(Array(bytes[$0...].prefix(maximumPieceBytes)))
+        }
+    }
+
     package func encode(attempt: UInt64, into out: inout [UInt8]) {
         let (type, payload): (UInt8, [UInt8]) =
             switch self {
@@ -47,7 +54,7 @@ package enum GatewayFrame: Sendable {
             case .body(let bytes): (2, bytes)
             case .start(let tokens): (3, tokens?.encoded() ?? [])
             case .cancel: (4, [])
-            case .listModels: (5, [])
+            case .listModels(let busy): (5, JSONType.list(of: .name).encoded(busy))
             case .announce(let announcement): (6, announcement.encoded())
             case .status(let providers): (7, ProviderStatus.byName.encoded(providers))
             case .estimate(let estimate): (8, estimate.encoded())
@@ -83,7 +90,7 @@ package enum GatewayFrame: Sendable {
         case 2: self = .body(payload)
         case 3: self = .start(outputTokens: payload.isEmpty ? nil : try read(.count))
         case 4: self = .cancel
-        case 5: self = .listModels
+        case 5: self = .listModels(busy: try read(.list(of: .name)))
         case 6: self = .announce(try read(.record))
         case 7: self = .status(try read(ProviderStatus.byName))
         case 8: self = .estimate(try read(.record))
@@ -109,10 +116,20 @@ extension GatewayFrame {
         package var isBeta = false
         /// The total size of the `body` frames that follow.
         package var bodyBytes = 0
+        /// The name in the request.
+        package var model: Name = ""
+        /// The tenant and the subject of the caller's credential. Stored responses belong to it.
+        package var account = ""
+        /// Like `account`, but it tells clients without a credential apart. Processor time is shared by it.
+        package var caller = ""
+        /// If set, there is no body, estimate or `start`, and the gateway responds at once.
+        package var lookup: ResponseLookup?
 
         package static let fields: [JSONField<Self>] = [
             .required("endpoint", \.endpoint, .choice), .inline(\.route), .field("type", \.contentType, .text),
             .field("headers", \.headers, .map(of: .text)), .flag("beta", \.isBeta),
+            .required("requested", \.model, .name), .field("account", \.account, .text),
+            .field("caller", \.caller, .text), .ifSet("lookup", \.lookup, .record),
             .required("bytes", \.bodyBytes, .integer(0...ModelEndpoint.maximumBodyBytes)),
         ]
 
@@ -196,10 +213,13 @@ package struct AttemptFailure: Error, JSONRecord {
     package var status = 0
     package var message = ""
     package var retryAfterMs: Int?
+    /// The provider's own error, if clients act on its code. They receive it if no other route succeeds.
+    package var response: JSONValue?
 
     package static let fields: [JSONField<Self>] = [
         .required("kind", \.kind, .choice), .field("status", \.status, .integer(0...999)),
         .field("message", \.message, .text), .ifSet("retry_after_ms", \.retryAfterMs, .integer(0...60_000)),
+        .ifSet("response", \.response, .json),
     ]
 
     package init() {}
@@ -275,9 +295,13 @@ package struct Announcement: JSONRecord {
     package var models: [Name: [ModelRoute]] = [:]
     /// The discovered models. Their routes are all of the first rank.
     package var pooled: [Name: [ModelRoute]] = [:]
-    /// The models that the providers of wildcard routes list; nil until the first `listModels`.
+    /// The models that the providers of wildcard routes list; nil except in the response to `listModels`.
     package var listed: [Name]?
     package var retry = Retry()
+    /// For each provider, 16 hexadecimal digits that identify its server at all gateways and across restarts.
+    package var servers: [Name: Name] = [:]
+    /// Whether `listModels` may add to `pooled`.
+    package var discovers = false
 
     private static let routes = JSONType<[Name: [ModelRoute]]>.map(
         of: .list(of: .record, count: 0...128), atMost: maximumModels)
@@ -285,6 +309,7 @@ package struct Announcement: JSONRecord {
     package static let fields: [JSONField<Self>] = [
         .required("name", \.name, .name), .field("models", \.models, routes), .field("pooled", \.pooled, routes),
         .ifSet("listed", \.listed, .list(of: .name, count: 0...maximumModels)), .field("retry", \.retry, .record),
+        .field("servers", \.servers, .map(of: .name(bytes: 16...16), atMost: 64)), .flag("discovers", \.discovers),
     ]
 
     package init() {}
@@ -297,7 +322,7 @@ package struct ProviderStatus: Equatable, JSONRecord {
     package var concurrency: Int?
     /// The running calls, except those from the node that receives this status.
     package var otherCalls = 0
-    /// Whether the provider has failed recently. It is then tried last.
+    /// Whether the provider's server cannot be reached. It is then tried last.
     package var isFailing = false
 
     static let byName = JSONType<[Name: ProviderStatus]>.map(of: .record)

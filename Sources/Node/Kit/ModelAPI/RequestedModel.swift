@@ -10,21 +10,25 @@ package struct RequestedModel: Sendable {
     package let name: Name
     /// The position of the name in a multipart body, or of the quoted name in a JSON body.
     package let range: Range<Int>
+    /// Nil for a multipart body.
+    package let turn: ConversationTurn?
 
     /// - Throws: 400 if the body is malformed, or if a provider could read another model from it than this type does.
     package init(in body: RawSpan, _ endpoint: ModelEndpoint, contentType: String) throws(NodeError) {
-        let found =
+        let found: (String, Range<Int>)?
+        (found, turn) =
             try endpoint.isMultipart
-            ? Self.inForm(body, contentType: contentType) : VendorJSON.reading(body, Self.inJSON)
+            ? (Self.inForm(body, contentType: contentType), nil) : VendorJSON.reading(body, Self.inJSON)
         guard let (text, range) = found, Self.nameBytes.contains(text.utf8.count),
             !text.utf8.contains(where: { $0 < 32 })
         else { throw .invalid(field: "model", "required, a name of at most 256 bytes; GET /v1/models lists them") }
         (name, self.range) = (Name(text), range)
     }
 
-    private static func inJSON(_ body: RawSpan) throws(NodeError) -> (String, Range<Int>)? {
+    private static func inJSON(_ body: RawSpan) throws(NodeError) -> ((String, Range<Int>)?, ConversationTurn?) {
+        let fields = try VendorJSON.fields(of: body)
         var found: (String, Range<Int>)?
-        for (name, value) in try VendorJSON.fields(of: body) {
+        for (name, value) in fields {
             // Go's decoder, which Ollama uses, matches field names without regard to case, also outside ASCII.
             if name.utf8.contains(where: { $0 >= 128 || (65...90).contains($0) }),
                 VendorJSON.guardedFields.contains(name.uppercased().lowercased())
@@ -35,7 +39,7 @@ package struct RequestedModel: Sendable {
                 found = (JSONText.text(value, body), value.range)
             }
         }
-        return found
+        return (found, ConversationTurn(fields, in: body))
     }
 
     /// Finds the part `model` of a `multipart/form-data` body (RFC 7578, section 4).

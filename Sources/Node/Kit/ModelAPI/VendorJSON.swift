@@ -49,7 +49,7 @@ package enum VendorJSON {
     }
 
     /// The top-level fields. Throws if the body is not an object, or repeats a field.
-    static func fields(of body: RawSpan) throws(NodeError) -> [(name: String, value: JSONScanner.Value)] {
+    package static func fields(of body: RawSpan) throws(NodeError) -> [(name: String, value: JSONScanner.Value)] {
         var fields: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
         do throws(JSONError) {
             var scanner = JSONScanner(body)

@@ -40,6 +40,10 @@ struct ModelCall: Sendable {
     var worker: TaskWorker?
     var executions: [ExecutionReference] = []
 
+    var turn: ConversationTurn?
+    /// The only server that can take the call, because it stores a response that the call names.
+    var server: Name?
+
     /// The routes that have failed in this round, and those that no later round will try.
     var tried: Set<Pool.Target> = [], excluded: Set<Pool.Target> = []
     var round = 1, attempts = 0
@@ -54,6 +58,8 @@ struct ModelCall: Sendable {
     var response: [UInt8] = []
 
     var endpoint: ModelEndpoint { offer.endpoint }
+    /// The names that tell this caller from others, also from those of the same prompt agent.
+    var parties: [Name] { [caller.owner.key] + payers.names }
     var byteCount: Int { body.count + response.count }
 
     var attempt: UInt64? {
@@ -69,6 +75,8 @@ struct Attempt: Sendable {
     enum Phase: Sendable {
         /// The gateway has the request, and has not sent its estimate.
         case offered
+        /// The gateway reads or deletes a stored response, which needs no admission.
+        case lookingUp
         /// Waiting for a permit or for a reservation. `shortSince` is when peers were first asked for shares.
         case admitting(GatewayFrame.Estimate, shortSince: Instant?)
         /// The provider is being called, and may bill up to this much.
@@ -93,6 +101,8 @@ struct Attempt: Sendable {
 struct CallError: Error, Sendable {
     let error: NodeError
     let status: Int
+    /// The provider's own error, which takes the place of the node's.
+    private(set) var response: JSONValue?
 
     init(_ error: NodeError, status: Int? = nil) { (self.error, self.status) = (error, status ?? Int(error.status)) }
 
@@ -108,8 +118,11 @@ struct CallError: Error, Sendable {
         case (_, 504): self.init(NodeError(.noReply, message))
         default: self.init(.unavailable(message), status: 502)
         }
+        response = failure.response
     }
 
     /// Which of two failures the client learns: a provider's outage says more than a route that never fitted.
-    func outranks(_ other: CallError?) -> Bool { status >= 429 || other.map { $0.status < 429 } ?? true }
+    func outranks(_ other: CallError?) -> Bool {
+        status >= 429 || other.map { $0.status < 429 && $0.response == nil } ?? true
+    }
 }

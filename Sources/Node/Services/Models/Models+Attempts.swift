@@ -24,6 +24,10 @@ extension Models {
         var offer = call.offer
         (offer.route, offer.bodyBytes) = (target.route, call.body.count)
         send(.offer(offer), number, to: target.gateway, &tx)
+        guard offer.lookup == nil else {
+            attempts[number]?.phase = .lookingUp
+            return
+        }
         pool.gateways[target.gateway]?.uploads.append((number, call.body[...]))
         upload(to: target.gateway, &tx)
     }
@@ -36,7 +40,12 @@ extension Models {
     }
 
     mutating func handle(_ frame: GatewayFrame, of number: UInt64, _ tx: inout Transaction) {
-        if case .end(let ending) = frame { return end(number, ending, &tx) }
+        if case .end(let ending) = frame {
+            if let attempt = attempts[number], let call = attempt.call.flatMap({ calls[$0] }) {
+                pool.learn(from: call, at: attempt.target, ending.failure, now: tx.now)
+            }
+            return end(number, ending, &tx)
+        }
         guard let attempt = attempts[number], let id = attempt.call else { return }
         switch (frame, attempt.phase) {
         case (.estimate(let estimate), .offered):
@@ -54,12 +63,12 @@ extension Models {
             head.headers = headers
             beginStream(id, head, &tx)
             tx.clients.relay(id, chunk: Array(": keep-alive\n\n".utf8))
-        case (.head(let head), .running):
+        case (.head(let head), .running), (.head(let head), .lookingUp):
             update(id) { ($0.head, $0.response) = (head, []) }
             guard head.isStream else { return }
             update(id) { ($0.phase, $0.body) = (.responding(number), []) }
             beginStream(id, head, &tx)
-        case (.data(let bytes), .running): relay(bytes, to: id, &tx)
+        case (.data(let bytes), .running), (.data(let bytes), .lookingUp): relay(bytes, to: id, &tx)
         default: break
         }
     }
@@ -203,7 +212,9 @@ extension Models {
     mutating func moveOn(from number: UInt64, _ tx: inout Transaction) {
         guard let attempt = attempts[number], let id = attempt.call, let call = calls[id],
             call.phase == .attempting(number),
-            pool.candidates(for: call.model, tx).contains(where: { !$0.isAsleep && !call.excluded.contains($0.target) })
+            pool.candidates(for: call.model, call: call, tx).contains(where: {
+                !$0.isAsleep && !call.excluded.contains($0.target)
+            })
         else { return }
         send(.cancel, number, to: attempt.target.gateway, &tx)
         giveUp(number, "its gateway does not respond", &tx)

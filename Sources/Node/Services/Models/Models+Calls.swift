@@ -21,6 +21,10 @@ extension Models {
             throw .poolIsFull("this node has too many open model calls", refusal)
         }
         let task = tx.call.attachment as? ModelKey.TaskReference
+        var offer = offer
+        (offer.model, offer.account) = (model, "\(tx.settings.tenant ?? "")/\(tx.caller.rights.account)")
+        offer.caller =
+            "\(tx.settings.tenant ?? "")/\(tx.caller.isAuthenticated ? tx.caller.owner.key : tx.caller.agent ?? "")"
         lastNumber += 1
         calls[id] = ModelCall(
             number: lastNumber, model: model, caller: tx.caller, offer: offer, body: body.array,
@@ -85,7 +89,8 @@ extension Models {
         of call: ModelCall, _ allowances: [Allowance], _ tx: inout Transaction
     ) throws(NodeError) -> (usable: [(candidate: Pool.Candidate, price: Price?)], problem: NodeError?) {
         var (usable, problem) = ([(candidate: Pool.Candidate, price: Price?)](), NodeError?.none)
-        for candidate in pool.candidates(for: call.model, tx) where !call.excluded.contains(candidate.target) {
+        for candidate in pool.candidates(for: call.model, call: call, tx)
+        where !call.excluded.contains(candidate.target) {
             let route = candidate.target.route
             do throws(NodeError) {
                 try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, route.model) }
@@ -114,7 +119,8 @@ extension Models {
         guard let call = calls[id] else { return }
         let candidates: [Pool.Candidate], problem: NodeError?
         do throws(NodeError) {
-            let allowances = try Allowance.all(for: call.payers, under: call.executions, tx)
+            let allowances =
+                call.offer.lookup != nil ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
             if let stop = allowances.lazy.compactMap(\.stop).first { throw stop }
             let found = try routes(of: call, allowances, &tx)
             (candidates, problem) = (found.usable.map(\.candidate), found.problem)
@@ -122,18 +128,25 @@ extension Models {
             throw CallError(error)
         }
         let waitedMs = tx.now.milliseconds(since: call.since)
+        // A local server may have gained the model, and a wildcard route may lead out of the network.
+        if call.attempts == 0, call.server == nil, waitedMs < Self.listWaitMs, candidates.allSatisfy(\.isWildcard),
+            candidates.isEmpty || !pool.hasServed(call.model), awaitsLists(since: call.since, from: \.discovers, &tx)
+        {
+            return
+        }
         guard !candidates.isEmpty else {
             if let problem { throw CallError(problem) }
             if let failure = call.failure { throw failure }
             // A gateway may be about to connect, if it or this node has just started.
-            if pool.gateways.isEmpty, waitedMs < Self.lagMs { return }
+            let lacksGateway = call.server.map { pool.provider(at: $0) == nil } ?? pool.gateways.isEmpty
+            if lacksGateway, waitedMs < Self.lagMs { return }
+            if let server = call.server { throw CallError(missingServer(server, for: call.model)) }
             throw CallError(missingRoute(for: call.model, tx))
         }
         let untried = candidates.filter { !call.tried.contains($0.target) && !$0.isAsleep }
         let hasHealthy = untried.contains(where: \.isHealthy)
-        if let best = untried.first(where: { !$0.isFull && ($0.isHealthy || !hasHealthy) }) {
-            return offer(id, to: best.target, &tx)
-        }
+        let free = untried.filter { !$0.isFull && ($0.isHealthy || !hasHealthy) }
+        if let target = pool.choose(from: free, for: call) { return offer(id, to: target, &tx) }
         if !untried.isEmpty || candidates.allSatisfy(\.isAsleep) {
             guard waitedMs >= Self.queueMs else { return }
             throw CallError(
@@ -225,7 +238,7 @@ extension Models {
             if failure.error.retrySeconds == nil, failure.status != 503 || call.attempts > 0 {
                 headers.append(("x-should-retry", "false"))
             }
-            let body = call.endpoint.errorBody(failure.error, status: failure.status).encoded()
+            let body = (failure.response ?? call.endpoint.errorBody(failure.error, status: failure.status)).encoded()
             tx.clients.relay(id, status: failure.status, headers: headers, body: body)
         }
         remove(id, &tx)

@@ -8,7 +8,7 @@ import Spending
 
 extension Models {
     package static let routes: [Route<Self>] =
-        ModelEndpoint.allCases.map(route) + [listRoute, itemRoute]
+        ModelEndpoint.allCases.map(route) + storedResponseRoutes + [listRoute, itemRoute]
         + [
             Route(
                 .get, "/api/model-limits", "List the limits on model calls", tag: Spending.tag, needs: Spending.reading
@@ -29,7 +29,7 @@ extension Models {
         }
 
     /// The routes of the vendors' APIs. Their clients send a `ModelKey`, and get errors in the vendor's shape.
-    private static func tag(_ endpoint: ModelEndpoint) -> Tag {
+    static func tag(_ endpoint: ModelEndpoint) -> Tag {
         var dialect = Dialect()
         (dialect.strictness, dialect.readsModelKey) = (.ignoringUnknownFields, true)
         dialect.audience = Rights.modelAudience
@@ -97,13 +97,15 @@ extension Models {
                 503: "No gateway is connected, or all providers are overloaded.", 504: "All providers have timed out.",
             ], rawBody: CallBody.self
         ) { (models, input: CallHeaders, body, tx) -> Response<JSONValue> in
-            let model = try RequestedModel(in: body, endpoint, contentType: input.contentType).name
+            let requested = try RequestedModel(in: body, endpoint, contentType: input.contentType)
+            let (model, turn) = (requested.name, requested.turn)
             try tx.check(.use, .model, model)
             guard let id = tx.call.request else { throw NodeError(.notImplemented, "model calls need HTTP") }
             var offer = GatewayFrame.Offer()
             (offer.endpoint, offer.contentType, offer.headers) = (endpoint, input.contentType, input.features)
             offer.isBeta = input.isBeta
             try models.begin(id, offer, model: model, body: body, &tx)
+            models.update(id) { ($0.turn, $0.server) = (turn, endpoint == .responses ? turn?.previous?.server : nil) }
             return .sent
         }.with {
             $0.maximumBodyBytes = ModelEndpoint.maximumBodyBytes
@@ -115,8 +117,42 @@ extension Models {
     // MARK: - The model list
 
     static let listKey = WaitKey.condition("models", "")
-    /// How long the lists of providers are cached, and how long a request waits for them.
-    private static let listFreshMs: UInt64 = 60_000, listWaitMs = 3_000
+    /// How long the lists of a gateway count as new, and how long a request waits for them.
+    static let listFreshMs: UInt64 = 250, listWaitMs: UInt64 = 3_000
+
+    /// Requests the model lists that are too old for a request which has arrived at `start`. Returns whether any is missing.
+    mutating func awaitsLists(since start: Instant, from isWanted: (Announcement) -> Bool, _ tx: inout Transaction)
+        -> Bool
+    {
+        var (isWaiting, stale) = (false, [SessionID]())
+        for (session, gateway) in pool.gateways
+        where isWanted(gateway.announcement) && pool.silenceMs(of: session, tx) < Pool.asleepMs {
+            switch gateway.listing {
+            case .received(let at) where start < at.advanced(milliseconds: Self.listFreshMs): break
+            case .requested(let at) where start < at.advanced(milliseconds: Self.listWaitMs): isWaiting = true
+            case .never, .received, .requested: stale.append(session)
+            }
+        }
+        guard !stale.isEmpty else { return isWaiting }
+        let busy = pool.busyServers
+        for session in stale.sorted() {
+            let servers = pool.gateways[session]?.announcement.servers.values.filter {
+                busy[$0] ?? [session] != [session]
+            }
+            pool.gateways[session]?.listing = .requested(tx.now)
+            send(.listModels(busy: servers?.sorted() ?? []), 0, to: session, &tx)
+        }
+        return true
+    }
+
+    private struct ListHeaders: JSONRecord {
+        var cacheControl = ""
+
+        static let fields: [JSONField<Self>] = [
+            .field("Cache-Control", \.cacheControl, .text, "With `only-if-cached`, no provider gets a request.")
+                .inHeader
+        ]
+    }
 
     /// A model, with the fields of both vendors.
     private struct ListedModel: JSONView {
@@ -143,20 +179,15 @@ extension Models {
 
     private static let listRoute = Route<Self>(
         .get, ModelEndpoint.listPath, "List the models that the caller may use", tag: tag(.chat), needs: [.use(.model)]
-    ) { (models, _: NoInput, tx) -> Response<ModelList> in
-        for (session, gateway) in models.pool.gateways.sorted(by: { $0.key < $1.key })
-        where gateway.announcement.models[ModelRoute.wildcard] != nil
-            && gateway.listedAt.map({ tx.now.milliseconds(since: $0) >= listFreshMs }) ?? true
-        {
-            models.pool.gateways[session]?.listedAt = tx.now
-            models.pool.gateways[session]?.isListing = true
-            models.send(.listModels, 0, to: session, &tx)
-        }
+    ) { (models, input: ListHeaders, tx) -> Response<ModelList> in
+        let isWaiting =
+            input.cacheControl != "only-if-cached"
+            && models.awaitsLists(
+                since: tx.call.startedAt, from: { $0.discovers || $0.models[ModelRoute.wildcard] != nil }, &tx)
         let list = ModelList(
             models: models.pool.names.sorted().filter { tx.may(.use, .model, $0) }.map(ListedModel.init))
         let response = Response.ok(list).changingHead { $0.namesAccount = true }
-        guard models.pool.gateways.values.contains(where: \.isListing) else { return response }
-        return .wait(for: listKey, ms: listWaitMs, else: response)
+        return isWaiting ? .wait(for: listKey, ms: Int(listWaitMs), else: response) : response
     }
 
     private struct ModelPath: JSONRecord {
@@ -170,7 +201,9 @@ extension Models {
         needs: [.use(.model, "{model}")], statuses: [404: "No gateway serves this model."]
     ) { (models, path: ModelPath, tx) -> Response<ListedModel> in
         guard !models.pool.candidates(for: path.model, tx).isEmpty else {
-            throw NodeError.notFound("there is no model \(path.model.shown); GET /v1/models lists the models")
+            let error = NodeError.notFound("there is no model \(path.model.shown); GET /v1/models lists the models")
+            guard models.awaitsLists(since: tx.call.startedAt, from: \.discovers, &tx) else { throw error }
+            return .wait(for: listKey, ms: Int(listWaitMs), else: try .refused(error))
         }
         return .ok(ListedModel(id: path.model))
     }

@@ -121,7 +121,7 @@ package struct Models: Service {
             isDirty = true
         case .status(let providers):
             guard pool.gateways[session]?.providers != providers else { return }
-            pool.gateways[session]?.providers = providers
+            pool.update(providers, of: session)
             isDirty = true
         case .estimate, .keepAlive, .head, .data, .end:
             // The attempt is unknown if the node has given up on it.
@@ -249,7 +249,7 @@ package struct Models: Service {
 
     /// Ends the running calls of budgets that were set to 0.
     private mutating func stopCallsWithoutBudget(_ tx: inout Transaction) {
-        for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) {
+        for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) where call.offer.lookup == nil {
             let allowances = (try? Allowance.all(for: call.payers, under: call.executions, tx)) ?? []
             if let stop = allowances.lazy.compactMap(\.stop).first { fail(id, CallError(stop), &tx) }
         }

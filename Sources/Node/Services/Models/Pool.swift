@@ -6,12 +6,18 @@ import Spending
 
 /// The gateways that are connected to this node, and the choice of a route for a model.
 struct Pool: Sendable {
+    /// The state of this node's request for a gateway's model lists.
+    enum Listing: Sendable {
+        case never
+        case requested(Instant)
+        case received(Instant)
+    }
+
     struct Gateway: Sendable {
         var announcement: Announcement
         var providers: [Name: ProviderStatus] = [:]
         var heardAt: Instant
-        /// When its providers' model lists were last requested; and whether the response is still missing.
-        var listedAt: Instant?, isListing = false
+        var listing = Listing.never
         /// The attempts whose request bodies are not fully sent, with the rest of each.
         var uploads: [(attempt: UInt64, rest: ArraySlice<UInt8>)] = []
         /// The body bytes sent since the connection's buffer was last known to be empty.
@@ -31,11 +37,17 @@ struct Pool: Sendable {
         /// All running calls of the provider.
         let calls: Int
         let isAsleep: Bool
+        /// Whether the server cannot be reached, or the model has been failing there.
+        let isFailing: Bool
+        /// Whether the name has no route of its own.
+        let isWildcard: Bool
 
         var isFull: Bool { calls >= status.concurrency ?? .max }
-        var isHealthy: Bool { !isAsleep && !status.isFailing }
+        var isHealthy: Bool { !isAsleep && !isFailing }
         /// Providers without a limit count as having one slot, so that equal ones share the calls equally.
-        fileprivate var load: Double { Double(calls) / Double(status.concurrency ?? 1) }
+        var load: Double { load(without: 0) }
+
+        func load(without ignored: Int) -> Double { Double(calls - ignored) / Double(status.concurrency ?? 1) }
     }
 
     static let maximumGateways = 256
@@ -51,6 +63,7 @@ struct Pool: Sendable {
     }
 
     var gateways: [SessionID: Gateway] = [:]
+    var history = History()
     /// This node's calls at each provider, and the number of its latest one.
     private var ownCalls: [Provider: (count: Int, latest: UInt64)] = [:]
     /// The models of lost gateways, by gateway name. A call for one of them must not go to a wildcard route, which may
@@ -58,8 +71,10 @@ struct Pool: Sendable {
     private var lost: [Name: (models: Set<Name>, at: Instant)] = [:]
 
     mutating func announce(_ announcement: Announcement, by session: SessionID, now: Instant) {
+        let listed = announcement.listed ?? gateways[session]?.announcement.listed
         gateways[session, default: Gateway(announcement: announcement, heardAt: now)].announcement = announcement
-        if announcement.listed != nil { gateways[session]?.isListing = false }
+        gateways[session]?.announcement.listed = listed
+        if announcement.listed != nil { gateways[session]?.listing = .received(now) }
         lost[announcement.name] = nil
     }
 
@@ -83,6 +98,24 @@ struct Pool: Sendable {
         tx.now.milliseconds(since: max(gateways[session]?.heardAt ?? tx.now, tx.cluster.awakeSince))
     }
 
+    func server(of target: Target) -> Name? { gateways[target.gateway]?.announcement.servers[target.route.provider] }
+
+    func provider(at server: Name) -> Name? {
+        gateways.values.flatMap { $0.announcement.servers.filter { $0.value == server }.keys }.min()
+    }
+
+    /// For each server with running calls, the gateways that make them.
+    var busyServers: [Name: Set<SessionID>] {
+        var busy: [Name: Set<SessionID>] = [:]
+        for (session, gateway) in gateways {
+            for (name, server) in gateway.announcement.servers {
+                let own = ownCalls[Provider(gateway: session, name: name)]?.count ?? 0
+                if own > 0 || gateway.providers[name]?.otherCalls ?? 0 > 0 { busy[server, default: []].insert(session) }
+            }
+        }
+        return busy
+    }
+
     /// The names that clients can request, except those that only a wildcard matches and no provider lists.
     var names: Set<Name> {
         Set(
@@ -103,8 +136,8 @@ struct Pool: Sendable {
     /// All routes for a requested name, the best first: healthy before failing, then by rank, priority and load.
     ///
     /// A name is looked up as a model of the gateways, then as `PROVIDER/MODEL` for a route that a gateway lists, and
-    /// last in the wildcard routes.
-    func candidates(for model: Name, _ tx: borrowing Transaction) -> [Candidate] {
+    /// last in the wildcard routes. With a `call`, its caller's failures and the server of its stored response apply.
+    func candidates(for model: Name, call: ModelCall? = nil, _ tx: borrowing Transaction) -> [Candidate] {
         var found = routes { $0.models[model] ?? [] } + routes { $0.pooled[model] ?? [] }.map { ($0.0, $0.1, rank: 0) }
         if found.isEmpty, let (provider, name) = model.splitAtSlash, !name.isEmpty {
             let (route, open) = (
@@ -117,18 +150,23 @@ struct Pool: Sendable {
                 return isListed || announcement.models[ModelRoute.wildcard]?.contains(open) == true ? [route] : []
             }
         }
-        if found.isEmpty, lostGateway(of: model, now: tx.now) == nil {
+        let isWildcard = found.isEmpty
+        if isWildcard, lostGateway(of: model, now: tx.now) == nil {
             found = routes { $0.models[ModelRoute.wildcard] ?? [] }
         }
         tx.meter.charge(steps: 10 * (gateways.count + found.count))
+        if let wanted = call?.server { found.removeAll { server(of: Target(gateway: $0.0, route: $0.1)) != wanted } }
+        let now = tx.now
         let ranked = found.map { session, route, rank in
             let status = gateways[session]?.providers[route.provider] ?? ProviderStatus()
             let own = ownCalls[Provider(gateway: session, name: route.provider)] ?? (0, 0)
             let route = route.model == ModelRoute.wildcard ? ModelRoute(provider: route.provider, model: model) : route
+            let target = Target(gateway: session, route: route)
+            let isFailing = status.isFailing || call.map { self.isFailing(target, for: $0, now: now) } == true
             let candidate = Candidate(
-                target: Target(gateway: session, route: route), rank: rank, status: status,
-                calls: status.otherCalls + own.count, isAsleep: silenceMs(of: session, tx) >= Self.asleepMs)
-            let health = candidate.isAsleep ? 2 : status.isFailing ? 1 : 0
+                target: target, rank: rank, status: status, calls: status.otherCalls + own.count,
+                isAsleep: silenceMs(of: session, tx) >= Self.asleepMs, isFailing: isFailing, isWildcard: isWildcard)
+            let health = candidate.isAsleep ? 2 : isFailing ? 1 : 0
             return (candidate, key: (health, rank, -status.priority, candidate.load, own.latest, session))
         }
         return ranked.sorted { $0.key < $1.key }.map(\.0)

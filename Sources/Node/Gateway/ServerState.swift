@@ -1,0 +1,120 @@
+import JSON
+
+/// Decides when a gateway may send requests to one server, which several providers may share.
+///
+/// A *poll* is a request for a provider's model list. Polls and calls exclude each other: no poll begins while a call
+/// runs or waits, and no call starts during a poll. The gateway cannot see the server's other clients, so it repeats
+/// polls only where they are harmless, and otherwise waits until a client needs the list. No poll ends a call.
+struct ServerState: Sendable {
+    typealias Instant = ContinuousClock.Instant
+
+    /// The evidence of one request about the connection to its server.
+    enum Contact: Sendable { case responded, unreachable, unknown }
+
+    enum PollResult: Sendable {
+        case list(ModelList)
+        case noList, unreachable, silent
+        /// It was stopped, because it kept a call waiting.
+        case abandoned
+    }
+
+    private enum Schedule: Equatable, Sendable {
+        case onDemand, requested
+        case at(Instant)
+    }
+
+    private struct Catalog: Sendable {
+        let isDiscovered: Bool
+        var schedule: Schedule
+        var list: ModelList?
+        /// Requests before this time are ignored.
+        var freshUntil: Instant?
+    }
+
+    /// After this many failed connections in a row, the server comes last for `rest`.
+    private static let patience = 3, rest = Duration.seconds(30)
+    private static let pollInterval = Duration.seconds(2), wildcardLifetime = Duration.seconds(60)
+
+    private var catalogs: [Name: Catalog] = [:]
+    /// The calls that run or wait, in the order of their arrival.
+    private var calls: [Int] = []
+    private var polled: Name?
+    private var tolerance = ModelList.Tolerance.unknown
+    private var failedConnections = 0
+    private var restingUntil: Instant?
+
+    var isBusy: Bool { !calls.isEmpty }
+    /// Whether a list is about to arrive.
+    var isListing: Bool { polled != nil || !isBusy && catalogs.values.contains { $0.schedule == .requested } }
+
+    func isFailing(now: Instant) -> Bool { restingUntil.map { now < $0 } ?? false }
+    func list(of provider: Name) -> ModelList? { catalogs[provider]?.list }
+
+    /// Adds a provider whose model list is used.
+    mutating func add(_ provider: Name, isDiscovered: Bool) {
+        catalogs[provider] = Catalog(isDiscovered: isDiscovered, schedule: isDiscovered ? .requested : .onDemand)
+    }
+
+    // MARK: - Calls
+
+    mutating func enter(_ call: Int) { calls.append(call) }
+
+    /// The number of requests that must end before a call may start.
+    func requests(before call: Int) -> Int {
+        (polled == nil ? 0 : 1) + (tolerance == .interrupting ? calls.firstIndex(of: call) ?? 0 : 0)
+    }
+
+    mutating func leave(_ call: Int, _ contact: Contact, now: Instant) {
+        if let at = calls.firstIndex(of: call) { calls.remove(at: at) }
+        switch contact {
+        case .responded: (failedConnections, restingUntil) = (0, nil)
+        case .unreachable:
+            failedConnections += 1
+            if failedConnections >= Self.patience { restingUntil = now + Self.rest }
+            // Polls notice when the server is back, perhaps with other models.
+            for (name, catalog) in catalogs where catalog.isDiscovered { catalogs[name]?.schedule = .at(now) }
+        case .unknown: break
+        }
+    }
+
+    // MARK: - Polls
+
+    /// Requests new lists. A busy server is polled after its last call.
+    mutating func requestLists(now: Instant) {
+        for (name, catalog) in catalogs where catalog.freshUntil ?? now <= now { catalogs[name]?.schedule = .requested }
+    }
+
+    /// Returns the provider to poll now, if any. The caller then owes an `endPoll`.
+    mutating func beginPoll(now: Instant) -> Name? {
+        guard !isBusy, polled == nil else { return nil }
+        let due = catalogs.compactMap { name, catalog -> (Instant, Name)? in
+            switch catalog.schedule {
+            case .onDemand: nil
+            case .requested: (now, name)
+            case .at(let time): time <= now ? (time, name) : nil
+            }
+        }
+        polled = due.min { $0 < $1 }?.1
+        return polled
+    }
+
+    mutating func endPoll(_ result: PollResult, now: Instant) {
+        guard let name = polled.take(), var catalog = catalogs[name] else { return }
+        var (pause, lifetime) = (Duration?.some(Self.pollInterval), Duration.zero)
+        switch result {
+        case .list(let list):
+            (catalog.list, tolerance, failedConnections, restingUntil) = (list, list.tolerance, 0, nil)
+            if tolerance != .concurrent { pause = nil }
+        case .noList: (failedConnections, restingUntil) = (0, nil)
+        case .unreachable,
+            .silent where tolerance == .concurrent:
+            if catalog.isDiscovered { restingUntil = now + Self.rest }
+        case .silent, .abandoned:
+            // The server may be working for another client.
+            (pause, lifetime) = (catalog.list == nil || tolerance == .concurrent ? Self.rest : nil, Self.rest)
+        }
+        if !catalog.isDiscovered { (pause, lifetime) = (nil, Self.wildcardLifetime) }
+        (catalog.schedule, catalog.freshUntil) = (pause.map { .at(now + $0) } ?? .onDemand, now + lifetime)
+        catalogs[name] = catalog
+    }
+}
