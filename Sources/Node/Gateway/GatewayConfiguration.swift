@@ -129,8 +129,8 @@ struct Provider: JSONRecord {
     private var headers: [Name: String] = [:]
     fileprivate(set) var keyVariable: String?
     var status = ProviderStatus()
-    /// The length cap for a request that sets none.
-    private(set) var maxOutputTokens = 4_096
+    /// The most that a model is assumed to write if the provider states no limit for it.
+    private(set) var maxOutputTokens = 128_000
 
     fileprivate(set) var name: Name = "", key = ""
     private(set) var server = NodeURL.local

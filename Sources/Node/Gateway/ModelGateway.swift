@@ -33,6 +33,7 @@ package final class ModelGateway: Sendable {
     let configuration: GatewayConfiguration
     let pool: ConnectionPool
     let providers: Providers
+    let longestOutputs = Mutex(LongestOutputs())
     let nodes: NodeList
     let lanes = Lanes()
     let quirks = Mutex(RouteQuirks())

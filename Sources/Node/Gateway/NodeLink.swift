@@ -117,7 +117,11 @@ actor NodeLink {
                 throw Self.unknownProvider
             }
             let quirks = gateway.quirks.withLock { $0.quirks(of: offer.route, now: .now) }
-            return try ProviderRequest(offer, body: body, for: provider, quirks: quirks)
+            let stated = gateway.providers.limits(of: offer.route)
+            let longest = gateway.longestOutputs.withLock {
+                $0.maximum(of: offer.route, stated: stated, setting: provider.maxOutputTokens)
+            }
+            return try ProviderRequest(offer, body: body, for: provider, quirks: quirks, longestOutput: longest)
         }
     }
 

@@ -1,105 +1,221 @@
 import HyphaClient
 import JSON
+import ModelAPI
 
-/// Estimates the tokens of a request without the model's tokenizer.
+/// Estimates the tokens of a request.
+///
+/// A provider may put any part of a request into the prompt, so every key, number and string counts as text. The only
+/// exception is the Base64 of an image, a recording or a PDF at a position where the request's dialect defines one.
 struct PromptSize {
-    /// The most tokens for an image: Anthropic's limit is about 4,800, and most models use fewer than 2,000.
-    private static let imageTokens = 5_000
-    /// The allowance for input that the request only refers to, such as a stored file or an earlier response.
-    private static let referenceTokens = 20_000
-    private static let referenceKeys: Set = ["file_id", "file_url", "previous_response_id", "conversation"]
+    /// The position of a value. The elements of a list have the position of the list.
+    private enum Place {
+        case request, message, part
+        /// The `source` of an Anthropic document.
+        case documentSource
+        /// A file, or the object around it.
+        case media(Medium)
+        /// A prompt that may be a list of token ids.
+        case tokens
+        case reference, tool, text
+    }
 
+    private enum Medium { case image, audio, video, file }
+
+    /// The most tokens for an image: Anthropic's limit is about 4,800, and most models use fewer than 2,000.
+    private static let image = TextSize(upper: 5_000, typical: 1_250)
+    /// The allowance for input that the request only refers to, such as a stored file or an earlier response.
+    private static let reference = TextSize(upper: 20_000, typical: 5_000)
+    private static let punctuation = TextSize(upper: 1, typical: 1)
+    /// The keys that a chat template replaces with a marker.
+    private static let envelope: Set = ["messages", "role", "content", "type", "text", "max_tokens", "stream"]
     /// Prefixes of the types of tools that the client runs. The provider runs all others.
     private static let clientTools = [
-        "function", "custom", "bash", "text_editor", "computer", "memory", "local_shell", "apply_patch",
+        "function", "custom", "bash", "text_editor", "computer", "memory", "local_shell", "apply_patch", "namespace",
+        "tool_search",
     ]
 
-    /// The count to reserve. It is above the real count for prose, code, numbers and other scripts.
-    private(set) var upper = 16
-    private var textBytes = 0, mediaTokens = 0
+    private let endpoint: ModelEndpoint
+    private var size = TextSize(upper: 16)
 
-    /// The count to record if the provider reports none: a token for 4 bytes of text, by OpenAI's rule of thumb.
-    var typical: Int { textBytes / 4 + mediaTokens }
+    /// The count to reserve.
+    var upper: Int { min(size.upper, TokenUsage.range.upperBound) }
+    /// The most likely count.
+    var typical: Int { min(size.typical, upper) }
 
-    init(_ request: JSONValue) {
-        add(request, key: "", in: .null)
-        addMedia(Self.referenceTokens * Self.countReferences(in: request))
+    init(_ request: JSONValue, at endpoint: ModelEndpoint) {
+        self.endpoint = endpoint
+        add(request, at: .request)
         // Providers add their own instructions to a request with tools.
-        if request["tools"]?.elements?.isEmpty == false { upper += 600 }
+        if request["tools"]?.elements?.isEmpty == false { size += TextSize(upper: 600) }
     }
 
-    /// The size of an audio file. Compressed speech has about 2 kB a second, which models read as at most 20 tokens.
-    init(audioBytes: Int) { addMedia(audioBytes / 100) }
+    init(audioBytes: Int) {
+        endpoint = .transcriptions
+        size += Self.recording(bytes: audioBytes)
+    }
 
-    private mutating func addMedia(_ tokens: Int) { (upper, mediaTokens) = (upper + tokens, mediaTokens + tokens / 4) }
+    /// Compressed speech has about 2 kB a second, which models read as at most 20 tokens.
+    private static func recording(bytes: Int) -> TextSize { TextSize(upper: bytes / 100, typical: bytes / 400) }
 
-    private mutating func add(_ value: JSONValue, key: String, in parent: JSONValue) {
-        switch value {
-        case .object(let fields):
-            if ["image", "image_url", "input_image"].contains(value["type"]?.string) { addMedia(Self.imageTokens) }
-            if value["type"] == "document", value["source"]?["type"] == "url" { addMedia(Self.referenceTokens) }
-            for (key, field) in fields where !(key == "model" && parent == .null) {
-                upper += 1 + key.utf8.count / 8
-                add(field, key: key, in: value)
+    private mutating func add(_ value: JSONValue, at place: Place) {
+        switch (value, place) {
+        case (.array(let elements), _):
+            size += TextSize(upper: 1)
+            for element in elements { add(element, at: place) }
+        case (.null, _), (.bool, _): size += TextSize(upper: 2, typical: 1)
+        case (_, .reference):
+            size += Self.reference
+            add(value, at: .text)
+        case (.object(let fields), _): add(fields, at: place)
+        case (.string(let text), .media(let medium)): add(text, as: medium)
+        case (.string(let text), _):
+            size += TextSize(text)
+            size += TextSize(upper: 1)
+        case (.number(let digits), .tokens) where digits.utf8.count <= 7: size += Self.punctuation
+        case (.number(let digits), _):
+            // A server may write 1e20 out in full.
+            let count = digits.utf8.count + (digits.utf8.contains { $0 | 32 == 101 } ? 20 : 0)
+            size += TextSize(upper: count + 2, typical: (count + 2) / 3)
+        }
+    }
+
+    private mutating func add(_ fields: [(key: String, value: JSONValue)], at place: Place) {
+        let object = JSONValue.object(fields)
+        // Servers disagree about which of two fields counts.
+        let type = fields.count { $0.key == "type" } == 1 ? object["type"]?.string ?? "" : ""
+        size += Self.punctuation
+        var isEnvelope = false
+        switch place {
+        case .request, .part: isEnvelope = true
+        case .message:
+            isEnvelope = true
+            if object["id"] != nil, ["", "item_reference"].contains(type), object["role"] == nil {
+                size += Self.reference
             }
-        case .array(let elements): for element in elements { add(element, key: "", in: value) }
-        case .string(let text):
-            if Self.referenceKeys.contains(key) {
-                addMedia(Self.referenceTokens)
-            } else if let type = Self.mediaType(of: text, key: key, in: parent) {
-                // A page of a PDF has up to 3,000 tokens, and rarely fewer than 30 kB in Base64.
-                if !type.hasPrefix("image") {
-                    addMedia(type.hasPrefix("audio") ? text.utf8.count / 100 : max(3_000, text.utf8.count / 10))
-                }
+        case .tool:
+            // A template or a translation puts a frame around each tool.
+            size += TextSize(upper: 40)
+            if let type = object["type"]?.string, !Self.clientTools.contains(where: type.hasPrefix) {
+                size += Self.reference
+            }
+        case .documentSource, .media, .tokens, .reference, .text: break
+        }
+        let isMislabelled = fields.contains { $0.key == "media_type" && !Self.isBinary($0.value.string ?? "") }
+        for (key, value) in fields {
+            if case .request = place, key == "model" { continue }
+            size += TextSize(upper: 1)
+            if !isEnvelope || !Self.envelope.contains(key) {
+                size += TextSize(key)
+                size += Self.punctuation
+            }
+            let inner = self.place(of: key, in: place, type: type)
+            if isMislabelled, case .media = inner, let text = value.string {
+                addEncodedText(text[...])
             } else {
-                (upper, textBytes) = (upper + Self.upperTokens(in: text), textBytes + text.utf8.count)
+                add(value, at: inner)
             }
-        case .number, .bool: upper += 1
-        case .null: break
         }
     }
 
-    /// The number of objects that the provider replaces with input of its own: stored items, and the results of hosted tools.
-    private static func countReferences(in request: JSONValue) -> Int {
-        func list(_ key: String) -> [JSONValue] { request[key]?.elements ?? [] }
-        let stored =
-            (list("input") + list("messages").compactMap { $0["audio"] }
-            + ["prompt", "conversation"].compactMap { request[$0] }).count {
-                guard case .object(let fields) = $0, $0["id"] != nil else { return false }
-                return fields.allSatisfy { ["id", "type", "version", "variables"].contains($0.key) }
+    /// The position of a field in an object that has the given position and `type`.
+    private func place(of key: String, in parent: Place, type: String) -> Place {
+        switch parent {
+        case .text, .tokens, .reference: .text
+        case .tool: key == "tools" ? .tool : .text
+        case .request:
+            switch (endpoint, key) {
+            case (.chat, "messages"), (.messages, "messages"), (.countTokens, "messages"), (.responses, "input"):
+                .message
+            case (.completions, "prompt"), (.embeddings, "input"): .tokens
+            case (_, "tools"): .tool
+            case (.responses, "prompt"), (_, "previous_response_id"), (_, "conversation"), (_, "mcp_servers"),
+                (_, "web_search_options"):
+                .reference
+            default: .text
             }
-        let hosted = list("tools").count { tool in
-            tool["type"]?.string.map { !clientTools.contains(where: $0.hasPrefix) } ?? false
+        case .message:
+            switch (endpoint, key) {
+            case (_, "content"), (.responses, "output"): .part
+            case (.chat, "audio"): .reference
+            case (.responses, "result") where type == "image_generation_call": .media(.image)
+            default: .text
+            }
+        case .part: placeInPart(of: key, type: type)
+        case .documentSource:
+            switch (type, key) {
+            case ("base64", "data"): .media(.file)
+            case ("content", "content"): .part
+            case (_, "url"), (_, "file_id"): .reference
+            default: .text
+            }
+        case .media:
+            ["url", "data", "file_data"].contains(key) && type != "text"
+                ? parent : key == "file_id" ? .reference : .text
         }
-        return stored + hosted + list("mcp_servers").count + (request["web_search_options"] ?? .null == .null ? 0 : 1)
     }
 
-    /// The media type of a string that holds a file; nil for text.
-    private static func mediaType(of text: String, key: String, in parent: JSONValue) -> String? {
-        switch key {
-        case "url", "image_url": text.hasPrefix("data:image") ? "image" : nil
-        case "file_data": "application"
-        case "data" where parent["type"] == "base64": parent["media_type"]?.string ?? "application"
-        case "data" where parent["format"] != nil: "audio"
-        default: nil
+    private func placeInPart(of key: String, type: String) -> Place {
+        switch (endpoint.isAnthropic ? .messages : endpoint, type, key) {
+        case (.chat, "image_url", "image_url"), (.responses, "input_image", "image_url"),
+            (.responses, "computer_screenshot", "image_url"), (.messages, "image", "source"):
+            .media(.image)
+        case (.chat, "input_audio", "input_audio"), (.responses, "input_audio", "input_audio"),
+            (.chat, "audio_url", "audio_url"):
+            .media(.audio)
+        case (.chat, "video_url", "video_url"): .media(.video)
+        case (.chat, "file", "file"), (.responses, "input_file", "file_data"): .media(.file)
+        case (.messages, "document", "source"): .documentSource
+        case (.messages, "tool_result", "content"), (.messages, "web_fetch_tool_result", "content"),
+            (.messages, "web_fetch_result", "content"):
+            .part
+        // Some servers load these without regard to the part's type.
+        case (_, _, "file_id"), (_, _, "file_url"), (_, _, "image_url"): .reference
+        default: .text
         }
     }
 
-    /// Counts a token for every three lower-case letters in a row, for every two bytes outside ASCII, and for every other
-    /// character except a single space. Before a digit, many tokenizers give that space a token, too.
-    private static func upperTokens(in text: String) -> Int {
-        var (count, run, wide, previous) = (0, 0, 0, UInt8(0))
-        for byte in text.utf8 {
-            if (97...122).contains(byte) {
-                if run % 3 == 0 { count += 1 }
-                run += 1
-            } else {
-                run = 0
-                if byte >= 128 { wide += 1 } else if byte != 32 || previous == 32 { count += 1 }
-                if previous == 32, (48...57).contains(byte) { count += 1 }
-            }
-            previous = byte
+    // MARK: - Files
+
+    private static func isBinary(_ mediaType: String) -> Bool {
+        ["image/", "audio/", "video/", "application/pdf"].contains(where: mediaType.hasPrefix)
+            && !mediaType.hasPrefix("image/svg")
+    }
+
+    /// `text` is Base64, a data URL, or the address of a file.
+    private mutating func add(_ text: String, as medium: Medium) {
+        if medium == .image { size += Self.image }
+        var payload = text[...]
+        if text.hasPrefix("data:"), let comma = text.utf8.prefix(128).firstIndex(of: 44) {
+            payload = Substring(text.utf8[comma...].dropFirst())
+            let label = String(decoding: text.utf8[..<comma].dropFirst(5), as: UTF8.self)
+            guard label.hasSuffix(";base64") else { return size += TextSize(text) }
+            let isUnlabelled = medium == .image && ["application/octet-stream;base64", ";base64"].contains(label)
+            guard Self.isBinary(label) || isUnlabelled else { return addEncodedText(payload) }
         }
-        return count + (wide + 1) / 2
+        guard payload.withUTF8({ $0.allSatisfy(Self.isInBase64) }) else {
+            if medium != .image { size += Self.reference }
+            return size += TextSize(text)
+        }
+        let bytes = payload.utf8.count
+        switch medium {
+        case .image: break
+        case .audio: size += Self.recording(bytes: bytes)
+        case .video:
+            size += Self.reference
+            size += Self.recording(bytes: bytes)
+        case .file where payload.hasPrefix("JVBERi"):
+            // That is "%PDF-". A page has up to 3,000 tokens, and rarely fewer than 30 kB in Base64.
+            size += TextSize(upper: max(3_000, bytes / 10), typical: max(750, bytes / 40))
+        case .file: addEncodedText(payload)
+        }
+    }
+
+    private mutating func addEncodedText(_ base64: Substring) {
+        let text = [UInt8](base64: String(base64)).flatMap { String(validating: $0, as: UTF8.self) }
+        size += text.map { TextSize($0) } ?? TextSize(upper: base64.utf8.count, typical: base64.utf8.count / 4)
+    }
+
+    private static func isInBase64(_ byte: UInt8) -> Bool {
+        (byte | 32) &- 97 < 26 || byte &- 47 < 11 || byte == 43 || byte == 61 || byte == 10 || byte == 13
     }
 }

@@ -16,6 +16,8 @@ struct ProviderCall {
     private static let maximumTranslatedBytes = 256 << 20
     /// A stream that has had no output for this long sends keep-alives in place of the events that are held back.
     private static let patience = Duration.seconds(2)
+    /// The step in which a stream's reservation grows beyond the model's assumed maximum.
+    private static let extensionTokens = 4_096
     /// The statuses with which a provider, or a proxy before it, reports a timeout. The model may have worked until then.
     private static let timeoutStatuses = [408, 504, 524]
     /// A server may refuse a larger body without reading it, as Go's does for an unknown path.
@@ -31,7 +33,10 @@ struct ProviderCall {
     private var request: ProviderRequest
     private let gateway: ModelGateway
     private let send: @Sendable ([GatewayFrame]) async -> Void
+    private let began = ContinuousClock.now
     private var meter: ResponseMeter
+    /// The output of all choices that the node has reserved, if a budget covers the call.
+    private var reservedOutput = 0
     private var translator: ResponseTranslator?
     private var streamEnd = StreamEnd()
     private(set) var contact = ServerState.Contact.unknown
@@ -46,7 +51,7 @@ struct ProviderCall {
         send: @escaping @Sendable ([GatewayFrame]) async -> Void
     ) {
         (self.request, self.gateway, self.send) = (request, gateway, send)
-        meter = ResponseMeter(request.target, typicalPromptTokens: request.typicalPromptTokens)
+        meter = ResponseMeter(request.target, request.estimate, began: began)
     }
 
     private var deadline: ContinuousClock.Instant { .now + .milliseconds(gateway.configuration.timeoutMs) }
@@ -54,6 +59,7 @@ struct ProviderCall {
     /// Returns the rest of the response, and how the attempt has ended.
     mutating func run(cap: Int?) async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
         var ending = GatewayFrame.Ending()
+        reservedOutput = (cap ?? request.estimate.outputTokens) * request.estimate.choices
         do { try await relay(cap: cap) } catch {
             var failure = Self.failure(for: error)
             // An error before the first token is not billed. A timeout or a lost connection may be.
@@ -72,8 +78,44 @@ struct ProviderCall {
         if isBillable, request.target != .countTokens {
             // Speech has no usage, and is billed by its input.
             (ending.usage, ending.isEstimated) = (meter.usage, !meter.hasUsage && request.target != .speech)
+            if ending.isEstimated { ending.bound = bound(after: ending.failure) }
+            let (length, route) = (meter.usage.completionTokens / request.estimate.choices, request.offer.route)
+            if meter.hasUsage, request.estimate.needsCap, length > request.estimate.outputTokens {
+                gateway.longestOutputs.withLock { $0.note(length, of: route) }
+            }
         }
         return (ending.failure == nil || hasBegun ? takeFrames() : [], ending)
+    }
+
+    /// The most that the provider may bill without having reported it; nil if it may use all that the request allows.
+    private func bound(after failure: AttemptFailure?) -> TokenUsage? {
+        guard request.target.generatesText else { return nil }
+        guard let failure else {
+            let isUnread = !meter.hasOutput && !head.isStream && (try? JSONValue(unsent)) == nil
+            return isUnread ? nil : meter.bound(limit: reservedOutput, isComplete: true)
+        }
+        let mayContinue =
+            Self.timeoutStatuses.contains(failure.status) && !hasBegun
+            || request.estimate.outlivesConnection && Task.isCancelled
+        return mayContinue ? nil : meter.bound(limit: reservedOutput, isComplete: false)
+    }
+
+    /// Requests more output for a stream that has no length limit. The node ends the call if its budget has none.
+    private mutating func extendReservation() async {
+        guard request.estimate.needsCap, meter.usage.completionTokens > reservedOutput else { return }
+        var more = GatewayFrame.Estimate()
+        more.outputTokens = min(
+            meter.usage.completionTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
+        reservedOutput += more.outputTokens
+        await send([.estimate(more)])
+    }
+
+    /// Responds to `count_tokens` for a provider that cannot count.
+    private mutating func respondWithEstimate() {
+        head.headers = [
+            "Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name, "Hypha-Estimated": "true",
+        ]
+        unsent = JSONValue.members(["input_tokens": .number(request.estimate.typicalInputTokens)]).encoded()
     }
 
     static func failure(for error: any Error) -> AttemptFailure {
@@ -110,12 +152,16 @@ struct ProviderCall {
                 let (found, route) = (request.adaptation.findings, request.offer.route)
                 gateway.quirks.withLock { $0.confirm(found, of: route, now: .now) }
                 translator = request.finish()
-                meter = ResponseMeter(request.target, typicalPromptTokens: request.typicalPromptTokens)
+                meter = ResponseMeter(request.target, request.estimate, began: began)
                 return response
             }
             isBillable = Self.timeoutStatuses.contains(status)
             let error = ProviderError(status: status, body: (try? await response.body(until: deadline)) ?? [])
             try Task.checkCancellation()
+            if request.target == .countTokens, error.isUnknownPath {
+                respondWithEstimate()
+                return nil
+            }
             guard count < Adaptation.maximumRequests,
                 let adapted = try await changeRequest({ [body] in try $0.adapt(body, to: error, cap: cap) })
             else {
@@ -168,9 +214,10 @@ struct ProviderCall {
     }
 
     private mutating func relay(cap: Int?) async throws {
+        if request.target == .countTokens, !request.provider.speaks(.messages) { return respondWithEstimate() }
         guard let response = try await open(cap: cap) else { return }
         let type = response.header("content-type") ?? "application/json"
-        if type.hasPrefix("text/event-stream") { return try await relayEvents(response) }
+        if type.hasPrefix("text/event-stream") { return try await relayEvents(response, cap: cap) }
         head.contentType = type.isEmpty || type.utf8.count > 256 ? "application/octet-stream" : type
         guard request.target != .speech || type.contains("json") else {
             head.isStream = true
@@ -204,7 +251,7 @@ struct ProviderCall {
         head.contentType = request.isStream ? GatewayFrame.Head.eventStream.contentType : "application/json"
     }
 
-    private mutating func relayEvents(_ response: ResponseReader) async throws {
+    private mutating func relayEvents(_ response: ResponseReader, cap: Int?) async throws {
         let isWanted = request.isStream || translator == nil
         (head.isStream, head.contentType) = (
             isWanted, isWanted ? GatewayFrame.Head.eventStream.contentType : "application/json"
@@ -227,6 +274,7 @@ struct ProviderCall {
                 case .last: isComplete = true
                 }
             }
+            if cap == nil, !isComplete, !meter.hasUsage { await extendReservation() }
             guard isWanted, !isComplete else { continue }
             if hasOutput, !unsent.isEmpty {
                 await send(takeFrames())

@@ -16,8 +16,6 @@ struct ProviderRequest: Sendable {
     let offer: GatewayFrame.Offer
     let provider: Provider
     private(set) var estimate = GatewayFrame.Estimate()
-    /// The prompt tokens to count if the provider reports none.
-    private(set) var typicalPromptTokens = 0
     private(set) var isStream = false, includesUsage = false
     private(set) var adaptation: Adaptation
     private(set) var dropped = DroppedHints()
@@ -39,7 +37,9 @@ struct ProviderRequest: Sendable {
     var target: ModelEndpoint { adaptation.quirks.contains(.lacks(preferredTarget)) ? .chat : preferredTarget }
     var isTranslated: Bool { target != offer.endpoint }
 
-    init(_ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>) throws {
+    init(_ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>, longestOutput: Int)
+        throws
+    {
         (self.offer, self.provider, self.body, adaptation) = (offer, provider, body, Adaptation(quirks: quirks))
         preferredTarget = try Self.target(of: offer.endpoint, at: provider)
         var json = JSONValue.null
@@ -55,20 +55,23 @@ struct ProviderRequest: Sendable {
                 throw AttemptFailure(.invalid, "the request has more than \(Self.maximumValues) JSON values")
             }
             json = try Self.parse(body)
-            size = PromptSize(json)
+            size = PromptSize(json, at: offer.endpoint)
             length = try RequestedLength(of: json, at: offer.endpoint)
             (estimate.choices, estimate.needsCap) = (
                 length.choices, offer.endpoint.generatesText && length.limit == nil
             )
-            estimate.outputTokens = max(length.longest, estimate.needsCap ? provider.maxOutputTokens : 0)
+            estimate.outputTokens = max(length.longest, estimate.needsCap ? longestOutput : 0)
         }
-        (estimate.inputTokens, typicalPromptTokens) = (size.upper, size.typical)
+        (estimate.inputTokens, estimate.typicalInputTokens) = (size.upper, size.typical)
         // Speech is priced by the character.
         if target == .speech {
-            (estimate.inputTokens, typicalPromptTokens) = (body.count, json["input"]?.string?.unicodeScalars.count ?? 0)
+            (estimate.inputTokens, estimate.typicalInputTokens) = (
+                body.count, json["input"]?.string?.unicodeScalars.count ?? 0
+            )
         }
         (isStream, includesUsage) = (json["stream"] == true, json["stream_options"]?["include_usage"] == true)
         if offer.endpoint == .responses { tagger = ResponseTagger(offer, at: provider, request: json) }
+        estimate.outlivesConnection = offer.endpoint.generatesText && !isStream && !provider.isLocalKind
         guard json["background"] ?? false == false || json["background"] == .null else {
             throw AttemptFailure(
                 .invalid, "background: the cost of such a response cannot be counted; use stream instead")
@@ -92,7 +95,7 @@ struct ProviderRequest: Sendable {
             case .chat: [(.chat, .chat), (.messages, .messages)]
             case .responses: [(.responses, .responses), (.chat, .chat), (.messages, .messages)]
             case .messages: [(.messages, .messages), (.chat, .chat)]
-            case .countTokens: [(.messages, endpoint)]
+            case .countTokens: Provider.Dialect.allCases.map { ($0, endpoint) }
             case .completions, .embeddings, .speech, .transcriptions, .translations:
                 [(.chat, endpoint), (.responses, endpoint)]
             }

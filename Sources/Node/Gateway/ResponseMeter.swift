@@ -17,26 +17,36 @@ struct ResponseMeter {
     }
 
     private let endpoint: ModelEndpoint
-    private let typicalPromptTokens: Int
+    private let estimate: GatewayFrame.Estimate
     private var reported = TokenUsage()
     /// Whether `reported` is final. Anthropic's streams report the prompt first.
     private(set) var hasUsage = false
     /// Whether a choice has had a finish reason.
     private var hasStopped = false
-    private var outputBytes = 0
+    private var output: OutputTally
 
-    var hasOutput: Bool { outputBytes > 0 }
+    var hasOutput: Bool { output.total.upper > 0 }
 
-    init(_ endpoint: ModelEndpoint, typicalPromptTokens: Int) {
-        (self.endpoint, self.typicalPromptTokens) = (endpoint, typicalPromptTokens)
+    init(_ endpoint: ModelEndpoint, _ estimate: GatewayFrame.Estimate, began: ContinuousClock.Instant) {
+        (self.endpoint, self.estimate, output) = (endpoint, estimate, OutputTally(began: began))
+    }
+
+    /// The most that the provider may bill for a response without a final usage. `limit` covers all choices.
+    func bound(limit: Int, isComplete: Bool) -> TokenUsage {
+        var usage = reported
+        if usage.promptTokens == 0 { usage.promptTokens = estimate.inputTokens }
+        var written = max(reported.completionTokens, output.visible(choices: estimate.choices))
+        if !isComplete || !hasOutput { written += estimate.choices * output.unseen(at: .now) }
+        usage.completionTokens = max(reported.completionTokens, min(written, limit, TokenUsage.range.upperBound))
+        return usage
     }
 
     /// The reported usage, or else an estimate from the text.
     var usage: TokenUsage {
         guard !hasUsage else { return reported }
         var usage = reported
-        if usage.promptTokens == 0 { usage.promptTokens = typicalPromptTokens }
-        usage.completionTokens = max(usage.completionTokens, (outputBytes + 3) / 4)
+        if usage.promptTokens == 0 { usage.promptTokens = estimate.typicalInputTokens }
+        usage.completionTokens = max(usage.completionTokens, output.total.typical)
         return usage
     }
 
@@ -45,8 +55,10 @@ struct ResponseMeter {
         note(response["usage"])
         try Self.checkForError(in: response)
         if !hasUsage {
-            outputBytes = Self.textBytes(
-                in: response["choices"] ?? response["content"] ?? response["output"] ?? response["text"] ?? .null)
+            let rest = response["content"] ?? response["output"] ?? response["text"] ?? .null
+            for (index, choice) in (response["choices"]?.elements ?? [rest]).enumerated() {
+                output.add(Self.size(of: choice), choice: index, now: .now)
+            }
         }
     }
 
@@ -61,12 +73,21 @@ struct ResponseMeter {
         try Self.checkForError(in: event["response"] ?? event)
         if let choices {
             guard !choices.isEmpty else { return hasUsage ? .usageOnly : .preamble }
-            let bytes = Self.textBytes(in: .array(choices))
-            if bytes > 0, !stops { hasUsage = false }
-            (outputBytes, hasStopped) = (outputBytes + bytes, hasStopped || stops)
-            return bytes > 0 || stops || choices.contains { $0["delta"]?["audio"] != nil } ? .output : .preamble
+            let before = output.total.upper
+            for choice in choices {
+                let isSummary = choice["delta"]?["reasoning"]?.string?.isEmpty == false
+                output.add(
+                    Self.size(of: choice), choice: choice["index"]?.wholeNumber ?? 0, isSummary: isSummary, now: .now)
+            }
+            let hasText = output.total.upper > before
+            if hasText, !stops { hasUsage = false }
+            hasStopped = hasStopped || stops
+            return hasText || stops || choices.contains { $0["delta"]?["audio"] != nil } ? .output : .preamble
         }
-        outputBytes += event["delta"].map { $0.string?.utf8.count ?? Self.textBytes(in: $0) } ?? 0
+        if let delta = event["delta"] {
+            let isSummary = type.hasPrefix("response.reasoning_summary") || delta["thinking"] != nil
+            output.add(Self.size(of: delta), isSummary: isSummary, now: .now)
+        }
         switch type {
         case "ping", "keepalive": return .keepAlive
         case "message_stop", "response.completed", "response.incomplete": return .last
@@ -118,12 +139,13 @@ struct ResponseMeter {
         "",
     ]
 
-    private static func textBytes(in value: JSONValue, key: String = "") -> Int {
+    private static func size(of value: JSONValue, key: String = "") -> TextSize {
         switch value {
-        case .string(let text): textKeys.contains(key) ? text.utf8.count : 0
-        case .array(let elements): elements.reduce(0) { $0 + textBytes(in: $1, key: "element") }
-        case .object(let fields): fields.reduce(0) { $0 + textBytes(in: $1.value, key: $1.key) }
-        case .null, .bool, .number: 0
+        case .string(let text) where textKeys.contains(key): text == " " ? TextSize(upper: 1) : TextSize(text)
+        case .object where key == "input": TextSize(value.plain)
+        case .array(let elements): elements.reduce(into: TextSize()) { $0 += size(of: $1, key: "element") }
+        case .object(let fields): fields.reduce(into: TextSize()) { $0 += size(of: $1.value, key: $1.key) }
+        case .null, .bool, .number, .string: TextSize()
         }
     }
 }

@@ -249,6 +249,7 @@ def model_calls(walk, gateways, provider):
     assert walk("POST", "/v1/chat/completions", body=chat, by=name)["usage"]["total_tokens"] == 15
     poll(lambda: walk("GET", *budget)["tokens_left"] == 985, 10, "the call is settled")
     walk("POST", "/v1/messages", body=chat)
+    assert walk("POST", "/api/costs/estimate", body=chat)["prompt_tokens"] > 0
     for path in ("/v1/responses", "/v1/embeddings"):
         walk("POST", path, body={"model": "m", "input": "hello"})
     provider.stored = {}

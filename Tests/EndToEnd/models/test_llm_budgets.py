@@ -66,14 +66,14 @@ def test_every_parameter_that_sets_the_length_is_reserved(one, gateways, provide
     assert refusal.json()["error"]["code"] == "insufficient_quota" and 1_900 < billed(provider) <= 2_000
 
 
-def test_the_most_expensive_route_is_reserved_and_one_without_a_price_is_skipped(one, gateways, providers):
+def test_a_fallback_is_reserved_at_its_own_price_and_one_without_a_price_is_skipped(one, gateways, providers):
     down, up = providers(default=404), providers(default=greedy)
     gateways([one], providers={"down": down, "up": up}, models={"m": ["down/small", "up/large"]})
     put(one, "/api/prices/small", input=0.15, output=0.6)
     put(one, "/api/budgets/agent/thrifty", usd=1, per="day")
     assert "large has no price" in spend(one, "thrifty").text and not up.seen
     put(one, "/api/prices/up/large", input=15, output=75)
-    assert spend(one, "thrifty", max_tokens=4_000).status_code == 429 and len(up.seen) == 3 and len(down.seen) == 4
+    assert spend(one, "thrifty", max_tokens=4_000).status_code == 429 and len(up.seen) == 3 and len(down.seen) == 5
 
 
 def test_costs_are_counted_at_the_price_of_the_moment_with_cached_tokens(one, gateways, providers):
@@ -128,12 +128,12 @@ def test_the_fields_of_a_tool_are_not_taken_for_references_and_a_long_name_is_re
     504, [chunk({"content": "word"}), {"error": {"message": "x"}}],
     [chunk({"content": "x"}) | {"usage": {"prompt_tokens": 9, "completion_tokens": 1}}, chunk({"content": "word"})],
 ], ids=["timeout", "error after a token", "cut after running totals"])
-def test_a_failed_call_that_may_have_been_billed_keeps_its_reservation(one, gateways, providers, response):
+def test_a_failed_call_that_may_have_been_billed_is_charged(one, gateways, providers, response):
     gateways([one], providers={"p": providers(default=response)}, retry={"attempts": 1})
     put(one, f"/api/budgets/agent/{(agent := uuid.uuid4())}", tokens=3_000)
     with contextlib.suppress(requests.exceptions.ChunkedEncodingError):
         post(one, {"max_tokens": 1_000, "stream": True}, key=f"hypha:{agent}")
-    assert one.get(f"/api/budgets/agent/{agent}").json()["tokens_spent"] > 1_000
+    assert one.get(f"/api/budgets/agent/{agent}").json()["tokens_spent"] > (1_000 if response == 504 else 256)
 
 
 def test_a_call_waits_for_the_refund_of_a_call_at_another_node(three, gateways, providers):

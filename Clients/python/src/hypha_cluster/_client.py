@@ -20,6 +20,7 @@ from .models import (
     Chat,
     ChatMessage,
     ContextEntry,
+    CostEstimate,
     Event,
     Manifest,
     Message,
@@ -239,6 +240,13 @@ class AsyncClient(WorkClient, ScheduleClient):
             waiting.extendleft(reversed(taken))
             raise
         return messages
+
+    # Models
+
+    async def estimate_cost(self, model: str, messages: Sequence[dict[str, Any]], **fields: Any) -> CostEstimate:
+        """Estimates a Chat Completions call without making it. `fields` are its other fields, such as `max_tokens`."""
+        request = {"model": model, "messages": messages, **fields}
+        return CostEstimate.model_validate(await self._transport.json("POST", "/api/costs/estimate", request))
 
     # Chats
 

@@ -103,6 +103,7 @@ class Client:
     agents = _iterating(AsyncClient.agents)
     send = _blocking(AsyncClient.send)
     receive = _blocking(AsyncClient.receive)
+    estimate_cost = _blocking(AsyncClient.estimate_cost)
     create_chat = _blocking(AsyncClient.create_chat)
     chats = _iterating(AsyncClient.chats)
     join_chat = _blocking(AsyncClient.join_chat)

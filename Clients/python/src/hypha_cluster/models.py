@@ -175,6 +175,17 @@ class TokenUsage(_Model):
     total_tokens: int
 
 
+class CostEstimate(_Model):
+    """The likely size of a prompt, and the most that its call can use. Costs are in dollars, or None without a price."""
+
+    route: str
+    prompt_tokens: int
+    prompt_cost: float | None
+    max_prompt_tokens: int
+    max_completion_tokens: int
+    max_cost: float | None
+
+
 class Attempt(_Model):
     attempt: int
     agent_id: str

@@ -28,6 +28,7 @@ package enum GatewayFrame: Sendable {
     case announce(Announcement)
     /// The heartbeat, with the state of each provider by name.
     case status([Name: ProviderStatus])
+    /// After `start`, it requests more output for a stream that has outgrown the model's assumed maximum.
     case estimate(Estimate)
     /// The headers are for the client if this frame begins its response.
     case keepAlive(headers: [Name: String])
@@ -139,16 +140,26 @@ extension GatewayFrame {
     /// The most tokens that a request is expected to use.
     package struct Estimate: JSONRecord {
         package var inputTokens = 0
-        /// For each choice: the request's own limit or, if `needsCap`, the highest cap that the gateway would add.
+        /// For each choice: the request's own limit or, if `needsCap`, the most that the model is assumed to write.
         package var outputTokens = 0
         package var choices = 1
         /// Whether the request does not limit its output.
         package var needsCap = false
+        /// The likely size of the prompt.
+        package var typicalInputTokens = 0
+        /// Whether the provider may finish and bill the call although its connection is closed.
+        package var outlivesConnection = false
+
+        /// The tokens of the call if each choice has this length.
+        package func tokens(length: Int) -> TokenUsage {
+            TokenUsage(promptTokens: inputTokens, completionTokens: length * choices)
+        }
 
         package static let maximumChoices = 1_024
         package static let fields: [JSONField<Self>] = [
             .field("input", \.inputTokens, TokenUsage.count), .field("output", \.outputTokens, TokenUsage.count),
             .field("choices", \.choices, .integer(1...maximumChoices)), .flag("needs_cap", \.needsCap),
+            .field("typical", \.typicalInputTokens, TokenUsage.count), .flag("outlives", \.outlivesConnection),
         ]
 
         package init() {}
@@ -181,11 +192,13 @@ extension GatewayFrame {
         package var usage: TokenUsage?
         /// Whether the gateway has estimated `usage`, because the provider reported none.
         package var isEstimated = false
+        /// For an estimate, the most that the provider may have billed; nil if that is all that the request allows.
+        package var bound: TokenUsage?
         /// Nil if the response is complete.
         package var failure: AttemptFailure?
 
         package static let fields: [JSONField<Self>] = [
-            .ifSet("usage", \.usage, .record), .flag("estimated", \.isEstimated),
+            .ifSet("usage", \.usage, .record), .flag("estimated", \.isEstimated), .ifSet("bound", \.bound, .record),
             .ifSet("failure", \.failure, .record),
         ]
 

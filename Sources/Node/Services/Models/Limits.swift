@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import ModelAPI
 import Spending
 
 extension DocumentKind {
@@ -46,7 +47,7 @@ struct Limit: JSONRecord {
             "The maximum number of calls in any 60 seconds. Further calls get 429 with `Retry-After`."),
         .ifSet(
             "tokens_per_minute", \.tokensPerMinute, .integer(1...1 << 40),
-            "The maximum number of tokens in any 60 seconds. A running call counts with its estimate."),
+            "The maximum number of tokens in any 60 seconds. A call waits if running calls may use the rest."),
     ]
 
     var hasRate: Bool { requestsPerMinute != nil || tokensPerMinute != nil }
@@ -65,7 +66,8 @@ struct Limit: JSONRecord {
 /// coordinator, and does not count the running calls of absent nodes.
 struct Limits: Sendable {
     enum Decision: Sendable {
-        case waiting, granted
+        case waiting
+        case granted(tokens: Int)
         case refused(NodeError)
     }
 
@@ -73,23 +75,33 @@ struct Limits: Sendable {
         static let stored = Stored(.modelPermit, "terms", jsonType)
 
         /// The keys of its limits.
-        var limits: [Name] = [], tokens = 0
+        var limits: [Name] = [], estimate = GatewayFrame.Estimate()
 
         static let fields: [JSONField<Self>] = [
-            .required("limits", \.limits, .list(of: .anyName)), .field("tokens", \.tokens, .integer(0...1 << 52)),
+            .required("limits", \.limits, .list(of: .anyName)), .field("estimate", \.estimate, .record),
         ]
+
+        /// The tokens to grant if finished calls have left this many. A capped call takes half, so that another can
+        /// run beside it. If that is very short, it is better refused until the window has moved on.
+        func tokens(left: Int, of limit: Int) -> Int {
+            let all = estimate.tokens(length: estimate.outputTokens).total
+            guard estimate.needsCap, all > left else { return all }
+            func half(_ tokens: Int) -> Int { (tokens - estimate.inputTokens) / (2 * estimate.choices) }
+            let length = max(half(left), min(half(limit), LengthCap.comfortable), LengthCap.shortest)
+            return min(all, estimate.tokens(length: length).total)
+        }
     }
 
     private struct Verdict: JSONRecord {
         static let stored = Stored(.modelPermit, "verdict", jsonType)
 
-        var atMs: UInt64 = 0
+        var atMs: UInt64 = 0, tokens = 0
         /// Nil if the permit is granted.
         var refusal: String?, retrySeconds: Int?
 
         static let fields: [JSONField<Self>] = [
             .required("at", \.atMs, .integer(0...1 << 48)), .ifSet("refusal", \.refusal, .text),
-            .ifSet("retry", \.retrySeconds, .count),
+            .ifSet("retry", \.retrySeconds, .count), .field("tokens", \.tokens, .integer(0...1 << 52)),
         ]
     }
 
@@ -106,14 +118,21 @@ struct Limits: Sendable {
 
     /// The calls that count against one limit.
     private struct Tally {
-        var running = 0, requests = 0, tokens = 0
+        var running = 0, requests = 0
+        /// The tokens of finished calls, and those that running calls may still use.
+        var tokens = 0, heldTokens = 0
         var oldestMs = UInt64.max
 
         mutating func add(_ permit: Permit, isRunning: Bool, nowMs: UInt64) {
             if isRunning { running += 1 }
             guard let atMs = permit.grantedMs, atMs + Limits.windowMs > nowMs else { return }
             (requests, oldestMs) = (requests + 1, min(oldestMs, atMs))
-            tokens = min(tokens + (permit.used ?? permit.terms.tokens), 1 << 60)
+            let count = permit.used ?? permit.verdict?.tokens ?? 0
+            if isRunning {
+                heldTokens = min(heldTokens + count, 1 << 60)
+            } else {
+                tokens = min(tokens + count, 1 << 60)
+            }
         }
     }
 
@@ -138,10 +157,12 @@ struct Limits: Sendable {
     }
 
     /// Requests a permit, and returns its id.
-    mutating func request(_ limits: [Name], tokens: Int, _ tx: inout Transaction) throws(NodeError) -> Name {
+    mutating func request(_ limits: [Name], for estimate: GatewayFrame.Estimate, _ tx: inout Transaction)
+        throws(NodeError) -> Name
+    {
         try tx.cluster.checkWritable()
         let id = Name("\(tx.cluster.uniqueStamp())")
-        try tx.set(Terms.stored, in: id, to: Terms(limits: limits, tokens: min(tokens, 1 << 52)))
+        try tx.set(Terms.stored, in: id, to: Terms(limits: limits, estimate: estimate))
         own.insert(id)
         return id
     }
@@ -149,7 +170,7 @@ struct Limits: Sendable {
     func decision(on id: Name) -> Decision {
         guard let verdict = permits[id]?.verdict else { return .waiting }
         return verdict.refusal.map { .refused(NodeError(.rateLimited, $0, retrySeconds: verdict.retrySeconds)) }
-            ?? .granted
+            ?? .granted(tokens: verdict.tokens)
     }
 
     /// Ends a permit. Pass nil for `tokens` if no provider was called, so that it does not count toward a rate.
@@ -190,7 +211,7 @@ struct Limits: Sendable {
         let (isMine, nowMs) = (permit.node == tx.cluster.me, tx.nowMs)
         // The call of this permit was lost in a restart.
         if isMine, permit.used == nil, permit.grantedMs != nil {
-            try tx.set(Permit.used, in: id, to: permit.terms.tokens)
+            try tx.set(Permit.used, in: id, to: permit.verdict?.tokens ?? 0)
             return .unchanged
         }
         let dueMs =
@@ -226,13 +247,24 @@ struct Limits: Sendable {
         let waiting = undecided.compactMap { id in permits[id].map { (id: id, permit: $0) } }
         for (id, var permit) in waiting.sorted(by: { $0.permit.stamp < $1.permit.stamp })
         where present.contains(permit.node) {
-            var (verdict, isFull) = (Verdict(atMs: nowMs), false)
+            var applying: [(key: Name, limit: Limit, tally: Tally)] = []
+            var tokens = permit.terms.tokens(left: .max, of: .max)
             for key in permit.terms.limits {
                 if limits[key] == nil { limits[key] = .some(try Limit.stored.value(of: key, tx)) }
                 guard let limit = limits[key] ?? nil else { continue }
                 let tally = tallies[key] ?? Tally()
-                isFull = isFull || tally.running >= limit.concurrency ?? .max
-                if let refusal = Self.refusal(of: permit, by: limit, key, tally, nowMs: nowMs) { verdict = refusal }
+                applying.append((key, limit, tally))
+                if let most = limit.tokensPerMinute {
+                    tokens = min(tokens, permit.terms.tokens(left: most - tally.tokens, of: most))
+                }
+            }
+            var (verdict, isFull) = (Verdict(atMs: nowMs, tokens: tokens), false)
+            for (key, limit, tally) in applying {
+                let isHeld = tally.tokens + tally.heldTokens + tokens > limit.tokensPerMinute ?? .max
+                isFull = isFull || isHeld || tally.running >= limit.concurrency ?? .max
+                if let refusal = Self.refusal(ofTokens: tokens, by: limit, key, tally, nowMs: nowMs) {
+                    verdict = refusal
+                }
             }
             guard !isFull || verdict.refusal != nil, tx.documents.exists(DocumentKind.modelPermit.name(id)) else {
                 continue
@@ -246,20 +278,20 @@ struct Limits: Sendable {
         }
     }
 
-    private static func refusal(of permit: Permit, by limit: Limit, _ key: Name, _ tally: Tally, nowMs: UInt64)
+    private static func refusal(ofTokens tokens: Int, by limit: Limit, _ key: Name, _ tally: Tally, nowMs: UInt64)
         -> Verdict?
     {
         let prefix = "the limit for \(LimitScope(key: key)?.description ?? key.shown) is"
-        if let most = limit.tokensPerMinute, permit.terms.tokens > most {
+        if let most = limit.tokensPerMinute, tokens > most {
             return Verdict(
                 atMs: nowMs,
                 refusal:
-                    "\(prefix) \(most) tokens per minute, and this call may use \(permit.terms.tokens); shorten it, "
+                    "\(prefix) \(most) tokens per minute, and this call may use \(tokens); shorten it, "
                     + "or lower its length limit")
         }
         let exceeded =
             limit.requestsPerMinute.flatMap { tally.requests >= $0 ? "\($0) requests" : nil }
-            ?? limit.tokensPerMinute.flatMap { tally.tokens + permit.terms.tokens > $0 ? "\($0) tokens" : nil }
+            ?? limit.tokensPerMinute.flatMap { tally.tokens + tokens > $0 ? "\($0) tokens" : nil }
         return exceeded.map { amount in
             let seconds = Int(min(tally.oldestMs + windowMs - nowMs, windowMs) / 1_000) + 1
             return Verdict(

@@ -23,6 +23,9 @@ struct ModelCall: Sendable {
         case responding(UInt64)
     }
 
+    enum Purpose: Sendable { case response, estimate }
+
+    var purpose = Purpose.response
     let number: UInt64
     let model: Name
     let caller: Caller
@@ -60,6 +63,8 @@ struct ModelCall: Sendable {
     var endpoint: ModelEndpoint { offer.endpoint }
     /// The names that tell this caller from others, also from those of the same prompt agent.
     var parties: [Name] { [caller.owner.key] + payers.names }
+    /// Whether budgets and limits apply.
+    var isCharged: Bool { purpose == .response && endpoint != .countTokens && offer.lookup == nil }
     var byteCount: Int { body.count + response.count }
 
     var attempt: UInt64? {
@@ -79,8 +84,8 @@ struct Attempt: Sendable {
         case lookingUp
         /// Waiting for a permit or for a reservation. `shortSince` is when peers were first asked for shares.
         case admitting(GatewayFrame.Estimate, shortSince: Instant?)
-        /// The provider is being called, and may bill up to this much.
-        case running(reserved: TokenUsage)
+        /// The provider is being called.
+        case running(GatewayFrame.Estimate)
     }
 
     /// Nil once the call has ended or moved to another route.
@@ -92,7 +97,11 @@ struct Attempt: Sendable {
     /// Whether it counts toward the load of its provider.
     var isCounted = false
     var permit: Name?
+    /// When it first needed a reservation, on the wall clock.
+    var queuedMs: UInt64?
     var reservation: Spending.Reservation?
+    /// The id of the reservation's `OpenCharge`.
+    var charge: Name?
     /// The price when the provider was called.
     var price: Price?
 }

@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -48,6 +49,12 @@ extension Models {
         }
         guard let attempt = attempts[number], let id = attempt.call else { return }
         switch (frame, attempt.phase) {
+        case (.estimate(let estimate), .offered) where calls[id]?.purpose == .estimate:
+            respond(to: id, with: estimate, for: attempt.target.route, &tx)
+        case (.estimate(let more), .running):
+            do throws(NodeError) { try extend(number, byTokens: more.outputTokens, &tx) } catch {
+                fail(id, CallError(error), &tx)
+            }
         case (.estimate(let estimate), .offered):
             attempts[number]?.phase = .admitting(estimate, shortSince: nil)
             // Calls that are already waiting come first.
@@ -107,16 +114,7 @@ extension Models {
         guard let permit = attempt.permit else {
             let keys = limitKeys(of: call, attempt.target.route, tx)
             guard !keys.isEmpty else { return true }
-            var estimate = estimate
-            // The default cap must not make the call too large for a limit, or use up all of it.
-            for key in keys where estimate.needsCap {
-                guard let most = try Limit.stored.value(of: key, tx)?.tokensPerMinute else { continue }
-                let share = (most - estimate.inputTokens) / (2 * estimate.choices)
-                estimate.outputTokens = min(estimate.outputTokens, max(Spending.shortestCap, share))
-            }
-            attempts[number]?.phase = .admitting(estimate, shortSince: nil)
-            let tokens = estimate.inputTokens + estimate.outputTokens * estimate.choices
-            attempts[number]?.permit = try limits.request(keys, tokens: tokens, &tx)
+            attempts[number]?.permit = try limits.request(keys, for: estimate, &tx)
             return false
         }
         switch limits.decision(on: permit) {
@@ -125,7 +123,8 @@ extension Models {
         case .waiting:
             counters.overLimit += 1
             throw NodeError(
-                .rateLimited, "the call waited too long under a limit on concurrency; see GET /api/model-limits",
+                .rateLimited,
+                "the call waited too long under a limit on concurrency or tokens; see GET /api/model-limits",
                 retrySeconds: 5)
         case .refused(let error):
             counters.overLimit += 1
@@ -142,47 +141,64 @@ extension Models {
         guard var attempt = attempts[number], let call = calls[id],
             case .admitting(let estimate, let shortSince) = attempt.phase
         else { return false }
-        let (route, payer) = (attempt.target.route, call.payers.names + [call.worker?.task ?? ""])
+        let (route, payer) = (
+            attempt.target.route, call.payers.names + [call.worker?.task ?? "", estimate.needsCap ? "open" : ""]
+        )
         guard !blocked.contains(payer) else { return false }
         let allowances =
-            call.endpoint == .countTokens ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
-        var length = estimate.outputTokens
+            !call.isCharged ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
+        var allowed = estimate
+        if estimate.needsCap, case .granted(let tokens)? = attempt.permit.map(limits.decision) {
+            allowed.outputTokens = (tokens - estimate.inputTokens) / estimate.choices
+        }
         attempt.price = try Price.of(route.model, at: route.provider, tx)
         if !allowances.isEmpty {
             let (usable, problem) = try routes(of: call, allowances, &tx)
             if let problem, !usable.contains(where: { $0.candidate.target == attempt.target }) { throw problem }
-            let ceiling = Price.ceiling(of: usable.compactMap(\.price) + [attempt.price].compactMap(\.self))
-            switch try tx.with(Spending.self, { try $0.reserve(estimate, at: ceiling, from: allowances, &$1) }) {
-            case .reserved(let reservation, let outputTokens):
-                (attempt.reservation, length) = (reservation, outputTokens)
+            let (ceiling, queuedMs) = (attempt.price?.ceiling, attempt.queuedMs ?? tx.nowMs)
+            attempts[number]?.queuedMs = queuedMs
+            func reserve(_ urgency: Spending.Urgency) throws(NodeError) -> Spending.Verdict {
+                try tx.with(Spending.self) { try $0.reserve(allowed, at: ceiling, from: allowances, urgency, &$1) }
+            }
+            switch try reserve(.waiting(sinceMs: queuedMs)) {
+            case .reserved(let reservation, let length):
+                (attempt.reservation, allowed.outputTokens) = (reservation, length)
             case .refused(let error): throw error
-            case .awaitingPeers(let error):
-                guard tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs else { throw error }
+            case .awaitingPeers where tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs:
                 attempts[number]?.phase = .admitting(estimate, shortSince: shortSince ?? tx.now)
                 blocked.insert(payer)
                 return false
-            case .awaitingRefunds(let error):
-                guard tx.now.milliseconds(since: attempt.since) < Self.queueMs else { throw error }
+            case .awaitingRefunds where tx.now.milliseconds(since: attempt.since) < Self.queueMs:
                 attempts[number]?.phase = .admitting(estimate, shortSince: nil)
                 blocked.insert(payer)
                 return false
+            case .awaitingPeers(let error), .awaitingRefunds(let error):
+                guard case .reserved(let reservation, let length) = try reserve(.immediate) else { throw error }
+                (attempt.reservation, allowed.outputTokens) = (reservation, length)
             }
         }
-        var isCapped = attempt.reservation != nil
-        if attempt.permit != nil {
-            for key in limitKeys(of: call, route, tx)
-            where (try? Limit.stored.value(of: key, tx))?.tokensPerMinute != nil {
-                isCapped = true
-            }
-        }
-        attempt.phase = .running(
-            reserved: TokenUsage(promptTokens: estimate.inputTokens, completionTokens: length * estimate.choices))
         attempts[number] = attempt
+        try recordCharge(of: number, &tx)
+        attempts[number]?.phase = .running(estimate)
+        let cap = allowed.outputTokens < estimate.outputTokens ? allowed.outputTokens : nil
         // A reservation must survive a crash of this node before the provider can bill it.
         send(
-            .start(outputTokens: isCapped && estimate.needsCap ? length : nil), number, to: attempt.target.gateway,
-            waitsForDisk: attempt.reservation != nil, &tx)
+            .start(outputTokens: cap), number, to: attempt.target.gateway, waitsForDisk: attempt.reservation != nil, &tx
+        )
         return true
+    }
+
+    /// Reserves more output for a stream that has outgrown the model's assumed maximum.
+    private mutating func extend(_ number: UInt64, byTokens tokens: Int, _ tx: inout Transaction) throws(NodeError) {
+        guard let reservation = attempts[number]?.reservation else { return }
+        guard let extended = try tx.with(Spending.self, { try $0.extend(reservation, byTokens: tokens, &$1) }) else {
+            throw NodeError(
+                .budgetExceeded,
+                "the response has exceeded \(reservation.tokens.completionTokens) tokens, and its budget cannot pay for "
+                    + "more; set a length limit, or raise the budget")
+        }
+        attempts[number]?.reservation = extended
+        try recordCharge(of: number, &tx)
     }
 
     // MARK: - Ending
@@ -191,6 +207,12 @@ extension Models {
     mutating func cancel(_ number: UInt64, _ tx: inout Transaction) {
         guard let attempt = attempts[number] else { return }
         attempts[number]?.call = nil
+        // Closing the connection might not stop the billing, and the budgets would never learn the amount.
+        if case .running(let estimate) = attempt.phase, estimate.outlivesConnection,
+            attempt.reservation?.isStopped(tx) == false, attempts.count <= Self.maximumCalls
+        {
+            return
+        }
         send(.cancel, number, to: attempt.target.gateway, &tx)
         if case .running = attempt.phase { return }
         end(number, GatewayFrame.Ending(), &tx)
@@ -200,9 +222,9 @@ extension Models {
     mutating func giveUp(_ number: UInt64, _ reason: String, _ tx: inout Transaction) {
         var ending = GatewayFrame.Ending()
         ending.failure = AttemptFailure(.transient, reason, status: 503)
-        if case .running(let reserved)? = attempts[number]?.phase {
+        if case .running(let estimate)? = attempts[number]?.phase {
             (ending.usage, ending.isEstimated) = (
-                TokenUsage(promptTokens: reserved.promptTokens, completionTokens: 0), true
+                TokenUsage(promptTokens: estimate.typicalInputTokens, completionTokens: 0), true
             )
         }
         end(number, ending, &tx)
@@ -265,19 +287,27 @@ extension Models {
         isDirty = true
     }
 
-    /// Releases an attempt's permit, settles its reservation, and counts its usage.
+    /// Releases an attempt's permit, settles its reservation, and counts its usage. Budgets and costs get the same
+    /// amount. Under a budget, an estimate is the most that the provider may have billed.
     private mutating func account(for attempt: Attempt, _ ending: GatewayFrame.Ending, _ tx: inout Transaction) throws {
         var (usage, isSent) = (TokenUsage?.none, false)
         if case .running = attempt.phase { (usage, isSent) = (ending.usage, ending.failure?.kind != .busy) }
+        var price = attempt.price
+        if usage != nil, ending.isEstimated, let reservation = attempt.reservation {
+            (usage, price) = ending.bound.map { ($0, price) } ?? (reservation.tokens, reservation.price)
+        }
+        if let id = attempt.charge { ownCharges.remove(id) }
         // Each step runs even if an earlier one fails, because each also releases memory.
         let settling = Result {
             guard let reservation = attempt.reservation else { return }
-            let used = ending.isEstimated ? nil : usage ?? TokenUsage()
-            try tx.with(Spending.self) { try $0.settle(reservation, used: used, at: attempt.price, &$1) }
+            try tx.with(Spending.self) { try $0.settle(reservation, used: usage ?? TokenUsage(), at: price, &$1) }
+            if let name = attempt.charge.map(DocumentKind.modelCharge.name), tx.documents.exists(name) {
+                try tx.put(name, [.remove])
+            }
         }
         if let permit = attempt.permit { try limits.release(permit, tokens: isSent ? usage?.total ?? 0 : nil, &tx) }
         if let usage {
-            let priced = Usage(model: attempt.target.route.model, usage, price: attempt.price)
+            let priced = Usage(model: attempt.target.route.model, usage, price: price)
             try tx.with(Tasks.self) {
                 try $0.count(
                     priced, by: attempt.agent, payers: attempt.payers, for: attempt.worker,

@@ -39,7 +39,8 @@ extension Models {
 
     /// Continues waiting calls in the order of their arrival.
     mutating func continueWaiting(_ ids: [RequestID], _ tx: inout Transaction) {
-        // If a call waits for a budget, so do later ones of the same agent and task.
+        // If a call waits for a budget, so do later ones of the same agent and task. Calls without a length limit
+        // reserve far more, so they queue apart.
         var blocked: Set<[Name]> = []
         let numbered = ids.map { (id: $0, number: calls[$0]?.number ?? 0) }
         for (id, _) in numbered.sorted(by: { $0.number < $1.number }) {
@@ -103,9 +104,7 @@ extension Models {
                 continue
             }
             let price = try Price.of(route.model, at: route.provider, tx)
-            if call.endpoint != .countTokens,
-                let refusal = allowances.compactMap({ $0.refusal(of: route.model, at: price) }).first
-            {
+            if let refusal = allowances.compactMap({ $0.refusal(of: route.model, at: price) }).first {
                 problem = refusal
             } else {
                 usable.append((candidate, price))
@@ -119,8 +118,7 @@ extension Models {
         guard let call = calls[id] else { return }
         let candidates: [Pool.Candidate], problem: NodeError?
         do throws(NodeError) {
-            let allowances =
-                call.offer.lookup != nil ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
+            let allowances = !call.isCharged ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
             if let stop = allowances.lazy.compactMap(\.stop).first { throw stop }
             let found = try routes(of: call, allowances, &tx)
             (candidates, problem) = (found.usable.map(\.candidate), found.problem)
@@ -144,6 +142,7 @@ extension Models {
             throw CallError(missingRoute(for: call.model, tx))
         }
         let untried = candidates.filter { !call.tried.contains($0.target) && !$0.isAsleep }
+        if call.purpose == .estimate, let best = untried.first { return offer(id, to: best.target, &tx) }
         let hasHealthy = untried.contains(where: \.isHealthy)
         let free = untried.filter { !$0.isFull && ($0.isHealthy || !hasHealthy) }
         if let target = pool.choose(from: free, for: call) { return offer(id, to: target, &tx) }
@@ -238,7 +237,10 @@ extension Models {
             if failure.error.retrySeconds == nil, failure.status != 503 || call.attempts > 0 {
                 headers.append(("x-should-retry", "false"))
             }
-            let body = (failure.response ?? call.endpoint.errorBody(failure.error, status: failure.status)).encoded()
+            let body =
+                call.purpose == .estimate
+                ? failure.error.encoded()
+                : (failure.response ?? call.endpoint.errorBody(failure.error, status: failure.status)).encoded()
             tx.clients.relay(id, status: failure.status, headers: headers, body: body)
         }
         remove(id, &tx)

@@ -8,7 +8,7 @@ import Spending
 
 extension Models {
     package static let routes: [Route<Self>] =
-        ModelEndpoint.allCases.map(route) + storedResponseRoutes + [listRoute, itemRoute]
+        ModelEndpoint.allCases.map(route) + storedResponseRoutes + [estimateRoute, listRoute, itemRoute]
         + [
             Route(
                 .get, "/api/model-limits", "List the limits on model calls", tag: Spending.tag, needs: Spending.reading
@@ -52,7 +52,7 @@ extension Models {
     }
 
     /// The part of a request body that the node reads.
-    private struct CallBody: JSONRecord {
+    struct CallBody: JSONRecord {
         var model: Name = "", others: [(key: Name, value: JSONValue)] = []
 
         static let fields: [JSONField<Self>] = [

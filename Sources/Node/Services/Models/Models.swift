@@ -15,7 +15,7 @@ import Spending
 package struct Models: Service {
     package static let declarations = Declarations(
         limits: [CountLimit("model_limits", 10_000, of: [.modelLimit], remedy: "delete some")],
-        managementKinds: [.modelLimit])
+        managementKinds: [.modelLimit, .modelCharge])
 
     package static let reconcilers = [
         Reconciler<Self>(
@@ -23,7 +23,8 @@ package struct Models: Service {
             index: { (models, id, tx) in
                 models.isDirty = true
                 return try models.limits.load(id, tx) ? .undecided(id) : .settled(.onChange)
-            }, decide: { (models, id: Name, _, tx) in try models.limits.end(id, &tx) })
+            }, decide: { (models, id: Name, _, tx) in try models.limits.end(id, &tx) }),
+        Reconciler<Self>(\.charges, decide: { (models, id, _, tx) in try models.checkCharge(id, &tx) }),
     ]
 
     static let maximumCalls = 10_000
@@ -42,6 +43,8 @@ package struct Models: Service {
     var limits = Limits()
     var calls: [RequestID: ModelCall] = [:]
     var attempts: [UInt64: Attempt] = [:]
+    /// The ids of their `OpenCharge` documents.
+    var ownCharges: Set<Name> = []
     /// The calls that wait for something other than a gateway's frame.
     var waiting: Set<RequestID> = []
     /// The waiting calls that have not been examined yet. An arrival cannot let any other call continue.
@@ -52,7 +55,7 @@ package struct Models: Service {
     var lastNumber: UInt64 = 0
     var counters = Counters()
 
-    private var permits = ReconcileQueue(.modelPermit)
+    private var permits = ReconcileQueue(.modelPermit), charges = ReconcileQueue(.modelCharge)
     private var haveBudgetsChanged = false
     private var nextTick: Instant?
     private var isLeaving = false
@@ -249,9 +252,12 @@ package struct Models: Service {
 
     /// Ends the running calls of budgets that were set to 0.
     private mutating func stopCallsWithoutBudget(_ tx: inout Transaction) {
-        for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) where call.offer.lookup == nil {
+        for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) where call.isCharged {
             let allowances = (try? Allowance.all(for: call.payers, under: call.executions, tx)) ?? []
             if let stop = allowances.lazy.compactMap(\.stop).first { fail(id, CallError(stop), &tx) }
+        }
+        for number in attempts.keys.sorted() where attempts[number]?.call == nil {
+            if attempts[number]?.reservation?.isStopped(tx) == true { cancel(number, &tx) }
         }
     }
 

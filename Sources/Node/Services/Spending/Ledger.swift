@@ -85,8 +85,8 @@ struct Ledger: Sendable {
 
     private static let entriesName = "log"
     private static let entries = Table(.ledger, entriesName, Entry.jsonType)
-    /// For each node, the part of its spending that running calls have reserved. It only tells peers that waiting for a
-    /// refund may help, so the budget holds even if it is out of date.
+    /// For each node, the part of its spending that running calls have reserved. It is shown to clients, and tells
+    /// peers that waiting for a refund may help, so the budget holds even if it is out of date.
     private static let running = Table(.ledger, "running", Charge.jsonType)
 
     let key: Name

@@ -41,11 +41,10 @@ package struct Price: JSONRecord {
         return price
     }
 
-    /// The price whose rates are the highest of any of these, for prompt tokens of every kind.
-    package static func ceiling(of prices: [Price]) -> Price {
+    /// The price if all prompt tokens are of the most expensive kind.
+    package var ceiling: Price {
         var ceiling = Price()
-        ceiling.input = prices.map { max($0.input, $0.cachedInput ?? 0, $0.cacheWriteInput ?? 0) }.max() ?? 0
-        ceiling.output = prices.map { $0.output ?? $0.input }.max()
+        (ceiling.input, ceiling.output) = (max(input, cachedInput ?? 0, cacheWriteInput ?? 0), output ?? input)
         return ceiling
     }
 

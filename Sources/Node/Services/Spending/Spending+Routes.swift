@@ -133,6 +133,10 @@ extension Spending {
         var isLocked = false
         var remainder = Remainder()
         var shares: [Unit: Shares] = [:]
+        var running = Charge()
+
+        private func reserved(_ unit: Unit) -> UInt64? { shares[unit].map { min($0.spent, running[unit]) } }
+        private func spent(_ unit: Unit) -> UInt64? { shares[unit].map { $0.spent - min($0.spent, running[unit]) } }
 
         private static let dollars = JSONType<Double?>.optional(.number)
         static let schemaName: String? = "Budget"
@@ -140,8 +144,11 @@ extension Spending {
             .computed("scope", \.scope.kind, .choice), .computed("name", \.scope.name, .anyName).omitting(json: "\"\""),
             .inline(computed: \.budget), .locked { $0.isLocked },
             .computed(
-                "usd_spent", { $0.shares[.usd].map { Double($0.spent) / 1_000_000 } }, dollars,
-                "In the current period, including the reservations of running calls."
+                "usd_spent", { $0.spent(.usd).map { Double($0) / 1_000_000 } }, dollars,
+                "By the calls that have ended in the current period."
+            ).omittingNull,
+            .computed(
+                "usd_reserved", { $0.reserved(.usd).map { Double($0) / 1_000_000 } }, dollars, "By running calls."
             ).omittingNull,
             .computed(
                 "usd_left", { $0.remainder.left[.usd].map { Double($0) / 1_000_000 } }, dollars,
@@ -149,7 +156,8 @@ extension Spending {
             ).omittingNull,
             .computed("usd_unavailable", { $0.remainder.unavailable[.usd].map { Double($0) / 1_000_000 } }, dollars)
                 .omittingNull,
-            .computed("tokens_spent", { $0.shares[.tokens]?.spent }, .optional(.count)).omittingNull,
+            .computed("tokens_spent", { $0.spent(.tokens) }, .optional(.count)).omittingNull,
+            .computed("tokens_reserved", { $0.reserved(.tokens) }, .optional(.count)).omittingNull,
             .computed("tokens_left", { $0.remainder.left[.tokens] }, .optional(.count)).omittingNull,
             .computed("tokens_unavailable", { $0.remainder.unavailable[.tokens] }, .optional(.count)).omittingNull,
             .computed("unavailable", \.remainder.shares, .record, "The shares that calls at this node cannot use now.")
@@ -162,6 +170,8 @@ extension Spending {
         var view = BudgetView(scope: scope, budget: allowance.budget, isLocked: allowance.isLocked)
         guard allowance.budget.period != .execution else { return view }
         let ledger = try ledger(of: allowance, tx)
+        view.running = try Ledger.running(
+            in: allowance.key, at: tx.cluster.availability.roster.union([tx.cluster.me]), tx)
         for (unit, amount) in allowance.budget.limits { view.shares[unit] = ledger.shares(unit, amount: amount) }
         view.remainder = Remainder(of: allowance.budget, in: ledger, try slots(tx), tx)
         return view

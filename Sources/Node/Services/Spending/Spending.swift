@@ -39,7 +39,10 @@ package struct Spending: Service {
     private var checkedRelease: Set<ReplicaID> = []
     /// The sum of this node's unsettled reservations, by ledger.
     private var running: [Name: Charge] = [:]
-    private var lastRequests: [Name: Instant] = [:]
+    /// Ledgers count whole millionths of a dollar. This is the fraction that rounding up has added to each.
+    private var roundedUp: [Name: Double] = [:]
+    private var lastRequests: [Name: Instant] = [:], lastTickets: [Name: Instant] = [:]
+    private var queue = ShareQueue()
     private var counters = (reserved: 0, transfers: 0)
 
     package init() {}
@@ -59,9 +62,29 @@ package struct Spending: Service {
 
     /// The amounts that a running call holds in some ledgers.
     package struct Reservation: Sendable {
-        fileprivate let ledgers: [Name]
-        fileprivate let charge: Charge
+        fileprivate let allowances: [Allowance]
+        fileprivate var charge: Charge
+        package fileprivate(set) var tokens: TokenUsage
+        package let price: Price?
+
+        /// Whether one of its budgets has been set to 0.
+        package func isStopped(_ tx: borrowing Transaction) -> Bool {
+            for allowance in allowances {
+                guard let (_, key) = allowance.key.splitAtSlash else { continue }
+                if (try? Budget.stored.value(of: key, tx))?.isStop == true { return true }
+            }
+            return false
+        }
     }
+
+    package enum Urgency: Sendable {
+        /// The call can wait for refunds and for the shares of peers. It has waited since this time on the wall clock.
+        case waiting(sinceMs: UInt64)
+        /// The call runs from this node's free share, or not at all.
+        case immediate
+    }
+
+    private typealias Limit = (allowance: Allowance, unit: Unit, shares: Shares)
 
     package enum Verdict: Sendable {
         /// `outputTokens` is the length that was reserved for each choice.
@@ -73,15 +96,10 @@ package struct Spending: Service {
         case refused(NodeError)
     }
 
-    /// A cap below this would cut off nearly every response, so the call is refused instead.
-    package static let shortestCap = 16
-    /// A call waits for refunds rather than run with a cap below this.
-    private static let comfortableCap = 1_024
-
-    /// Reserves a call in all of its budgets, or in none. If the request has no limit on its length, the reserved length
-    /// shrinks as the budgets run out.
+    /// Reserves a call in all of its budgets, or in none. `LengthCap` chooses the length if the request has no limit.
     package mutating func reserve(
-        _ estimate: GatewayFrame.Estimate, at price: Price?, from allowances: [Allowance], _ tx: inout Transaction
+        _ estimate: GatewayFrame.Estimate, at price: Price?, from allowances: [Allowance], _ urgency: Urgency,
+        _ tx: inout Transaction
     ) throws(NodeError) -> Verdict {
         if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
         try tx.cluster.checkWritable()
@@ -91,40 +109,52 @@ package struct Spending: Service {
                     "this node has no share of any budget yet, and needs a majority of the cluster to get one; retry, or "
                         + "use another node"))
         }
-        func charge(_ length: Int) -> Charge {
-            Charge(TokenUsage(promptTokens: estimate.inputTokens, completionTokens: length * estimate.choices), price)
-        }
+        func charge(_ length: Int) -> Charge { Charge(estimate.tokens(length: length), price) }
         var ledgers: [Ledger] = []
-        var limits: [(allowance: Allowance, unit: Unit, shares: Shares)] = []
+        var limits: [Limit] = []
         for allowance in allowances {
             let ledger = try ledger(of: allowance, tx)
             ledgers.append(ledger)
             limits += allowance.budget.limits.map { (allowance, $0.unit, ledger.shares($0.unit, amount: $0.amount)) }
         }
-        let (me, present) = (tx.cluster.me, tx.cluster.presentNodes)
-        let reachable = limits.map { $0.shares.free(among: present) }
-        func firstShort(_ length: Int) -> Int? {
-            limits.indices.first { reachable[$0] < charge(length)[limits[$0].unit] }
+        let (me, present, now) = (tx.cluster.me, tx.cluster.presentNodes, tx.now)
+        func firstShort(_ length: Int, in amounts: [UInt64]) -> Int? {
+            limits.indices.first { amounts[$0] < charge(length)[limits[$0].unit] }
         }
-        /// Whether the call would fit if all running calls were refunded.
-        func mayFitLater(_ length: Int) throws(NodeError) -> Bool {
-            for (free, (allowance, unit, shares)) in zip(reachable, limits) {
+        func longest(in amounts: [UInt64]) -> Int {
+            LengthCap.longest(upTo: estimate.outputTokens) { firstShort($0, in: amounts) == nil }
+        }
+        // `left` includes the reservations of running calls.
+        var free = limits.map { $0.shares.free(at: me) }
+        var (left, sinceMs, shortest) = (free, UInt64(0), min(estimate.outputTokens, LengthCap.comfortable))
+        if case .waiting(let ms) = urgency {
+            (free, sinceMs, shortest) = (limits.map { $0.shares.free(among: present) }, ms, 0)
+            for (index, (allowance, unit, shares)) in limits.enumerated() {
                 let reserved = try Ledger.running(in: allowance.key, at: present, tx)[unit]
-                if min(free + reserved, shares.amount) < charge(length)[unit] { return false }
+                let settled = shares.spent - min(shares.spent, reserved)
+                left[index] = min(free[index] + reserved, shares.amount - min(shares.amount, settled))
             }
-            return true
         }
-
         var length = estimate.outputTokens
-        while estimate.needsCap, length > Self.shortestCap, firstShort(length) != nil {
-            if length <= Self.comfortableCap, try mayFitLater(length) { break }
-            length = max(Self.shortestCap, length / 2)
+        if estimate.needsCap {
+            length = max(shortest, LengthCap.length(maximum: length, left: longest(in: left), free: longest(in: free)))
         }
         let wanted = charge(length)
-        if let short = firstShort(length) {
+        if let short = firstShort(length, in: left) {
             let (allowance, unit, _) = limits[short]
-            guard try mayFitLater(length) else {
-                return .refused(try shortage(of: wanted[unit], unit, in: allowance, tx))
+            return .refused(try shortage(of: wanted[unit], unit, in: allowance, tx))
+        }
+        let requests = limits.map { SharesWanted($0, total: wanted[$0.unit], sinceMs: sinceMs) }
+        for (index, request) in requests.enumerated() {
+            free[index] -= min(
+                free[index], queue.amount(before: request.ticket(of: me), wanting: request.total, now: now))
+        }
+        if let short = firstShort(length, in: free) {
+            let allowance = limits[short].allowance
+            lastTickets = lastTickets.filter { now.milliseconds(since: $0.value) < Self.requestIntervalMs }
+            if lastTickets[allowance.key] == nil {
+                lastTickets[allowance.key] = now
+                announce(requests[short], &tx)
             }
             return .awaitingRefunds(
                 NodeError(
@@ -134,7 +164,7 @@ package struct Spending: Service {
         }
         let lacking = limits.filter { $0.shares.free(at: me) < wanted[$0.unit] }
         if let first = lacking.first {
-            requestShares(lacking.map { ($0.allowance, $0.unit, $0.shares, wanted[$0.unit]) }, &tx)
+            requestShares(lacking, for: wanted, sinceMs: sinceMs, &tx)
             return .awaitingPeers(
                 .unavailable(
                     "the nodes that hold the rest of the budget of \(first.allowance.scope) do not respond; retry, or use another node"
@@ -149,7 +179,26 @@ package struct Spending: Service {
         }
         for (ledger, total) in zip(ledgers, totals) where total != Charge() { running[ledger.key] = total }
         counters.reserved += 1
-        return .reserved(Reservation(ledgers: ledgers.map(\.key), charge: wanted), outputTokens: length)
+        for var request in requests where queue.contains(request.ticket(of: me)) {
+            request.total = 0
+            announce(request, &tx)
+        }
+        let reservation = Reservation(
+            allowances: allowances, charge: wanted, tokens: estimate.tokens(length: length), price: price)
+        return .reserved(reservation, outputTokens: length)
+    }
+
+    /// Adds output to the reservation of a running call. Returns nil if this node's share cannot pay for it.
+    package mutating func extend(_ reservation: Reservation, byTokens tokens: Int, _ tx: inout Transaction)
+        throws(NodeError) -> Reservation?
+    {
+        var (estimate, extended) = (GatewayFrame.Estimate(), reservation)
+        estimate.outputTokens = tokens
+        let verdict = try reserve(estimate, at: reservation.price, from: reservation.allowances, .immediate, &tx)
+        guard case .reserved(let added, _) = verdict else { return nil }
+        extended.charge = reservation.charge + added.charge
+        extended.tokens.completionTokens += tokens
+        return extended
     }
 
     /// The reason why the nodes that are present cannot provide an amount.
@@ -161,18 +210,20 @@ package struct Spending: Service {
         return remainder.shortage(of: wanted, unit, reserved: reserved, in: allowance.scope)
     }
 
-    /// Replaces a reservation with the call's real usage. Pass nil if that is unknown: the provider may then have billed
-    /// all that was reserved, so nothing is refunded.
+    /// Replaces a reservation with the call's usage, which may also be higher.
     package mutating func settle(
-        _ reservation: Reservation, used: TokenUsage?, at price: Price?, _ tx: inout Transaction
+        _ reservation: Reservation, used: TokenUsage, at price: Price?, _ tx: inout Transaction
     ) throws(NodeError) {
-        for key in reservation.ledgers {
+        for key in reservation.allowances.map(\.key) {
             let rest = (running[key] ?? Charge()) - reservation.charge
             running[key] = rest == Charge() ? nil : rest
         }
-        let charge = used.map { Charge($0, price) } ?? reservation.charge
-        for key in reservation.ledgers where tx.documents.exists(DocumentKind.ledger.name(key)) {
+        let exact = min(price?.microdollars(for: used) ?? 0, 1e18)
+        for key in reservation.allowances.map(\.key) where tx.documents.exists(DocumentKind.ledger.name(key)) {
             var ledger = try Ledger(key, tx)
+            let due = exact - (roundedUp[key] ?? 0)
+            let charge = Charge(tokens: UInt64(used.total), microdollars: UInt64(max(0, due.rounded(.up))))
+            roundedUp[key] = Double(charge.microdollars) - due
             for unit in Unit.allCases { ledger.spend(Int64(charge[unit]) - Int64(reservation.charge[unit]), unit) }
             try ledger.write(running: running[key] ?? Charge(), &tx)
         }
@@ -180,40 +231,69 @@ package struct Spending: Service {
 
     // MARK: - Moving shares
 
-    /// A frame that requests a part of a peer's share. The peer responds by writing to the ledger.
+    /// A frame that requests a part of a peer's share. The peer responds by writing to the ledger. With an `amount`
+    /// of 0, it only updates the peer's `ShareQueue`.
     private struct SharesWanted: JSONRecord {
         static let frame = Frame.FrameType(rawValue: 27)
 
         var ledger: Name = "", beganMs: UInt64 = 0, unit = Unit.tokens, amount: UInt64 = 0
+        /// All that the call needs, and when it began to wait.
+        var total: UInt64 = 0, sinceMs: UInt64 = 0
 
         static let fields: [JSONField<Self>] = [
             .required("ledger", \.ledger, .anyName), .required("began", \.beganMs, .count),
             .required("unit", \.unit, .choice), .required("amount", \.amount, .count),
+            .field("total", \.total, .count), .field("since", \.sinceMs, .count),
         ]
+
+        init() {}
+
+        init(_ limit: Limit, total: UInt64, sinceMs: UInt64) {
+            (ledger, beganMs, unit) = (limit.allowance.key, limit.allowance.beganMs, limit.unit)
+            (self.total, self.sinceMs) = (total, sinceMs)
+        }
+
+        func ticket(of node: ReplicaID) -> ShareQueue.Ticket {
+            ShareQueue.Ticket(ledger: ledger, unit: unit, node: node, sinceMs: sinceMs)
+        }
+    }
+
+    private mutating func announce(_ request: SharesWanted, _ tx: inout Transaction) {
+        let me = tx.cluster.me
+        queue.note(request.ticket(of: me), amount: request.total, now: tx.now)
+        for peer in tx.cluster.presentNodes.sorted() where peer != me {
+            _ = tx.cluster.send(SharesWanted.frame, to: peer) { $0 += request.encoded() }
+        }
     }
 
     /// Asks the peers with the largest shares, as many as it takes. If an earlier request had no effect, it asks all.
     private mutating func requestShares(
-        _ wants: [(allowance: Allowance, unit: Unit, shares: Shares, amount: UInt64)], _ tx: inout Transaction
+        _ limits: [Limit], for wanted: Charge, sinceMs: UInt64, _ tx: inout Transaction
     ) {
         let (me, now) = (tx.cluster.me, tx.now)
         let earlier = lastRequests.filter { now.milliseconds(since: $0.value) < 10 * Self.requestIntervalMs }
         lastRequests = earlier
-        for (allowance, unit, shares, amount) in wants {
+        for (allowance, unit, shares) in limits {
             let last = earlier[allowance.key]
             guard last.map({ now.milliseconds(since: $0) >= Self.requestIntervalMs }) ?? true else { continue }
             lastRequests[allowance.key] = now
-            let missing = amount - shares.free(at: me)
-            let request = SharesWanted(ledger: allowance.key, beganMs: allowance.beganMs, unit: unit, amount: missing)
+            var request = SharesWanted((allowance, unit, shares), total: wanted[unit], sinceMs: sinceMs)
+            announce(request, &tx)
+            request.amount = request.total - shares.free(at: me)
             var asked: Set = [me]
             for peer in tx.cluster.presentNodes.sorted(by: { (shares.free(at: $1), $0) < (shares.free(at: $0), $1) })
-            where peer != me && (last != nil || shares.free(among: asked) < amount) {
+            where peer != me && (last != nil || shares.free(among: asked) < request.total) {
                 if tx.cluster.send(SharesWanted.frame, to: peer, { $0 += request.encoded() }) { asked.insert(peer) }
             }
         }
     }
 
     private mutating func give(_ request: SharesWanted, to peer: ReplicaID, _ tx: inout Transaction) throws(NodeError) {
+        let ticket = request.ticket(of: peer)
+        queue.note(ticket, amount: request.total, now: tx.now)
+        guard request.amount > 0,
+            queue.amount(before: ticket, wanting: request.total, at: tx.cluster.me, now: tx.now) == 0
+        else { return }
         guard tx.cluster.allows(.coordinate), let (period, key) = request.ledger.splitAtSlash,
             let scope = BudgetScope(key: key)
         else { return }
@@ -273,7 +353,10 @@ package struct Spending: Service {
     /// Deletes a ledger that is no longer used, and inherits the stakes of nodes that were removed or released.
     private mutating func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let document = DocumentKind.ledger.name(key)
-        guard tx.documents.exists(document), let (period, budget) = key.splitAtSlash else { return .onChange }
+        guard tx.documents.exists(document), let (period, budget) = key.splitAtSlash else {
+            roundedUp[key] = nil
+            return .onChange
+        }
         var dueMs = Allowance.interval(of: period).map { $0.upperBound + Self.ledgerKeptMs }
         var isUnused = !tx.documents.exists(DocumentKind.budget.name(budget))
         if let id = period.text.dropping(prefix: "execution ") {

@@ -276,7 +276,7 @@ class Inputs:
         if names_agent and self.is_set("agent", False):
             headers["Hypha-Agent"] = quote(self.actor())
         body = content and self.value(content["schema"])
-        if is_model_route(operation) and method == "POST":
+        if (is_model_route(operation) or route == "/api/costs/estimate") and method == "POST":
             body = self.prompt(self.name())
             if "multipart/form-data" in operation["requestBody"]["content"]:
                 body = form(body)

@@ -19,8 +19,8 @@ export const budgetName = ({ scope, name, locked }) => (scope === "cluster" ? (l
 /** The budget's limits, each with its `amount`, the `spent` part if there is one, a `format` and a `unit`. */
 const limits = (budget) =>
   [
-    { amount: budget.usd, spent: budget.usd_spent, format: dollars, unit: "" },
-    { amount: budget.tokens, spent: budget.tokens_spent, format: compact, unit: " tokens" },
+    { amount: budget.usd, spent: budget.usd_spent, reserved: budget.usd_reserved, format: dollars, unit: "" },
+    { amount: budget.tokens, spent: budget.tokens_spent, reserved: budget.tokens_reserved, format: compact, unit: " tokens" },
   ].filter(({ amount }) => amount != null);
 
 const usedShare = (budget) => Math.max(...limits(budget).map(({ amount, spent = 0 }) => (amount ? spent / amount : 1)));
@@ -77,6 +77,7 @@ function budgetList(budgets, mayWrite) {
       h("p", {}, h("strong", {}, budgetName(budget)), " ", budget.locked && [badge("locked"), " "], state && badge(state)),
       meter(usedShare(budget), 1, state ? tone(state) : "good"),
       h("p.muted", {}, `${amounts.join(", ")} ${PERIODS.find(([name]) => name === budget.per)[1]}`),
+      limits(budget).filter(({ reserved }) => reserved).map(({ reserved, format, unit }) => h("p.muted", {}, `${format(reserved)}${unit} reserved by running calls`)),
       (budget.unavailable ?? []).map((share) => unavailableShare(share, mayWrite)),
       budget.locked ? h("p.muted", {}, "Only the cluster's operator can change it.") : mayWrite && h("div.actions", {}, [["Change", editBudget], ["Remove", removeBudget]].map(([verb, act]) =>
         h("button", { type: "button", "aria-label": `${verb} the budget: ${budgetName(budget)}`, onclick: () => act(budget) }, verb))));

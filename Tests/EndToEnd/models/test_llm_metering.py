@@ -1,0 +1,267 @@
+"""Length caps, the charge for calls without a reported usage, and estimates."""
+
+import base64
+import contextlib
+import http.client
+import json
+import random
+import string
+import threading
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import anthropic
+import pytest
+import requests
+from hypha_cluster import Client
+
+from support.cluster import poll
+from support.gateways import HELLO, anthropic_provider, events, post, put, spent
+from support.provider import chunk, completion
+
+CHAT = "/v1/chat/completions"
+
+
+def agent_with(node, ack: int = 1, **amounts) -> str:
+    put(node, f"/api/budgets/agent/{(agent := str(uuid.uuid4()))}?ack=mem:{ack}", **amounts)
+    return agent
+
+
+def budget(node, agent: str) -> dict:
+    return node.get(f"/api/budgets/agent/{agent}").json()
+
+
+def charged(node, agent: str) -> int:
+    """The tokens of an agent's calls once they have ended. The costs and the budget must agree."""
+    poll(lambda: not budget(node, agent).get("tokens_reserved"), 20, "no call is running")
+    costs, shown = spent(node, agent), budget(node, agent)
+    assert costs["tokens"] == shown["tokens_spent"]
+    assert "usd" not in shown or shown["usd_spent"] == pytest.approx(costs["cost"], abs=1.1e-6)
+    return costs["tokens"]
+
+
+def begin(node, agent: str, **body) -> http.client.HTTPConnection:
+    connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=30)
+    connection.request("POST", CHAT, json.dumps({"model": "m", "messages": HELLO} | body),
+                       {"Authorization": f"Bearer hypha:{agent}", "Content-Type": "application/json"})
+    return connection
+
+
+def burst(nodes, agent: str, count: int) -> list[int]:
+    with ThreadPoolExecutor(count) as pool:
+        return list(pool.map(lambda at: post(nodes[at % len(nodes)], key=f"hypha:{agent}").status_code, range(count)))
+
+
+def test_a_roomy_budget_or_limit_changes_no_request_and_delays_none(three, gateways, providers):
+    provider, together = providers(), threading.Barrier(9)
+    gateways(three, providers={"p": provider})
+    assert post(three[0], key="hypha:unlimited").ok
+    # One node's share pays for only three of the calls.
+    agent = agent_with(three[0], 3, tokens=1_300_000)
+    put(three[0], f"/api/model-limits/agent/{agent}?ack=mem:3", tokens_per_minute=1_300_000)
+    provider.default = lambda _: (together.wait(20), "ok")[1]
+    assert burst([three[0]], agent, 9) == burst(list(three), agent, 9) == [200] * 9
+    assert [request.body for request in provider.seen] == [provider.seen[0].body] * 19
+
+
+@pytest.mark.parametrize("path, body, is_capped", [
+    ("budgets", {"tokens": 140_000}, False), ("budgets", {"tokens": 270_000}, False), ("budgets", {"tokens": 20_000}, True),
+    ("model-limits", {"tokens_per_minute": 140_000}, False),
+])
+def test_calls_take_turns_instead_of_being_cut_by_each_other(three, gateways, providers, path, body, is_capped):
+    provider = providers(default=lambda _: time.sleep(0.03) or "ok")
+    gateways(three, providers={"p": provider})
+    put(three[0], f"/api/{path}/agent/{(agent := uuid.uuid4())}?ack=mem:3", **body)
+    assert burst(list(three), agent, 12) == [200] * 12
+    caps = [request.body.get("max_tokens") for request in provider.seen]
+    assert min(caps) > 17_000 if is_capped else caps == [None] * 12
+
+
+def test_a_cap_is_named_and_is_one_that_the_provider_accepts(one, gateways, providers):
+    def strict(request):
+        if (length := request.body.get("max_tokens", 0)) <= 16_384:
+            return "ok"
+        message = f"max_tokens is too large: {length}. This model supports at most 16384 completion tokens, whereas you provided {length}."
+        return 400, {"error": {"message": message, "param": "max_tokens"}}, {}
+
+    provider = providers(default=strict)
+    gateways([one], providers={"p": provider})
+    assert "Hypha-Max-Tokens" not in post(one, key=f"hypha:{agent_with(one, tokens=10**6)}").headers
+    for tokens, lowest in (10_000, 8_900), (100_000, 16_384):
+        for stream in False, True:
+            response = post(one, {"stream": stream}, key=f"hypha:{agent_with(one, tokens=tokens)}")
+            assert response.ok and lowest <= int(response.headers["Hypha-Max-Tokens"]) == provider.seen[-1].body["max_tokens"] < tokens
+    provider.plan = [[b": waiting\n\n", chunk({"content": "Hi"}, "stop"), "[DONE]"]]
+    provider.pause = 0.1
+    assert "Hypha-Max-Tokens" in post(one, {"stream": True}, key=f"hypha:{agent_with(one, tokens=10_000)}").headers
+
+
+def test_a_model_that_writes_more_than_was_assumed(one, gateways, providers):
+    def long(request):
+        for _ in range(40):
+            yield chunk({"content": "word " * 500})
+            if request.is_closed(0.02):
+                return
+        yield from (chunk({}, "stop"), "[DONE]")
+
+    provider = providers(default=long)
+    gateways([one], providers={"p": {"url": provider.url, "max_output_tokens": 1_000}}, models={"*": "p/*"})
+    poor, rich = agent_with(one, tokens=8_000), agent_with(one, tokens=10**6)
+    assert "cannot pay for more" in events(post(one, {"stream": True}, key=f"hypha:{poor}", stream=True))[-1]["error"]["message"]
+    assert charged(one, poor) >= 5_000
+    assert events(post(one, {"stream": True}, key=f"hypha:{rich}", stream=True))[-1] == "[DONE]" and charged(one, rich) >= 20_000
+
+    provider.default = lambda request: completion(output=request.body.get("max_tokens", 6_000))
+    agent = agent_with(one, tokens=10_000)
+    assert all(post(one, {"model": "other"}, key=f"hypha:{agent}").ok for _ in range(2)) and 9_000 < charged(one, agent) <= 10_000
+
+
+def test_a_stopped_stream_costs_its_output_and_a_margin(one, gateways, providers):
+    def stop(text: str, thinking: float = 0, **body) -> tuple[int, float]:
+        def respond(request):
+            time.sleep(thinking)
+            yield chunk({"content": text})
+            request.is_closed(30)
+
+        provider.plan, agent, began = [respond], agent_with(one, tokens=10**6, usd=50), time.monotonic()
+        with post(one, {"stream": True, "max_tokens": 32_000} | body, key=f"hypha:{agent}", stream=True):
+            shown = budget(one, agent)
+        tokens = charged(one, agent)
+        assert (shown["tokens_spent"], shown["usd_spent"]) == (0, 0) and shown["usd_reserved"] > 0
+        assert shown["tokens_reserved"] + shown["tokens_left"] == 10**6
+        return tokens, time.monotonic() - began
+
+    provider = providers()
+    gateways([one], providers={"p": provider}, models={"m": "p/stopped"})
+    put(one, "/api/prices/stopped", input=5, output=25)
+    tokens, seconds = stop("Hi")
+    assert 256 < tokens < 320 + 300 * seconds
+    assert stop("1," * 2_000)[0] > 4_000 and stop("1," * 500, n=8)[0] > 8_000
+    assert stop("Hi", thinking=1.25)[0] > 256 + 300
+    assert stop("Hi", messages=[{"role": "user", "content": "1," * 2_000}])[0] > 4_000
+    assert stop("Hi", max_tokens=10)[0] < 60
+
+
+def test_a_call_that_cannot_be_stopped_is_charged_its_real_usage(one, gateways, providers):
+    provider, has_left = providers(), threading.Event()
+    gateways([one], providers={"p": provider})
+
+    def abandon(step) -> str:
+        provider.plan, agent = [step], agent_with(one, tokens=10**6)
+        with contextlib.closing(begin(one, agent)):
+            poll(lambda: not provider.plan, 10, "the provider works")
+        poll(lambda: one.metric("hypha_model_calls_open") == 0, 10, "the client has left")
+        return agent
+
+    agent = abandon(lambda _: has_left.wait(30) and completion(output=9_000))
+    has_left.set()
+    assert charged(one, agent) == 9_010
+    put(one, f"/api/budgets/agent/{(agent := abandon('hang'))}", tokens=0)
+    assert charged(one, agent) > 128_000
+
+
+def test_costs_and_budgets_agree_however_a_call_ends(one, gateways, providers):
+    provider = providers()
+    gateway = gateways([one], providers={"p": provider}, models={"m": "p/ending"})
+    put(one, "/api/prices/ending", input=0.15, output=0.6, cache_write_input=0.2)
+    for plan, stream, lowest, highest in [
+        ([500, "ok"], False, 15, 15), ([504, "ok"], False, 5_015, 5_100), ([completion() | {"usage": None}], False, 10, 60),
+        (["break"], True, 256, 5_100), ([[chunk({"content": "Hi"}, "stop"), "[DONE]"]], True, 10, 60),
+    ]:
+        provider.plan, agent = list(plan), agent_with(one, tokens=10**6, usd=1)
+        with contextlib.suppress(requests.exceptions.ChunkedEncodingError):
+            post(one, {"max_tokens": 5_000, "stream": stream}, key=f"hypha:{agent}")
+        assert lowest <= charged(one, agent) <= highest, plan
+    agent = agent_with(one, tokens=10**6, usd=1)
+    assert burst([one], agent, 10) == [200] * 10 and charged(one, agent) == 150, "rounding does not add up"
+    provider.plan = ["hang"]
+    with contextlib.closing(begin(one, agent, max_tokens=5_000)):
+        poll(lambda: not provider.plan, 10, "the provider works")
+        gateway.stop()
+        assert charged(one, agent) > 5_150
+
+
+def test_the_reservations_of_a_killed_node_enter_the_costs_once(world, gateways, providers):
+    a, b, c = nodes = world.launch("a b c")
+    provider = providers(default="hang")
+    gateways(nodes, providers={"p": provider})
+    put(a, "/api/prices/big", input=1, output=2, cache_write_input=3)
+    for count, victim in enumerate([b, c], 1):
+        agent = agent_with(a, 3, tokens=10**6, usd=1)
+        poll(lambda: victim.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
+        with contextlib.closing(begin(victim, agent, max_tokens=5_000)):
+            reserved = poll(lambda: len(provider.seen) == count and budget(a, agent).get("tokens_reserved"), 10, "the call runs")
+            victim.kill()
+        if victim is b:
+            b.start()
+        else:
+            poll(lambda: a.reachable() == 2, 20, "the node is found dead")
+            assert a.request("DELETE", f"/api/cluster/members/{c.name}").ok
+        assert charged(a, agent) == charged(b, agent) == reserved
+
+
+def said(*parts, key: str = "messages") -> dict:
+    return {key: [{"role": "user", "content": list(parts)}]}
+
+
+def test_only_real_media_is_exempt_from_the_reservation(one, gateways, providers):
+    provider = providers(default=completion())
+    gateways([one], providers={"p": {"url": provider.url, "dialects": ["chat", "responses", "messages"]}})
+    text, rng = "a long document " * 11_000, random.Random(1)
+    encoded = base64.b64encode(text.encode()).decode()
+    url = "data:image/png;base64," + encoded
+    image = {"type": "image_url", "image_url": {"url": url}}
+    source = {"type": "base64", "media_type": "image/png", "data": encoded}
+
+    def status(path: str, body: dict) -> int:
+        return post(one, body, path, f"hypha:{agent_with(one, tokens=30_000)}").status_code
+
+    hidden = [{"url": url}, image, said(image), source, {"file_id": text}, {"file_data": text}, {"format": 1, "data": text}, {text: 1},
+              [10**300] * 400, [None] * 40_000, [[]] * 40_000, "".join(rng.choices(string.ascii_lowercase, k=55_000)),
+              "".join(chr(rng.randrange(0x10000, 0x1F000)) for _ in range(9_000))]
+    refused = [(CHAT, {"tools": [{"type": "function", "function": {"name": "f", "parameters": {"default": it}}}]}) for it in hidden] + [
+        (CHAT, said({"type": "text", "text": "", "image_url": {"url": url}})),
+        (CHAT, said({"type": "image_url", "image_url": {"url": "data:image/png;base64," + text}})),
+        (CHAT, said({"type": "file", "file": {"file_data": "data:text/plain;base64," + encoded}})),
+        ("/v1/responses", said({"type": "input_file", "filename": "a.txt", "file_data": encoded}, key="input")),
+        ("/v1/messages", said({"type": "document", "source": source | {"media_type": "text/plain"}})),
+        ("/v1/messages", said({"type": "tool_use", "id": "t", "name": "f", "input": {"type": "image", "source": source}})),
+        ("/v1/messages", said(image)),
+    ]
+    assert [status(*call) for call in refused] == [429] * len(refused) and not provider.seen
+    accepted = [
+        (CHAT, said(image)), (CHAT, said({"type": "input_audio", "input_audio": {"format": "wav", "data": encoded}})),
+        (CHAT, said({"type": "text", "text": "The quick brown fox jumps over the lazy dog. " * 1_300})),
+        ("/v1/messages", said({"type": "tool_result", "tool_use_id": "t", "content": [{"type": "image", "source": source}]})),
+        ("/v1/messages", said({"type": "document", "source": source | {"media_type": "application/pdf", "data": "JVBERi0x" + encoded}})),
+        ("/v1/responses", {"input": [{"type": "function_call_output", "call_id": "c", "output": [{"type": "input_image", "image_url": url}]}]}),
+        ("/v1/embeddings", {"input": [[100_000] * 25_000]}),
+    ]
+    assert [status(*call) for call in accepted] == [200] * len(accepted)
+
+
+def test_tokens_can_be_counted_for_any_provider(one, gateways, providers):
+    plain, local, exact = providers(), providers(default=(404, b"404 page not found", {})), providers(default={"input_tokens": 3})
+    gateways([one], providers={"a": plain, "b": {"kind": "ollama", "url": local.url, "discover": False}, "c": anthropic_provider(exact)},
+             models={name: f"{name}/big" for name in "abc"})
+    with anthropic.Anthropic(base_url=one.url, api_key=f"hypha:{agent_with(one, tokens=0)}", max_retries=0) as sdk:
+        found = [sdk.messages.with_raw_response.count_tokens(model=name, messages=[{"role": "user", "content": "hello there " * 500}])
+                 for name in "abc"]
+        assert [response.parse().input_tokens for response in found] == pytest.approx([1_000, 1_000, 3], rel=0.1)
+    assert [response.headers.get("Hypha-Estimated") for response in found] == ["true", "true", None] and not plain.seen
+
+
+def test_an_estimate_is_the_reservation_and_reaches_no_provider(one, gateways, providers):
+    provider = providers(default="hang")
+    gateways([one], providers={"p": {"url": provider.url, "concurrency": 1}}, models={"m": "p/estimated", "free": "p/unpriced"})
+    put(one, "/api/prices/estimated", input=2, output=10)
+    agent = agent_with(one, usd=1)
+    with contextlib.closing(begin(one, agent, max_tokens=100, n=2)), Client(one.url) as client:
+        poll(lambda: provider.seen, 10, "the provider is full")
+        found = client.estimate_cost("m", HELLO, max_tokens=100, n=2)
+        assert (found.route, found.max_completion_tokens) == ("p/estimated", 200) and 2 <= found.prompt_tokens < found.max_prompt_tokens
+        assert (found.prompt_cost, found.max_cost) == pytest.approx((found.prompt_tokens * 2e-6, budget(one, agent)["usd_reserved"]))
+    found = one.post("/api/costs/estimate?dialect=responses", {"model": "free", "input": "Hi"}).json()
+    assert (found["max_completion_tokens"], found["max_cost"], len(provider.seen)) == (128_000, None, 1)
+    assert one.post("/api/costs/estimate", {"model": "unknown"}).json()["field"] == "model"
