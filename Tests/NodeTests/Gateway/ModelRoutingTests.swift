@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import HyphaClient
 import JSON
 import ModelAPI
 import Testing
