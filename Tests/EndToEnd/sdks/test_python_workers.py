@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from hypha_cluster import AsyncTask, Client, NonRetryableError, Task, _cache, agent, approve, call, errors, receive, restart, sleep, step, wait_for, workflow
@@ -182,6 +183,23 @@ def test_a_posted_task_receives_messages_across_restarts(hypha_node):
     for number in 2, 2, 3, 0:
         hypha_node.client.send_task_message(task.id, number, message_id=str(number))
     assert hypha_node.client.wait_for_task(task.id, timeout=30).result == 6
+
+
+def test_a_strict_task_shortens_its_lease_at_once(hypha_node, monkeypatch):
+    for name in ("_HEARTBEAT_INTERVAL", "_FIRST_HEARTBEAT_DELAY"):
+        monkeypatch.setattr(f"hypha_cluster._attempt.{name}", 3600)
+    client, may_end = hypha_node.client, threading.Event()
+
+    def has_short_lease():
+        end = client.request("GET", "/api/tasks/t")["lease_expires_at"]
+        return end and datetime.fromisoformat(end) < datetime.now(UTC) + timedelta(minutes=1)
+
+    hypha_node.serve(agent(name="slow")(lambda _: may_end.wait(60)))
+    client.request("POST", "/api/tasks", {"id": "t", "created_by": "ann", "description": "wait", "assigned_to": ["slow"], "strict": True, "lease_ms": 3_600_000})
+    try:
+        eventually(has_short_lease, "the lease is that of a heartbeat")
+    finally:
+        may_end.set()
 
 
 def test_retry_fork_and_resume_do_not_pay_again(hypha_node):

@@ -25,6 +25,8 @@ MAX_UNSENT_OUTPUT_BYTES = 16 << 20
 #: A node accepts log messages of up to 64 KiB.
 _BATCH_BYTES = 60 << 10
 _HEARTBEAT_INTERVAL = 3.0
+#: In seconds. A shorter task needs no heartbeat.
+_FIRST_HEARTBEAT_DELAY = 1.0
 #: A disconnected worker keeps its tasks for this long, whatever their leases. In seconds.
 _RECONNECTION_TIME = 10.0
 _CONFLICT_PAUSES = (0.05, 0.1, 0.2, 0.4, 0.8)
@@ -205,8 +207,9 @@ class Attempt:
             self.session.post({"type": "heartbeat", "task": self.id, "token": self.token, "waiting": is_waiting})
 
     async def keep_lease(self, on_end: Callable[[], None]) -> None:
-        """Sends heartbeats until it is cancelled. A task that takes less than a second needs none."""
-        pause = min(self._heartbeat_pause(), 1)
+        """Sends heartbeats until it is cancelled."""
+        # A strict task that is cut off moves only when its lease ends, which the first heartbeat shortens.
+        pause = 0.0 if self.is_strict else min(self._heartbeat_pause(), _FIRST_HEARTBEAT_DELAY)
         while True:
             await asyncio.sleep(pause)
             sent_at = time.time()
