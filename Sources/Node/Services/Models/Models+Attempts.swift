@@ -96,10 +96,8 @@ extension Models {
     }
 
     private func limitKeys(of call: ModelCall, _ route: ModelRoute, _ tx: borrowing Transaction) -> [Name] {
-        let scopes = [
-            LimitScope(.cluster, ""), LimitScope(.model, call.model),
-            LimitScope(.model, route.model), LimitScope(.provider, route.provider),
-        ]
+        let models = ([call.model] + route.model.modelSpellings).map { LimitScope(.model, $0) }
+        let scopes = [LimitScope(.cluster, ""), LimitScope(.provider, route.provider)] + models
         return call.endpoint == .countTokens
             ? [] : Limits.applying(to: scopes + call.payers.names.map { LimitScope(.agent, $0) }, tx)
     }

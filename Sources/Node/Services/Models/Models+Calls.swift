@@ -94,9 +94,10 @@ extension Models {
         where !call.excluded.contains(candidate.target) {
             let route = candidate.target.route
             do throws(NodeError) {
-                try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, route.model) }
+                let names = route.model.modelSpellings
+                for name in names { try tx.acting(as: call.caller) { try $0.checkIsNotDenied(.use, .model, name) } }
                 for grant in call.worker?.modelDenials ?? []
-                where [call.model, route.model].contains(where: { grant.pattern.matches($0.canonical.span.bytes) }) {
+                where ([call.model] + names).contains(where: { grant.pattern.matches($0.canonical.span.bytes) }) {
                     throw .forbidden("the caller who started this work has the grant `\(grant)`, which forbids this")
                 }
             } catch {

@@ -31,11 +31,10 @@ package struct Price: JSONRecord {
     package static func of(_ model: Name, at provider: Name? = nil, _ tx: borrowing Transaction) throws(NodeError)
         -> Price?
     {
-        var document = SettingDocument(.price, model, tx)
-        if let provider {
-            let specific = SettingDocument(.price, "\(provider)/\(model)", tx)
-            if specific.isLocked || !document.isLocked && specific.exists(tx) { document = specific }
-        }
+        let names = model.modelSpellings
+        let specific: [Name] = provider.map { provider in names.map { "\(provider)/\($0)" } } ?? []
+        let documents = (specific + names).map { SettingDocument(.price, $0, tx) }.filter { $0.exists(tx) }
+        guard let document = documents.first(where: \.isLocked) ?? documents.first else { return nil }
         var price = try stored.value(of: document.key, tx)
         price?.isLocked = document.isLocked
         return price
@@ -55,5 +54,13 @@ package struct Price: JSONRecord {
         let prompt = Double(usage.promptTokens - cached - written) * input
         let cache = Double(cached) * (cachedInput ?? input) + Double(written) * (cacheWriteInput ?? input)
         return prompt + cache + Double(usage.completionTokens) * (output ?? input)
+    }
+}
+
+extension Name {
+    /// The names under which prices, limits and denials apply to this model. Ollama lists `llama3.2` as `llama3.2:latest`.
+    package var modelSpellings: [Name] {
+        let tag = ":latest"
+        return text.hasSuffix(tag) ? [self, Name(String(text.dropLast(tag.count)))] : [self]
     }
 }
