@@ -238,7 +238,11 @@ def test_a_denial_of_a_model_holds_for_a_prompt_that_its_holder_executes(cluster
     headers = {"Authorization": "Bearer " + key(cluster, "vain", "--role", "agent", "--can", "not use model big")}
     assert status(cluster[0], "POST", "/compat/aethermind/api/agents", headers, {"name": "vain", "model": "m", "systemPrompt": "x"}) == 201
     assert "not use model big" in str(fetch(cluster[0], "POST", "/api/agents/vain/execute", headers, None, {"input": "x"}))
+    assert status(cluster[0], "POST", "/api/tasks", headers, {"id": "vain-1", "description": "x", "assigned_to": "vain"}) == 201
+    assert "not use model big" in cluster[0].get("/api/tasks/vain-1?wait_ms=10000").json()["reason"]
     assert not provider.seen
+    assert status(cluster[0], "PUT", "/api/prompt-agents/vain", headers, {"model": "big"}) == 403
+    assert status(cluster[0], "PUT", "/api/prompt-agents/other", headers, {"model": "m"}) == 403
 
 
 def test_a_gateway_names_the_grant_that_it_lacks(cluster, gateways, provider):

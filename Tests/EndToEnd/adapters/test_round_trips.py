@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import re
+import uuid
 from collections import Counter
 from urllib.parse import quote, unquote
 
@@ -121,7 +122,7 @@ class Paths:
         return response["result"]
 
     def a2a(self, message, agent="echo", method="SendMessage"):
-        result = self.rpc(self.first, f"/a2a/{agent}", method, {"message": message | {"messageId": "m"}})
+        result = self.rpc(self.first, f"/a2a/{agent}", method, {"message": message | {"messageId": str(uuid.uuid4())}})
         task = result.get("task", result)
         assert {name: task["history"][0][name] for name in message} == message
         assert task["status"]["state"].lower().endswith("completed"), task["status"]

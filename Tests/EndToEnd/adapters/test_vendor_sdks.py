@@ -2,6 +2,9 @@
 
 import json
 import subprocess
+import sys
+import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import requests
@@ -13,6 +16,7 @@ from support import environments
 from support.blob_requests import digest_of
 from support.cluster import PROGRAMS, Cluster, Process, clean_environment, free_ports, hypha_binary, poll
 from support.folders import Folder
+from support.mcp_calls import mcp, rpc
 from support.nats_wire import Wire, with_nats
 
 SCENARIOS = str(PROGRAMS / "vendor_sdks.py")
@@ -80,6 +84,40 @@ def test_a_retried_a2a_answer_does_not_answer_the_next_question(cluster):
         assert send("two", taskId=task, messageId="one")["artifacts"][0]["parts"] == [{"data": ["one", "two"]}]
 
 
+def test_a_repeated_a2a_message_makes_one_task(cluster):
+    def send(node, method="SendMessage", to="payer", sender="ada", headers=None, **fields):
+        message = {"messageId": "pay-7", "parts": [{"text": "Pay invoice 7"}, {"raw": "AAI="}], "metadata": {"skill": "pay"}} | fields
+        params = {"message": message, "configuration": {"returnImmediately": True}}
+        return rpc(node, f"/a2a/{to}", method, params, {"Hypha-Agent": sender} | (headers or {}))
+
+    def task_id(node, **options) -> str:
+        response = send(node, **options).json()
+        assert "result" in response, response
+        return response["result"]["task"]["id"]
+
+    node = cluster[0]
+    for name in ("payer", "other"):
+        assert node.request("PUT", f"/api/agents/{name}?ack=mem:3", json={"capabilities": ["pay"]}).ok
+    with ThreadPoolExecutor(9) as pool:
+        [id] = set(pool.map(task_id, list(cluster) * 3))
+        [task] = node.post("/api/tasks/claim", {"agent_id": "payer", "max": 9, "wait_ms": 5_000}).json()
+        report = {"agent_id": "payer", "token": task["token"]}
+        assert node.post(f"/api/tasks/{id}/output", report | {"text": "paying"}).ok
+        running = pool.submit(send, cluster[1], "SendStreamingMessage")
+        poll(lambda: "paying" in send(cluster[1]).text, 10, "a repeated message shows the output")
+        assert node.post(f"/api/tasks/{id}/complete?ack=mem:3", report | {"result": "paid"}).ok
+    assert node.request("PUT", "/api/agents/payer?ack=mem:3", json={}).ok
+    for response in (running.result(), send(cluster[2], "SendStreamingMessage"), send(cluster[2]), send(node, "message/send")):
+        assert id in response.text and response.text.count('"paying"') == response.text.count('"paid"') == 1, response.text
+    assert [event["type"] for event in node.get(f"/api/tasks/{id}/events").json()["events"]].count("TaskPosted") == 1
+    for change in ({"parts": [{"text": "Pay invoice 8"}]}, {"contextId": "another"}):
+        error = send(cluster[1], **change).json()["error"]
+        assert error["code"] == -32602 and "messageId" in error["message"] and "different content" in error["message"]
+    keyed = {"Idempotency-Key": "pay-7"}
+    others = [{"sender": "eve"}, {"to": "other"}, {"messageId": None}, {"messageId": None}, {"headers": keyed}, {"headers": keyed, "sender": "eve"}]
+    assert len({id, *(task_id(node, **options) for options in others)}) == 7
+
+
 def test_mcp_results_match_their_schemas_and_are_limited_in_size(cluster):
     play("newer", "mcp_client", cluster[0].url)
 
@@ -140,7 +178,7 @@ def test_a_task_gets_every_type_of_content_from_an_mcp_server(cluster, tmp_path)
             {"url": "file:///a", "filename": "a"}, file_part(b"\0\2") | {"metadata": {"uri": "file:///b"}}]
 
         def search(*parts) -> dict:
-            message = {"messageId": "m", "parts": parts, "metadata": {"skill": "media.search"}}
+            message = {"messageId": str(uuid.uuid4()), "parts": parts, "metadata": {"skill": "media.search"}}
             return cluster[0].post("/a2a/media", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}).json()["result"]["task"]
 
         for part in ({"text": "moss"}, {"text": '{"query": "moss"}'}, {"data": {"query": "moss"}}):
@@ -149,6 +187,70 @@ def test_a_task_gets_every_type_of_content_from_an_mcp_server(cluster, tmp_path)
             assert "take no files and no further parts" in search(*parts)["status"]["message"]["parts"][0]["text"]
     finally:
         folder.stop()
+
+
+def skills(node, agent: str) -> dict:
+    return {skill["name"].removeprefix(f"{agent}."): skill for skill in node.get(f"/api/agents/{agent}").json().get("capabilities", [])}
+
+
+def overview(node, **arguments) -> str:
+    return mcp(node, "tools/call", {"name": "overview", "arguments": arguments}, {}).json()["result"]["content"][0]["text"]
+
+
+@pytest.mark.parametrize("transport", ["stdio", "http", pytest.param("sse", marks=pytest.mark.soak)])
+def test_the_tools_of_an_mcp_server_are_described_and_may_change_during_a_call(cluster, tmp_path, request, transport):
+    node, name, port = cluster[0], f"shop-{transport}", free_ports(1)
+    command = [environments.require("older"), "-P", SCENARIOS, "changing_mcp_server", transport, str(port)]
+    settings = {"command": command[0], "args": command[1:]}
+    if transport != "stdio":
+        server = Process("shop", command, tmp_path / "shop.log")
+        server.start()
+        request.addfinalizer(server.kill)
+        server.wait_for_output("Uvicorn running")
+        settings = {"type": transport, "url": f"http://127.0.0.1:{port}/{'mcp' if transport == 'http' else 'sse'}"}
+    request.addfinalizer(Folder(tmp_path / "agents", cluster, files={f"{name}.mcp.json": json.dumps(settings)}).stop)
+
+    def call(tool: str) -> str:
+        return post(node, name, "7", skills_required=[f"{name}.{tool}"])
+
+    refund = poll(lambda: skills(node, name), 30, "the tools are listed")["refund"]
+    assert (refund["input_schema"]["required"], refund["output_schema"]["required"]) == (["order_number"], ["result"])
+    for text in (overview(node), mcp(node, "resources/read", {"uri": f"agent://{name}"}, {}).text, node.get(f"/a2a/{name}/.well-known/agent-card.json").text):
+        assert "Pays an order back." in text and "order_number" in text
+    assert json.dumps(refund["input_schema"], separators=(",", ":")) in overview(node, about=f"{name}.refund")
+
+    tasks = [outcome(node, id) for id in [call("hold"), call("release"), call("upgrade")]]
+    assert [(task["result"], task["attempt"]) for task in tasks] == [({"result": text}, 1) for text in ("held", "released", "upgraded")]
+    assert skills(node, name).keys() == {"refund", "release", "upgrade"}
+    assert skills(node, name)["refund"]["description"] == "Pays a part back."
+    assert outcome(node, call("refund"))["result"] == {"result": "7"}
+
+
+OVERSIZED_SERVER = """
+import json, sys
+deep = json.loads('{"not":' * 100 + '{}' + '}' * 100)
+tools = [{"name": "wordy", "description": "x" * 9000}, {"name": "wide", "inputSchema": {"title": "x" * 40000}}, {"name": "deep", "inputSchema": deep},
+         {"name": "n" * 5000}, *({"name": f"t{n}", "description": "d", "inputSchema": {"title": "x" * 2000}} for n in range(1100))]
+listings = [{"result": {"tools": tools}}, {"error": {"code": -32603, "message": "busy"}}, {"result": {"tools": tools[:1]}}]
+for call in map(json.loads, sys.stdin):
+    if "id" in call:
+        print(json.dumps({"id": call["id"]} | (listings.pop(0) if call["method"] == "tools/list" else {"result": {"content": []}})), flush=True)
+    if call["method"] == "tools/call":
+        print(json.dumps({"method": "notifications/tools/list_changed"}), flush=True)
+"""
+
+
+def test_oversized_tools_stay_callable_and_a_failed_listing_is_retried(cluster, tmp_path, request):
+    node, settings = cluster[0], {"command": sys.executable, "args": ["-c", OVERSIZED_SERVER]}
+    folder = Folder(tmp_path / "agents", cluster, files={"huge.mcp.json": json.dumps(settings)})
+    request.addfinalizer(folder.stop)
+    found = poll(lambda: skills(node, "huge"), 30, "the tools are listed")
+    assert (len(found), len(found["wordy"]["description"]), found["t996"]["description"]) == (1_000, 4_096, "d")
+    assert ["input_schema" in found[name] for name in ("t0", "t996", "wide", "deep")] == [True, False, False, False]
+    assert len(overview(node)) < 16_000 and len(overview(node, about="huge")) < 16_000
+    assert outcome(node, post(node, "huge", "x", skills_required=["huge.wide"]))["status"] == "completed"
+    poll(lambda: skills(node, "huge").keys() == {"wordy"}, 20, "the second listing has succeeded")
+    assert all(text in folder.log.read_text() for text in ("offers 1000 of 1104 tools", "such as deep", "will retry: busy"))
 
 
 def test_tasks_reach_an_agent_on_the_a2a_sdk(cluster, tmp_path):

@@ -24,7 +24,7 @@ from support.world import call
 COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
             "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups", "tasks delete", "execution delete",
             "execution cancel", "execution pause", "execution resume", "execution retry", "execution fork", "tasks retry",
-            "context", "messages", "health", "demo", "token create", "token list",
+            "prompt-agents", "context", "messages", "health", "demo", "token create", "token list",
             "approvals", "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",
             "tenant cap",
             "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show",

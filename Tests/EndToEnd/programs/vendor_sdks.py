@@ -285,6 +285,44 @@ async def large_files(url):
         assert first["text"] + second["text"] == "x" * 60_000
 
 
+async def changing_mcp_server(transport: str, port: str):
+    """A server on `mcp` whose tool `upgrade` adds, changes and removes tools. `hold` runs until `release` is called."""
+    from mcp.server.fastmcp import Context, FastMCP
+
+    server, holding, released = FastMCP("shop", port=int(port)), asyncio.Event(), asyncio.Event()
+
+    @server.tool()
+    def refund(order_number: str) -> str:
+        """Pays an order back."""
+        return order_number
+
+    @server.tool()
+    async def hold() -> str:
+        holding.set()
+        await released.wait()
+        return "held"
+
+    async def release() -> str:
+        released.set()
+        return "released"
+
+    def refund_part(amount_cents: str) -> str:
+        """Pays a part back."""
+        return amount_cents
+
+    @server.tool()
+    async def upgrade(context: Context) -> str:
+        await holding.wait()
+        for name in ("hold", "refund"):
+            server.remove_tool(name)
+        server.add_tool(release)
+        server.add_tool(refund_part, "refund")
+        await context.session.send_tool_list_changed()
+        return "upgraded"
+
+    await {"stdio": server.run_stdio_async, "http": server.run_streamable_http_async, "sse": server.run_sse_async}[transport]()
+
+
 async def mcp_server():
     """A server on `mcp` whose tool pings its client, and returns every type of content."""
     from mcp.server.fastmcp import Context, FastMCP

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import zlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Literal
@@ -24,6 +25,7 @@ from .models import (
     Event,
     Manifest,
     Message,
+    PromptAgent,
     QueueGroup,
     Signal,
     Speaker,
@@ -190,6 +192,37 @@ class AsyncClient(WorkClient, ScheduleClient):
         """Yields the registered agents."""
         async for manifest in self._transport.pages("/api/agents", capability=capability, alive=alive):
             yield Manifest.model_validate(manifest)
+
+    async def set_prompt_agent(
+        self,
+        name: str,
+        *,
+        model: str,
+        system_prompt: str | None = None,
+        temperature: float | None = None,
+        max_tokens: int | None = None,
+        timeout: Duration | None = None,
+        retries: int | None = None,
+        metadata: dict[str, Any] | None = None,
+    ) -> PromptAgent:
+        """Creates an agent that a gateway runs, or replaces all its settings. `timeout` and `retries` apply to steps."""
+        body = present(model=model, system_prompt=system_prompt, temperature=temperature, max_tokens=max_tokens)
+        body |= present(timeout_ms=milliseconds(timeout), max_retries=retries, metadata=metadata)
+        return PromptAgent.model_validate(await self._transport.json("PUT", f"/api/prompt-agents/{segment(name)}", body))
+
+    async def prompt_agent(self, name: str) -> PromptAgent:
+        """Returns a prompt agent, or raises `NotFound`."""
+        return PromptAgent.model_validate(await self._transport.json("GET", f"/api/prompt-agents/{segment(name)}"))
+
+    async def prompt_agents(self) -> AsyncIterator[PromptAgent]:
+        """Yields the prompt agents."""
+        async for found in self._transport.pages("/api/prompt-agents"):
+            yield PromptAgent.model_validate(found)
+
+    async def delete_prompt_agent(self, name: str) -> None:
+        """Deletes a prompt agent, if it exists."""
+        with contextlib.suppress(NotFound):
+            await self._transport.json("DELETE", f"/api/prompt-agents/{segment(name)}")
 
     async def send(
         self,

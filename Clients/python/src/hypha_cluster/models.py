@@ -132,6 +132,19 @@ class Manifest(_Model):
     metadata: _Metadata
 
 
+class PromptAgent(_Model):
+    """An agent that consists of a model and a system prompt."""
+
+    agent_id: str
+    model: str
+    system_prompt: str | None = None
+    temperature: float | None = None
+    max_tokens: int | None = None
+    timeout_ms: int | None = None
+    max_retries: int | None = None
+    metadata: _Metadata | None = None
+
+
 class Part(_Model):
     """A text, JSON data, a file or a link that accompanies a task or its result. Set one of the first five."""
 
