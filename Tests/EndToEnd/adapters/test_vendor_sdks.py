@@ -86,8 +86,8 @@ def test_a_retried_a2a_answer_does_not_answer_the_next_question(cluster):
 
 def test_a_repeated_a2a_message_makes_one_task(cluster):
     def send(node, method="SendMessage", to="payer", sender="ada", headers=None, **fields):
-        message = {"messageId": "pay-7", "parts": [{"text": "Pay invoice 7"}, {"raw": "AAI="}], "metadata": {"skill": "pay"}} | fields
-        params = {"message": message, "configuration": {"returnImmediately": True}}
+        message = {"messageId": "pay-7", "parts": [{"text": "Pay invoice 7"}, {"raw": "AAI="}], "metadata": {"skill": "pay", "x": 1}} | fields
+        params = {"message": message, "configuration": {"returnImmediately": True}, "metadata": {"trace": str(uuid.uuid4())}}
         return rpc(node, f"/a2a/{to}", method, params, {"Hypha-Agent": sender} | (headers or {}))
 
     def task_id(node, **options) -> str:
@@ -110,12 +110,12 @@ def test_a_repeated_a2a_message_makes_one_task(cluster):
     for response in (running.result(), send(cluster[2], "SendStreamingMessage"), send(cluster[2]), send(node, "message/send")):
         assert id in response.text and response.text.count('"paying"') == response.text.count('"paid"') == 1, response.text
     assert [event["type"] for event in node.get(f"/api/tasks/{id}/events").json()["events"]].count("TaskPosted") == 1
-    for change in ({"parts": [{"text": "Pay invoice 8"}]}, {"contextId": "another"}):
-        error = send(cluster[1], **change).json()["error"]
-        assert error["code"] == -32602 and "messageId" in error["message"] and "different content" in error["message"]
+    assert task_id(cluster[1], metadata={"x": 1, "skill": "pay"}) == id
     keyed = {"Idempotency-Key": "pay-7"}
-    others = [{"sender": "eve"}, {"to": "other"}, {"messageId": None}, {"messageId": None}, {"headers": keyed}, {"headers": keyed, "sender": "eve"}]
-    assert len({id, *(task_id(node, **options) for options in others)}) == 7
+    others = [{"sender": "eve"}, {"to": "other"}, {"messageId": None}, {"messageId": None}, {"headers": keyed}, {"headers": keyed, "sender": "eve"},
+              {"parts": [{"text": "Pay invoice 8"}]}, {"contextId": "another"}]
+    assert len({id, *(task_id(node, **options) for options in others)}) == 9
+    assert "Idempotency-Key: already used" in send(node, headers=keyed, parts=[{"text": "x"}]).json()["error"]["message"]
 
 
 def test_mcp_results_match_their_schemas_and_are_limited_in_size(cluster):
@@ -178,7 +178,7 @@ def test_a_task_gets_every_type_of_content_from_an_mcp_server(cluster, tmp_path)
             {"url": "file:///a", "filename": "a"}, file_part(b"\0\2") | {"metadata": {"uri": "file:///b"}}]
 
         def search(*parts) -> dict:
-            message = {"messageId": str(uuid.uuid4()), "parts": parts, "metadata": {"skill": "media.search"}}
+            message = {"messageId": "m", "parts": parts, "metadata": {"skill": "media.search"}}
             return cluster[0].post("/a2a/media", {"jsonrpc": "2.0", "id": 1, "method": "SendMessage", "params": {"message": message}}).json()["result"]["task"]
 
         for part in ({"text": "moss"}, {"text": '{"query": "moss"}'}, {"data": {"query": "moss"}}):

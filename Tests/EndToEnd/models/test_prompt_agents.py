@@ -69,6 +69,8 @@ def test_it_owns_its_attempts_events_logs_metrics_and_costs(three, provider):
     assert outcome(node, "posted")["result"] == "You said: posted"
     provider.plan = [400]
     assert node.post("/api/agents/owner/execute", {"id": "bad", "input": "ants"}).json()["status"] == "failed"
+    [gateway] = [it["agent_id"] for it in node.get("/api/agents?capability=llm").json() if it["online_status"] == "online"]
+    assert node.post("/api/tasks/bad:answer/log", {"agent_id": gateway, "message": "refused"}).ok
     poll(lambda: spent(node, "owner")["tokens"] == 30, 10, "both calls are counted")
     for path in ("executions/run", "executions/bad", "executions?agent_id=owner", "traces/run", "tasks/posted", "tasks/posted/events",
                  "tasks/run:answer/events", "tasks?agent_id=owner", "costs?agent_id=owner", "costs/summary", "logs?execution_id=bad"):
@@ -93,6 +95,8 @@ def test_it_takes_a_list_of_messages(three, provider):
     for data in ([], [{"role": "user", "name": "Ada"}], {"messages": talk, "question": "Is it polite?"}):
         assert json.loads(sent(data)[1]["content"]) == data
     assert "messages[3]: expected a `role`" in str(run([*talk, {"role": "usr", "content": "x"}]))
+    with Client(three[1].url) as client:
+        assert client.call("talker", talk) == "You said: bees"
     message = {"messageId": "1", "parts": [{"data": {"messages": talk}}]}
     assert "You said: bees" in rpc(three[2], "/a2a/talker", "SendMessage", {"message": message}, {}).text
 

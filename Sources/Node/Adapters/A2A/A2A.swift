@@ -35,11 +35,9 @@ package struct A2A: Service {
         }
         // A notification could not receive an error, and A2A defines none.
         guard request.id != nil else { return Exchange(nil, .end(RemoteCall.refusal(.request), status: 400)) }
-        let messageID = request.params["message"]?.field("messageId")?.plain
-        let key =
-            call.headers["idempotency-key"].map { ("Idempotency-Key", $0) }
-            ?? ("message.messageId", messageID ?? call.uniqueID)
-        let known = A2ARequest(request: request, target: agent, base: call.base, atMs: call.atMs, key: key)
+        let known = A2ARequest(
+            request: request, target: agent, base: call.base, atMs: call.atMs,
+            idempotencyKey: call.headers["idempotency-key"], uniqueID: call.uniqueID)
         let version = (call.headers["a2a-version"] ?? "").split(separator: ".")
         guard version.isEmpty || version[0] == "1" || version.starts(with: ["0", "3"]) else {
             let message = "A2A-Version \(version.joined(separator: ".").prefix(16)) is not supported; use 1.0 or 0.3"
@@ -72,6 +70,19 @@ enum A2AError: Int {
 }
 
 extension JSONValue {
+    /// The value with the fields of all objects in order. Protobuf encodes the same map in different orders.
+    var withSortedFields: JSONValue {
+        switch self {
+        case .null, .bool, .number, .string: self
+        case .array(let elements): .array(elements.map(\.withSortedFields))
+        case .object(let fields):
+            .object(
+                fields.sorted { $0.key.utf8.lexicographicallyPrecedes($1.key.utf8) }.map {
+                    ($0.key, $0.value.withSortedFields)
+                })
+        }
+    }
+
     /// A field of a request. ProtoJSON allows its name in snake case too, and treats null and "" as unset.
     func field(_ name: String) -> JSONValue? {
         let snakeCase = name.map { $0.isUppercase ? "_" + $0.lowercased() : String($0) }.joined()

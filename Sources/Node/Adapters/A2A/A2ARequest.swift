@@ -17,13 +17,12 @@ struct A2ARequest: Sendable {
     /// The node's URL, for links to files.
     let base: String
     let atMs: UInt64
-    /// The header or field by which a repeated message is recognized.
-    let key: (name: String, value: String)
+    let idempotencyKey: String?
+    /// The id of the task for a message without an id.
+    let uniqueID: String
     /// The agent that the client acts as.
     var agent = ""
 
-    /// The id of the task, if the request creates one. Every node derives the same id, so `POST /api/tasks` deduplicates.
-    private var newTaskID: String { UUID(named: ["a2a", agent, target ?? "", key.name, key.value]).text }
     private var params: JSONValue { request.params }
     private var configuration: JSONValue { params.field("configuration") ?? [:] }
     private var version: A2AVersion { request.method.contains("/") ? .legacy : .current }
@@ -236,21 +235,30 @@ struct A2ARequest: Sendable {
                 self.answer($0, with: answer, in: message.field("contextId"), isStream: isStream, after: $1)
             }
         }
+        let newTaskID = taskID(for: message, parts, skill: metadata["skill"])
         let fields = JSONValue.members([
             "id": .string(newTaskID), "created_by": .string(agent), "assigned_to": target.map { .texts([$0]) },
 
             "conversation_id": message.field("contextId") ?? .string(newTaskID), "metadata": metadata,
         ])
-        @Sendable func post(skill: JSONValue?, onConflict: (@Sendable () -> ExchangeStep)? = nil) -> ExchangeStep {
+        @Sendable func post(skill: JSONValue?) -> ExchangeStep {
             let body = fields.overwritten(by: parts.taskFields).overwritten(
                 by: .members(["skills_required": skill.map { [$0] }]))
             return .ask(.post("/api/tasks", body)) { response in
-                if response.status == 409 { return onConflict?() ?? refuseReusedKey(code: response.body["code"]) }
-                guard response.isGood else { return refuse(response, missing: .invalidParams) }
-                // The stream of a repeated message begins with the history and the output so far.
-                if isStream, response.status == 200 {
-                    return find(newTaskID) { proceed($0, isStream: true, after: $1) }
+                // A repeated message may come with other options, or after the agent's skills have changed.
+                if response.status == 200 || response.status == 409 && idempotencyKey == nil {
+                    return find(newTaskID) { task, cursor in
+                        task.task["created_by"] == .string(agent)
+                            ? proceed(task, isStream: isStream, after: cursor) : refuse(response)
+                    }
                 }
+                guard response.status != 409 else {
+                    return refuse(
+                        .invalidParams,
+                        "Idempotency-Key: already used for different content; use a new key for each message",
+                        code: response.body["code"])
+                }
+                guard response.isGood else { return refuse(response, missing: .invalidParams) }
                 return proceed(A2ATask(version: version, task: response.body), isStream: isStream, after: nil)
             }
         }
@@ -258,16 +266,21 @@ struct A2ARequest: Sendable {
         // For a named agent, a value that is none of its skills is only metadata.
         return .ask(.get("/api/agents/\(target)")) { manifest in
             let hasSkill = manifest.body["capabilities"]?.elements?.contains { .string($0.skillName) == skill } == true
-            // The agent's skills may have changed since the first copy of this message.
-            return post(skill: hasSkill ? skill : nil) { post(skill: hasSkill ? nil : skill) }
+            return post(skill: hasSkill ? skill : nil)
         }
     }
 
-    private func refuseReusedKey(code: JSONValue?) -> ExchangeStep {
-        refuse(
-            .invalidParams,
-            "\(key.name): \(agent.shown) has already sent \(key.value.shown) with different content; give each message "
-                + "a new id, such as a UUID", code: code)
+    /// The id of a message's task. Every node derives the same one, so `POST /api/tasks` recognizes a repetition.
+    ///
+    /// Some clients reuse a `messageId`, so the content counts too. The request's own metadata does not, because a retry
+    /// may have a new trace id there.
+    private func taskID(for message: JSONValue, _ parts: [TaskPart], skill: JSONValue?) -> String {
+        let scope = ["a2a", agent, target ?? ""]
+        if let idempotencyKey { return UUID(named: scope + [idempotencyKey]).text }
+        guard let id = message.field("messageId") else { return uniqueID }
+        let envelope = ["contextId", "metadata", "extensions", "referenceTaskIds"].map { message.field($0) ?? .null }
+        let content = JSONValue.array(envelope + [parts.json, skill ?? .null])
+        return UUID(named: scope + [id.plain, content.withSortedFields.plain]).text
     }
 
     private func answer(
