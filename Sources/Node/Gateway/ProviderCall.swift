@@ -237,6 +237,7 @@ struct ProviderCall {
             }
             return
         }
+        checkDialect(of: value)
         try meter.read(response: value)
         guard var translator = translator.take() else {
             unsent = request.tagger?.tag(unsent, value) ?? unsent
@@ -249,6 +250,14 @@ struct ProviderCall {
         let events = try translator.translate(value) + translator.finish(usage: meter.usage)
         (head.isStream, unsent) = (request.isStream, request.isStream ? events : translator.body.encoded())
         head.contentType = request.isStream ? GatewayFrame.Head.eventStream.contentType : "application/json"
+    }
+
+    /// A response in the wrong dialect may have been billed, so it is translated instead of being requested again.
+    private mutating func checkDialect(of value: JSONValue) {
+        guard let needed = request.translator(forUnexpected: value) else { return }
+        let offer = request.offer
+        gateway.quirks.withLock { $0.confirm([.lacks(offer.endpoint)], of: offer.route, now: .now) }
+        (translator, meter) = (needed, ResponseMeter(request.target, request.estimate, began: began))
     }
 
     private mutating func relayEvents(_ response: ResponseReader, cap: Int?) async throws {
@@ -302,6 +311,7 @@ struct ProviderCall {
     /// Adds the client's version of an event to `unsent`.
     private mutating func take(_ event: ServerEvents.Event) throws(AttemptFailure) -> ResponseMeter.Event {
         let value = try? JSONValue(event.data)
+        if let value { checkDialect(of: value) }
         let role: ResponseMeter.Event =
             if let value { try meter.read(event: value) } else if event.data.isEmpty { .keepAlive } else {
                 event.data.elementsEqual("[DONE]".utf8) ? .last : .output

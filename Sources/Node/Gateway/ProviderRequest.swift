@@ -150,7 +150,13 @@ struct ProviderRequest: Sendable {
             translated?.body ?? json, translated?.encoder, translated?.dropped ?? DroppedHints()
         )
         choices = Adaptation.Choices(hints: translated?.hints ?? [])
-        if provider.mayBeChatOnly, target == .responses || target == .messages { choices.assumedEndpoint = target }
+        if provider.mayBeChatOnly, target == .responses || target == .messages {
+            choices.assumedEndpoint = target
+            if !isTranslated {
+                encoder =
+                    target == .messages ? MessagesEncoder() : ResponsesEncoder(request: json, tools: [:])
+            }
+        }
         var changes = lengthChanges(to: json, cap: cap)
         changes["model"] = .name(offer.route.model)
         changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
@@ -194,9 +200,21 @@ struct ProviderRequest: Sendable {
         return nil
     }
 
+    /// Returns a translator if `first`, the response or its first event, shows that the server treats every path as Chat
+    /// Completions.
+    mutating func translator(forUnexpected first: JSONValue) -> ResponseTranslator? {
+        defer { encoder = nil }
+        guard encoder != nil, first["choices"]?.elements != nil, first["type"] == nil, first["output"] == nil else {
+            return nil
+        }
+        adaptation.quirks.insert(.lacks(preferredTarget))
+        return finish()
+    }
+
     /// Releases the body, because a response can take minutes. Returns a translator for the response if it needs one.
     mutating func finish() -> ResponseTranslator? {
         body = []
+        guard isTranslated else { return nil }
         let decoder: any CompletionDecoder = target == .messages ? MessagesDecoder() : ChatDecoder()
         return encoder.take().map {
             ResponseTranslator(from: decoder, to: $0, createdSeconds: Int(WallClock.milliseconds() / 1_000))

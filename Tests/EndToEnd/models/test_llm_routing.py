@@ -119,6 +119,16 @@ def test_a_stream_without_a_finish_reason_is_an_error_in_every_dialect(one, gate
     check("/v1/messages", "chat")
 
 
+def test_a_server_that_treats_every_path_as_chat_completions_is_translated(one, gateways, providers):
+    server = providers(default=lambda request: stand_in.chat(request.body, stand_in.Reply("m", "Hi")))
+    gateways([one], providers={"p": local(server)})
+    for _ in range(2):
+        found = events(post(one, CALLS["/v1/responses"] | {"stream": True}, "/v1/responses", stream=True))
+        assert found[-1]["response"]["output"][0]["content"][0]["text"] == "Hi"
+        assert post(one, CALLS["/v1/messages"], "/v1/messages").json()["content"][0]["text"] == "Hi"
+    assert [request.path.split("/")[2] for request in server.seen] == ["responses", "messages", "chat", "chat"]
+
+
 def test_a_stored_response_stays_with_its_server_at_every_node_and_after_a_restart(three, gateways, providers):
     servers = {"a": providers(stores=True), "b": providers(stores=True)}
 

@@ -47,7 +47,7 @@ package struct StoredResponseID: Equatable, Sendable, CustomStringConvertible {
     package var description: String {
         var bytes = Array((original + Self.marker + server.text).utf8)
         bytes.append(hex: signature, digits: 16)
-        for byte in model.text.utf8 { bytes.append(hex: UInt64(byte), digits: 2) }
+        for byte in model.text.utf8 { bytes += [JSONText.hexDigit(byte >> 4), JSONText.hexDigit(byte & 15)] }
         return String(decoding: bytes, as: UTF8.self)
     }
 }
