@@ -12,6 +12,7 @@ struct OutputTally {
     private static let maximumChoices = 1_024
 
     private(set) var total = TextSize()
+    private var pieces = 0
     private var upperByChoice: [Int: Int] = [:]
     private var hidden = Duration.zero
     private var latest: ContinuousClock.Instant
@@ -21,10 +22,14 @@ struct OutputTally {
     mutating func add(_ piece: TextSize, choice: Int = 0, isSummary: Bool = false, now: ContinuousClock.Instant) {
         guard piece.upper > 0 else { return }
         total += piece
+        pieces += 1
         upperByChoice[choice % Self.maximumChoices, default: 0] += piece.upper
         guard !isSummary else { return }
         (hidden, latest) = (hidden + max(.zero, now - latest - Self.longestPause), now)
     }
+
+    /// The most likely count. No piece of a stream is less than a token.
+    var typical: Int { max(pieces, total.typical) }
 
     func visible(choices: Int) -> Int { max(total.upper, (upperByChoice.values.max() ?? 0) * choices) }
 

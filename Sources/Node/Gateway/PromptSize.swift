@@ -35,7 +35,7 @@ struct PromptSize {
     ]
 
     private let endpoint: ModelEndpoint
-    private var size = TextSize(upper: 16)
+    private var size = TextSize(upper: 10)
 
     /// The count to reserve.
     var upper: Int { min(size.upper, TokenUsage.range.upperBound) }

@@ -102,10 +102,13 @@ struct ProviderCall {
 
     /// Requests more output for a stream that has no length limit. The node ends the call if its budget has none.
     private mutating func extendReservation() async {
-        guard request.estimate.needsCap, meter.usage.completionTokens > reservedOutput else { return }
+        let assumed = request.estimate.outputTokens * request.estimate.choices
+        guard request.estimate.needsCap, meter.usage.completionTokens > assumed,
+            meter.upperOutputTokens > reservedOutput
+        else { return }
         var more = GatewayFrame.Estimate()
         more.outputTokens = min(
-            meter.usage.completionTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
+            meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
         reservedOutput += more.outputTokens
         await send([.estimate(more)])
     }

@@ -25,6 +25,7 @@ struct ResponseMeter {
     private var hasStopped = false
     private var output: OutputTally
 
+    var upperOutputTokens: Int { max(usage.completionTokens, output.total.upper) }
     var hasOutput: Bool { output.total.upper > 0 }
 
     init(_ endpoint: ModelEndpoint, _ estimate: GatewayFrame.Estimate, began: ContinuousClock.Instant) {
@@ -46,7 +47,7 @@ struct ResponseMeter {
         guard !hasUsage else { return reported }
         var usage = reported
         if usage.promptTokens == 0 { usage.promptTokens = estimate.typicalInputTokens }
-        usage.completionTokens = max(usage.completionTokens, output.total.typical)
+        usage.completionTokens = max(usage.completionTokens, output.typical)
         return usage
     }
 

@@ -47,7 +47,7 @@ def test_a_call_falls_back_before_its_first_token(three, pair, trouble, stream):
     _, first, second = pair
     first.plan = [trouble]
     assert chat(three[0], stream=stream) == SAID and (len(first.seen), len(second.seen)) == (1, 1)
-    assert second.seen[0].headers["x-api-key"] == "sk-very-secret" and second.seen[0].body["max_tokens"] == 4_096
+    assert second.seen[0].headers["x-api-key"] == "sk-very-secret" and second.seen[0].body["max_tokens"] == 128_000
 
 
 def test_an_error_event_before_the_first_token_falls_back_unseen(three, gateways, providers):

@@ -19,6 +19,7 @@ from hypha_cluster import Client
 from support.cluster import poll
 from support.gateways import HELLO, anthropic_provider, events, post, put, spent
 from support.provider import chunk, completion
+from support.world import settle
 
 CHAT = "/v1/chat/completions"
 
@@ -195,9 +196,9 @@ def test_the_reservations_of_a_killed_node_enter_the_costs_once(world, gateways,
             victim.kill()
         if victim is b:
             b.start()
+            settle(nodes)
         else:
-            poll(lambda: a.reachable() == 2, 20, "the node is found dead")
-            assert a.request("DELETE", f"/api/cluster/members/{c.name}").ok
+            poll(lambda: a.request("DELETE", f"/api/cluster/members/{c.name}").ok, 20, "the node is found dead, and removed")
         assert charged(a, agent) == charged(b, agent) == reserved
 
 

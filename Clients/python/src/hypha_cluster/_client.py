@@ -18,10 +18,10 @@ from ._values import Duration, milliseconds, present, seconds, segment
 from ._work_client import WorkClient
 from .errors import NotFound
 from .models import (
+    CallEstimate,
     Chat,
     ChatMessage,
     ContextEntry,
-    CostEstimate,
     Event,
     Manifest,
     Message,
@@ -276,10 +276,10 @@ class AsyncClient(WorkClient, ScheduleClient):
 
     # Models
 
-    async def estimate_cost(self, model: str, messages: Sequence[dict[str, Any]], **fields: Any) -> CostEstimate:
+    async def estimate_cost(self, model: str, messages: Sequence[dict[str, Any]], **fields: Any) -> CallEstimate:
         """Estimates a Chat Completions call without making it. `fields` are its other fields, such as `max_tokens`."""
         request = {"model": model, "messages": messages, **fields}
-        return CostEstimate.model_validate(await self._transport.json("POST", "/api/costs/estimate", request))
+        return CallEstimate.model_validate(await self._transport.json("POST", "/api/costs/estimate", request))
 
     # Chats
 

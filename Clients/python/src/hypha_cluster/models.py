@@ -188,7 +188,7 @@ class TokenUsage(_Model):
     total_tokens: int
 
 
-class CostEstimate(_Model):
+class CallEstimate(_Model):
     """The likely size of a prompt, and the most that its call can use. Costs are in dollars, or None without a price."""
 
     route: str

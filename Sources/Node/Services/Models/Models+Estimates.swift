@@ -18,10 +18,10 @@ extension Models {
         var endpoint: ModelEndpoint { ModelEndpoint(rawValue: "/" + dialect.rawValue) ?? .chat }
     }
 
-    private struct CostEstimate: JSONView {
+    private struct CallEstimate: JSONView {
         let route: ModelRoute, prompt: Usage, highest: Usage
 
-        static let schemaName: String? = "CostEstimate"
+        static let schemaName: String? = "CallEstimate"
         static let fields: [JSONField<Self>] = [
             .computed("route", \.route.description, .text, "The `PROVIDER/MODEL` that a call would try first."),
             .computed("prompt_tokens", \.prompt.promptTokens, .count, "The likely size of the prompt."),
@@ -38,7 +38,7 @@ extension Models {
         needs: [.use(.model)], traits: .read,
         statuses: [200: "The estimate.", 404: "No gateway serves this model.", 503: "No gateway is connected."],
         rawBody: CallBody.self
-    ) { (models, query: EstimateQuery, body, tx) -> Response<CostEstimate> in
+    ) { (models, query: EstimateQuery, body, tx) -> Response<CallEstimate> in
         var offer = GatewayFrame.Offer()
         offer.endpoint = query.endpoint
         let model = try RequestedModel(in: body, offer.endpoint, contentType: "").name
@@ -55,7 +55,7 @@ extension Models {
         do throws(NodeError) {
             let price = try Price.of(route.model, at: route.provider, tx)
             let prompt = TokenUsage(promptTokens: estimate.typicalInputTokens, completionTokens: 0)
-            let view = CostEstimate(
+            let view = CallEstimate(
                 route: route, prompt: Usage(model: route.model, prompt, price: price),
                 highest: Usage(
                     model: route.model, estimate.tokens(length: estimate.outputTokens), price: price?.ceiling))
