@@ -102,8 +102,12 @@ struct ProviderError {
         case _ where isInvalidRequest && target != endpoint && !isAboutContext && !mentions("prompt is too long"):
             failure.status = 400
         default:
-            guard json == nil || endpoint.isAnthropic != target.isAnthropic else { return body }
-            return endpoint.errorBody(NodeError(.invalidRequest, reason), status: status).encoded()
+            let standard = endpoint.errorBody(NodeError(.invalidRequest, reason), status: status)
+            guard let json, case .object = json, endpoint.isAnthropic == target.isAnthropic else {
+                return standard.encoded()
+            }
+            return json["error"]?["message"]?.string == nil
+                ? json.setting(["error": standard["error"]]).encoded() : body
         }
         throw failure
     }

@@ -147,6 +147,11 @@ def test_claude_codes_request_is_translated(served):
     assert provider.seen[0].body == {
         "model": "big", "max_tokens": 9, "tools": [{"type": "function", "function": {"name": "shell", "parameters": SCHEMA}}],
         "messages": [{"role": "system", "content": "a\n\nb"}, {"role": "user", "content": "hello there\n\nc"}]}
+    changes = [{"type": "tool_removal", "tool": {"type": "tool_reference", "name": "a"}},
+               {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": {"name": "c", "input_schema": SCHEMA}}}]
+    assert post(gateway, {"model": "openai", "max_tokens": 9, "tools": [{"name": name, "input_schema": SCHEMA} for name in "ab"],
+                          "messages": [*HELLO, {"role": "system", "content": changes}]}, MESSAGES).ok
+    assert [tool["function"]["name"] for tool in provider.seen[1].body["tools"]] == ["b", "c"] and provider.seen[1].body["messages"] == HELLO
 
 
 def test_codexs_tools_are_called_through_a_translation(served):

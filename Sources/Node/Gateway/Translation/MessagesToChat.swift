@@ -4,6 +4,32 @@ import ModelAPI
 
 /// Translates a request of Anthropic's Messages API into one of OpenAI's Chat Completions API.
 enum MessagesToChat {
+    /// The request's tools, with the changes that its system messages make.
+    private struct Tools {
+        private(set) var hosted = HostedTools()
+        private var entries: [(function: JSONValue, isOffered: Bool)] = []
+        private var positions: [String: Int] = [:]
+
+        var functions: [JSONValue] { entries.filter(\.isOffered).map(\.function) }
+
+        mutating func define(_ definition: inout Fields) throws {
+            guard let function = try tool(&definition, &hosted), let name = function["function"]?["name"]?.string else {
+                return
+            }
+            if let earlier = positions.updateValue(entries.count, forKey: name) { entries[earlier].isOffered = false }
+            entries.append((function, true))
+        }
+
+        mutating func change(_ tool: inout Fields, isOffered: Bool) throws {
+            switch try tool.requiredText("type") {
+            case "tool_definition" where isOffered: try tool.requiredObject("definition") { try define(&$0) }
+            case "tool_reference":
+                if let at = positions[try tool.requiredText("name")] { entries[at].isOffered = isOffered }
+            case let type: throw tool.unsupported("type", .string(type))
+            }
+        }
+    }
+
     /// The result has no model and no length limit, and each content is a list of parts.
     static func request(_ body: JSONValue, _ log: Fields.Log) throws -> JSONValue {
         try Fields.read(body, log) { request in
@@ -11,15 +37,16 @@ enum MessagesToChat {
             request.drop("service_tier", unless: "auto", "standard_only")
             try request.refuse("mcp_servers", "container", "thread", "resumption", "compaction")
             let system = try request.list("system", string: JSONValue.textPart, Self.parts).flatMap(\.self)
-            let messages = try request.list("messages", message).flatMap(\.self)
+            var offered = Tools()
+            _ = try request.list("tools") { try offered.define(&$0) }
+            let messages = try request.list("messages") { try message(&$0, &offered) }.flatMap(\.self)
             guard messages.last?["role"] != "assistant" else {
                 throw AttemptFailure(
                     .unsupported, "messages: this provider's API cannot continue a final assistant message")
             }
             let choice = try request.object("tool_choice", toolChoice)
-            var hosted = HostedTools()
-            let tools = try request.list("tools") { try tool(&$0, &hosted) }.compactMap(\.self)
-            try hosted.check(functions: tools, choice: choice?.choice)
+            let tools = offered.functions
+            try offered.hosted.check(functions: tools, choice: choice?.choice)
             let thinking = try request.object("thinking", effort) ?? nil
             let output = try request.object("output_config") {
                 (effort: $0.take("effort"), format: try $0.object("format", format))
@@ -50,7 +77,7 @@ enum MessagesToChat {
 
     // MARK: - Messages
 
-    private static func message(_ message: inout Fields) throws -> [JSONValue] {
+    private static func message(_ message: inout Fields, _ tools: inout Tools) throws -> [JSONValue] {
         let role = try message.requiredText("role")
         var (parts, calls, results, reasoning) = ([JSONValue](), [JSONValue](), [JSONValue](), "")
         _ = try message.list("content", string: JSONValue.textPart) { block in
@@ -75,10 +102,12 @@ enum MessagesToChat {
                 let (text, signature) = (try block.requiredText("thinking"), try block.text("signature") ?? "")
                 if signature.isEmpty { reasoning += text } else { block.dropWhole(type: "thinking") }
             case "redacted_thinking": block.dropWhole(type: "redacted_thinking")
+            case "tool_addition": try block.requiredObject("tool") { try tools.change(&$0, isOffered: true) }
+            case "tool_removal": try block.requiredObject("tool") { try tools.change(&$0, isOffered: false) }
             case let type: parts += try self.parts(&block, type: type)
             }
         }
-        guard !parts.isEmpty || !calls.isEmpty || results.isEmpty else { return results }
+        guard !parts.isEmpty || !calls.isEmpty || results.isEmpty && role != "system" else { return results }
         let translated = JSONValue.members([
             "role": .string(role), "content": .array(parts),
             "tool_calls": .unlessEmpty(calls), "reasoning_content": reasoning.isEmpty ? nil : .string(reasoning),
