@@ -90,22 +90,27 @@ struct ProviderCall {
     /// The most that the provider may bill without having reported it; nil if it may use all that the request allows.
     private func bound(after failure: AttemptFailure?) -> TokenUsage? {
         guard request.target.generatesText else { return nil }
+        let limit = hasOutgrownReservation ? meter.upperOutputTokens : reservedOutput
         guard let failure else {
             let isUnread = !meter.hasOutput && !head.isStream && (try? JSONValue(unsent)) == nil
-            return isUnread ? nil : meter.bound(limit: reservedOutput, isComplete: true)
+            return isUnread ? nil : meter.bound(limit: limit, isComplete: true)
         }
         let mayContinue =
             Self.timeoutStatuses.contains(failure.status) && !hasBegun
             || request.estimate.outlivesConnection && Task.isCancelled
-        return mayContinue ? nil : meter.bound(limit: reservedOutput, isComplete: false)
+        return mayContinue ? nil : meter.bound(limit: limit, isComplete: false)
+    }
+
+    /// Whether a response without a limit or a cap is longer than the assumed maximum and all extensions.
+    private var hasOutgrownReservation: Bool {
+        let assumed = request.estimate.outputTokens * request.estimate.choices
+        return request.estimate.needsCap && reservedOutput >= assumed && meter.usage.completionTokens > assumed
+            && meter.upperOutputTokens > reservedOutput
     }
 
     /// Requests more output for a stream that has no length limit. The node ends the call if its budget has none.
     private mutating func extendReservation() async {
-        let assumed = request.estimate.outputTokens * request.estimate.choices
-        guard request.estimate.needsCap, meter.usage.completionTokens > assumed,
-            meter.upperOutputTokens > reservedOutput
-        else { return }
+        guard hasOutgrownReservation else { return }
         var more = GatewayFrame.Estimate()
         more.outputTokens = min(
             meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
@@ -220,7 +225,7 @@ struct ProviderCall {
         if request.target == .countTokens, !request.provider.speaks(.messages) { return respondWithEstimate() }
         guard let response = try await open(cap: cap) else { return }
         let type = response.header("content-type") ?? "application/json"
-        if type.hasPrefix("text/event-stream") { return try await relayEvents(response, cap: cap) }
+        if type.hasPrefix("text/event-stream") { return try await relayEvents(response) }
         head.contentType = type.isEmpty || type.utf8.count > 256 ? "application/octet-stream" : type
         guard request.target != .speech || type.contains("json") else {
             head.isStream = true
@@ -263,7 +268,7 @@ struct ProviderCall {
         (translator, meter) = (needed, ResponseMeter(request.target, request.estimate, began: began))
     }
 
-    private mutating func relayEvents(_ response: ResponseReader, cap: Int?) async throws {
+    private mutating func relayEvents(_ response: ResponseReader) async throws {
         let isWanted = request.isStream || translator == nil
         (head.isStream, head.contentType) = (
             isWanted, isWanted ? GatewayFrame.Head.eventStream.contentType : "application/json"
@@ -286,7 +291,7 @@ struct ProviderCall {
                 case .last: isComplete = true
                 }
             }
-            if cap == nil, !isComplete, !meter.hasUsage { await extendReservation() }
+            if !isComplete, !meter.hasUsage { await extendReservation() }
             guard isWanted, !isComplete else { continue }
             if hasOutput, !unsent.isEmpty {
                 await send(takeFrames())

@@ -100,18 +100,24 @@ def test_a_cap_is_named_and_is_one_that_the_provider_accepts(one, gateways, prov
 
 def test_a_model_that_writes_more_than_was_assumed(one, gateways, providers):
     def long(request):
-        for _ in range(40):
-            yield chunk({"content": "word " * 500})
-            if request.is_closed(0.02):
-                return
+        yield chunk({"content": "Hi"})
+        has_begun.wait(30)
+        yield chunk({"content": "word " * 10_000})
+        may_end.wait(30)
         yield from (chunk({}, "stop"), "[DONE]")
 
-    provider = providers(default=long)
+    provider, has_begun, may_end = providers(default=long), threading.Event(), threading.Event()
     gateways([one], providers={"p": {"url": provider.url, "max_output_tokens": 1_000}}, models={"*": "p/*"})
     poor, rich = agent_with(one, tokens=8_000), agent_with(one, tokens=10**6)
-    assert "cannot pay for more" in events(post(one, {"stream": True}, key=f"hypha:{poor}", stream=True))[-1]["error"]["message"]
-    assert charged(one, poor) >= 5_000
-    assert events(post(one, {"stream": True}, key=f"hypha:{rich}", stream=True))[-1] == "[DONE]" and charged(one, rich) >= 20_000
+    cut, whole = (post(one, {"stream": True}, key=f"hypha:{agent}", stream=True) for agent in (poor, rich))
+    has_begun.set()
+    assert "cannot pay for more" in events(cut)[-1]["error"]["message"] and charged(one, poor) >= 10_000
+    poll(lambda: budget(one, rich)["tokens_reserved"] > 10_000, 10, "the reservation has grown")
+    may_end.set()
+    assert events(whole)[-1] == "[DONE]" and charged(one, rich) >= 10_000
+
+    provider.plan, agent = [completion("word " * 10_000) | {"usage": None}], agent_with(one, tokens=10**6)
+    assert post(one, key=f"hypha:{agent}").ok and charged(one, agent) >= 10_000
 
     provider.default = lambda request: completion(output=request.body.get("max_tokens", 6_000))
     agent = agent_with(one, tokens=10_000)
