@@ -354,6 +354,19 @@ def test_a_budget_is_set_and_a_stopped_one_needs_attention(page, three):
     expect(region(page, "Needs attention")).to_contain_text("The budget is stopped.")
 
 
+def test_a_tenant_sees_its_cap_and_its_payers(page, secured, gateways, providers):
+    cluster = secured()
+    cluster.tenant("acme").ok("PUT", "/api/budgets/cluster", {"tokens": 900})
+    gateways(cluster, providers={"p": providers()}, tenants={"acme": {}}, links=2, environment={"HYPHA_TOKEN": cluster.operator.token})
+    admin = cluster.client("admin", role="operator", tenant="acme")
+    admin.ok("POST", "/v1/chat/completions", {"model": "m", "messages": [{"role": "user", "content": "hi"}]})
+    page.goto(f"{cluster.url(0)}/#{admin.token}")
+    open_section(page, "Costs")
+    expect(region(page, "By payer")).to_contain_text("admin")
+    expect(region(page, "Budgets")).to_contain_text("The tenant's cap locked")
+    expect(region(page, "Budgets").get_by_role("button")).to_have_text(["Set a budget"])
+
+
 def test_events_are_filtered_paged_and_paused(page, one):
     topic = f"t{uuid.uuid4().hex}"
 

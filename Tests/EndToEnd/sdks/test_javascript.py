@@ -434,6 +434,8 @@ def test_context_prefixes_concurrency_keys_and_deletion(one, run):
         await until(() => log.length);
         assert.equal((await ada.request("GET", "/api/agents/bob")).cluster_concurrency, 3);
         await assert.rejects(ada.deleteTask("t1"), { status: 409 });
+        await assert.rejects(ada.postTask("d", 1, { forTask: "t1" }), { status: 403, field: "for_task" });
+        await assert.rejects(ada.start("turn", 1, { forTask: "t1" }), { status: 403, field: "for_task" });
         await ada.cancelTask("t1");
         await ada.result("e2");
         assert.deepEqual(log, ["t1", "t2", "e1", "e2"].flatMap((id) => [`chat ${id}`, "end"]));

@@ -29,6 +29,8 @@ _HEARTBEAT_INTERVAL = 3.0
 _FIRST_HEARTBEAT_DELAY = 1.0
 #: A disconnected worker keeps its tasks for this long, whatever their leases. In seconds.
 _RECONNECTION_TIME = 10.0
+#: The starters of a task pay for this long after its claim has ended. In seconds.
+_STARTERS_GRACE = 600.0
 _CONFLICT_PAUSES = (0.05, 0.1, 0.2, 0.4, 0.8)
 
 
@@ -189,6 +191,10 @@ class Attempt:
     def is_claimed(self) -> bool:
         # Unlike the monotonic clock, this one continues while the machine sleeps.
         return time.time() < self._claimed_until
+
+    def has_paying_starters(self) -> bool:
+        """False for a client that has outlived its task, which may be deleted by now."""
+        return time.time() < self._claimed_until + _STARTERS_GRACE
 
     def _note_lease(self, grant: dict[str, Any], requested_at: float) -> None:
         self._lease_end = datetime.fromisoformat(grant["lease_expires_at"].replace("Z", "+00:00")).timestamp()

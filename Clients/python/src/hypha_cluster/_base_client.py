@@ -77,6 +77,10 @@ class BaseClient:
         """Tells the worker that this client's task waits for other work, which may need the same worker."""
         return self._attempt.client_wait() if self._attempt else contextlib.nullcontext()
 
+    def _for_task(self) -> dict[str, Any]:
+        """The field with which new work is also charged to the starters of this client's task."""
+        return {"for_task": self._attempt.id} if self._attempt and self._attempt.has_paying_starters() else {}
+
     async def aclose(self) -> None:
         """Ends the client's subscriptions and event streams, and closes its connections."""
         for subscription in list(self._subscriptions):

@@ -147,7 +147,7 @@ class WorkClient(BaseClient):
             strict=strict,
             **_turn(conversation, concurrency_key),
         )
-        response = await self._transport.send("POST", "/api/tasks", task, strict=bool(strict))
+        response = await self._transport.send("POST", "/api/tasks", task | self._for_task(), strict=bool(strict))
         return TaskInfo.model_validate(await self._transport.load(response))
 
     async def task(self, id: str) -> TaskInfo:
@@ -272,6 +272,7 @@ class WorkClient(BaseClient):
             path = f"/api/workflows/{segment(target.name)}/execute"
         else:
             path, body = "/api/executions", body | {"steps": [{"id": "run"} | target._step()]}
+        body |= self._for_task()
         response = await self._transport.send("POST", path, body, {"wait_ms": 0}, strict=target._is_strict)
         return Execution.model_validate(await self._transport.load(response))
 
@@ -390,7 +391,7 @@ class WorkClient(BaseClient):
 
     async def fork(self, id: str, step: str, *, new_id: str | None = None) -> Execution:
         """Starts a new execution with the outcomes before an operation, such as `pay#1`, or a declarative step."""
-        path, body = f"/api/executions/{segment(id)}/fork", {"id": new_id or random_id(), "from": step}
+        path, body = f"/api/executions/{segment(id)}/fork", {"id": new_id or random_id(), "from": step} | self._for_task()
         return Execution.model_validate(await self._transport.json("POST", path, body))
 
     async def delete_execution(self, id: str) -> None:

@@ -38,7 +38,8 @@ exempt(REQUEST, "body of a model request", "a model request: top-level fields; n
        "output of a [program](../guides/run.md) that runs a task")
 exempt(CONNECTION, "silence of a gateway")
 exempt(RUN, "log of one attempt, under `hypha run` or in the Python SDK")
-exempt(EVICTION, "combinations of agent, model and workflow in the costs of one day")
+exempt(EVICTION, "combinations of agent, model and workflow in the costs of one day", "payers in the costs of one day")
+exempt(RUN, "starters of work with `for_task`")
 
 exempt = Section("Graph").exempt
 exempt(REQUEST, "edges that one request removes")

@@ -201,6 +201,25 @@ def cost_counts(t):
     assert len(by_model) == 1_001 and by_model["others"]["tokens"] == 2
 
 
+@probe("payers in the costs of one day", slow=True)
+def payer_counts(t):
+    start_gateway(t, start_provider(t, default=completion()))
+    for number in range(1_002):
+        t.send(complete(prompt(), f"payer{number}"))
+    by_payer = t.get("/api/costs/summary")["by_payer"]
+    assert len(by_payer) == 1_001 and by_payer[""]["count"] == 2
+
+
+@probe("starters of work with `for_task`")
+def starters(t):
+    for number in range(65):
+        agent, task = f"agent{number}", {"id": f"t{number}", "description": "d"}
+        t.send(introduce(agent))
+        if number:
+            task["for_task"] = t.send(POST(f"/api/tasks/t{number - 1}/claim", {}, by=agent))["id"]
+        t.send(POST("/api/tasks", task, by=agent), 201 if number < 64 else 400)
+
+
 @probe("reported `usage`: tokens of one call; calls in one report")
 def reported_usage(t):
     def report(calls, tokens):
