@@ -121,12 +121,15 @@ def test_work_is_charged_to_its_starter(agents, start):
 
 def test_a_prompt_agent_is_charged_to_its_starter(agents, provider):
     [starter] = agents(1)
-    starter.operator.ok("POST", "/compat/aethermind/api/agents", {"name": "poet", "model": "m"})
+    starter.operator.ok("PUT", "/api/prompt-agents/poet", {"model": "m"})
     before = starter.operator.ok("GET", "/api/costs/summary")["total_tokens"]
     assert starter.ok("POST", "/api/agents/poet/execute", {"input": "ants"})["status"] == "completed" and starter.paid() == CALL
     costs = starter.operator.ok("GET", "/api/costs/summary")
     assert costs["total_tokens"] == sum(day["tokens"] for day in costs["by_day"].values()) == before + CALL
     assert [starter.name, "poet"] in [event["data"]["payers"] for event in starter.operator.events("hypha.model_calls")]
+    starter.ok("POST", "/api/tasks", {"id": "poem", "description": "ants", "assigned_to": "poet"})
+    poll(lambda: starter.ok("GET", "/api/tasks/poem")["status"] == "completed", 10, "the posted task is done")
+    assert starter.paid() == 2 * CALL
     starter.allow(0)
     provider.seen.clear()
     run = starter.ok("POST", "/api/executions", {"steps": [{"id": "run", "agent_id": "poet", "retry": {"attempts": 1}}], "input": "ants"})
@@ -152,7 +155,7 @@ def test_a_starter_is_neither_forged_nor_shed(shared, agents):
     helper.client.denied("POST", "/api/tasks", {"description": "d", "for_task": worker.take().task["id"]})
     helper.client.denied("POST", "/api/executions", {"steps": helper.steps, "for_task": "hidden"})
     task(worker, helper, for_task="hidden")
-    starter.ok("POST", "/api/tasks/hidden/cancel", {}, alias)
+    starter.ok("DELETE", "/api/tasks/hidden", None, alias)
     assert worker.chat().ok and starter.paid() == CALL
     shared.operator.ok("DELETE", "/api/tasks?id=hidden")
     assert helper.take().chat().ok and starter.paid() == 2 * CALL
@@ -176,6 +179,8 @@ def test_work_is_delegated_at_other_nodes_than_that_of_the_claim(three, gateways
         boss, node = f"boss{number}", three[number % 3]
         holder = Holder.of_task(three[0], created_by=boss)
         # With an id and a reward, the request is forwarded to a coordinator.
+        if number % 2:
+            assert three[0].post(f"/api/accounts/{holder.agent}/grants?ack=mem:3", {"amount": 1}).ok
         terms = {"id": f"for-{boss}", "reward": number % 2, "created_by": holder.agent, "for_task": holder.id}
         helper = Holder.of_task(node, **terms)
         assert post(node, key=f"hypha:{helper.agent}:{helper.id}").ok and boss in node.get("/api/costs/summary").json()["by_payer"]

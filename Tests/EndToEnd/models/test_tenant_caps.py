@@ -45,6 +45,7 @@ def test_a_cap_in_dollars_counts_only_the_operators_prices(shared, gateways, pro
     shared.operator.ok("PUT", "/api/prices/org/m", {"input": 0, "output": 1_000})
     assert "has no cap" in cap().stderr and "no tenant" in cap(tenant="nobody").stderr
     assert "month" in succeeded(cap("--usd", "1", "--per", "month"))
+    admin.denied("POST", "/api/budgets/release")
     admin.denied("PUT", "/api/prices/p/org/m", {"input": 0})
     assert [admin.request("PUT", f"/api/prices/{name}", {"input": 0}).status_code for name in ("*other", "%2Aother")] == [400, 400]
     assert "no locked price" in chat("other").text and "no locked price" in chat("*org/m").text
