@@ -153,8 +153,8 @@ def test_a_stored_response_stays_with_its_server_at_every_node_and_after_a_resta
     assert sdk.create(model="m", input="Hi", previous_response_id=ids[-1]).output_text and not servers["b"].seen
 
     put(three[1], "/api/budgets/agent/reader?ack=mem:3", tokens=0)
-    for sdk in (sdk, client(second, "hypha:reader").responses):
-        last = ids.pop()
+    for entry in (three[1], second):
+        sdk, last = client(entry, "hypha:reader").responses, ids.pop()
         found = sdk.retrieve(last, include=["a.b", "c"])
         assert (found.id, found.previous_response_id) == (last, ids[-1]) and servers["a"].seen[-1].path.endswith("?include%5B%5D=a.b&include%5B%5D=c")
         assert sdk.input_items.list(last, limit=2).data == [] and servers["a"].seen[-1].path.endswith("/input_items?limit=2")
