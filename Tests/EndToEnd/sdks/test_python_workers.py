@@ -195,7 +195,7 @@ def test_a_strict_task_shortens_its_lease_at_once(hypha_node, monkeypatch):
         return end and datetime.fromisoformat(end) < datetime.now(UTC) + timedelta(minutes=1)
 
     hypha_node.serve(agent(name="slow")(lambda _: may_end.wait(60)))
-    client.request("POST", "/api/tasks", {"id": "t", "created_by": "ann", "description": "wait", "assigned_to": ["slow"], "strict": True, "lease_ms": 3_600_000})
+    client.request("POST", "/api/tasks", {"id": "t", "created_by": "ann", "description": "x", "assigned_to": ["slow"], "strict": True, "lease_ms": 3_600_000})
     try:
         eventually(has_short_lease, "the lease is that of a heartbeat")
     finally:

@@ -31,6 +31,7 @@ exempt(REQUEST, "signals in one list")
 exempt(EVICTION, "uncompacted operations of one signal", "readable history of signals")
 
 exempt = Section("Models and programs").exempt
+exempt(REQUEST, "requests that a gateway sends in one attempt; names in `Hypha-Dropped`")
 exempt(REQUEST, "body of a model request", "a model request: top-level fields; name of the model; JSON values; completions",
        "a model's response that is not streamed", "a model's stream: one event; all events, if the gateway translates them",
        "wait of a model call for a provider, a limit on concurrency or a budget", "a gateway's file: providers; models; tenants",
@@ -84,6 +85,7 @@ exempt(REQUEST, "expressions of a workflow", "work of an execution's conditions;
 exempt(RUN, "workflows within workflows", "the [journal](journal.md#append) of a task; entries in one request", "executions in one tree",
        "data of one execution")
 exempt(PACING, "output of a task")
+exempt(RUN, "[warnings](journal.md#warnings) of a task or execution")
 exempt(RUN, "message of a failure; its traceback; its `fields`", "versions that have paused at one point of a journal")
 exempt(RUN, "an answer or a message to a task; uncollected answers")
 exempt(EVICTION, "finished tasks", "finished executions", "reasons kept for a reputation")
@@ -92,6 +94,7 @@ exempt = Section("Accounts and votes").exempt
 exempt(REQUEST, "credits in one grant or transfer", "time for a vote")
 
 exempt = Section("Shared context").exempt
+exempt("It stops only that conversation.", "entries of a [conversation](frameworks.md#conversations)")
 exempt(REQUEST, "a value with its writer", "a key", "values that one search with `q` adds to the index", "the name of a namespace")
 
 exempt = Section("Waits for other nodes").exempt
