@@ -107,7 +107,7 @@ def test_a_model_that_writes_more_than_was_assumed(one, gateways, providers):
         yield from (chunk({}, "stop"), "[DONE]")
 
     provider, has_begun, may_end = providers(default=long), threading.Event(), threading.Event()
-    gateways([one], providers={"p": {"url": provider.url, "max_output_tokens": 1_000}}, models={"*": "p/*"})
+    gateways([one], providers={"p": {"url": provider.url, "max_output_tokens": 1_000}}, models={"m": "p/long", "other": "p/other"})
     poor, rich = agent_with(one, tokens=8_000), agent_with(one, tokens=10**6)
     cut, whole = (post(one, {"stream": True}, key=f"hypha:{agent}", stream=True) for agent in (poor, rich))
     has_begun.set()

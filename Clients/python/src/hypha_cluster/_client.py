@@ -276,7 +276,7 @@ class AsyncClient(WorkClient, ScheduleClient):
 
     # Models
 
-    async def estimate_cost(self, model: str, messages: Sequence[dict[str, Any]], **fields: Any) -> CallEstimate:
+    async def estimate_cost(self, /, model: str, messages: Sequence[dict[str, Any]], **fields: Any) -> CallEstimate:
         """Estimates a Chat Completions call without making it. `fields` are its other fields, such as `max_tokens`."""
         request = {"model": model, "messages": messages, **fields}
         return CallEstimate.model_validate(await self._transport.json("POST", "/api/costs/estimate", request))
