@@ -4,36 +4,24 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Calls a model at all nodes while budgets are set and changed at any node, and checks the provider's bill: in each
-/// period it never exceeds the highest amount that the budget has had.
+/// Calls a model at all nodes while budgets are set and changed at any node. `BudgetHistory` checks the provider's bills.
+///
+/// Calls have their own length limit or none, and some are streams that the client stops. Some are made by an agent without a
+/// budget, for a task that a budget's owner has posted.
 final class BudgetWorkload: Workload {
-    private final class Budget {
-        let agent: String
-        let isDaily: Bool
-        /// The number of nodes that had started from an outdated disk before this budget was created. Those disks hold
-        /// no share of the budget, so they excuse no overspending. Clones are not counted, because they may still be
-        /// running.
-        let earlierSetBacks: Int
-        /// The highest amount that any node was sent.
-        var highest = 0
-        var acknowledgements: [Acknowledgement] = []
-        /// How often the budget was created again, where a node that had it before has lost its data. It may have been
-        /// lost altogether, and then begins again.
-        var recreations = 0
-        /// For each other creation, the number of earlier acknowledgements. They may still be lost later.
-        var creations: [Int] = []
-        /// With the member that made each call, and the entries that it had by then.
-        var billed: [(tokens: Int, period: UInt64, source: Acknowledgement, member: ReplicaID, read: VersionVector)] =
-            []
+    /// The task of a budget's owner.
+    private enum Delegation { case posted, claimed }
 
-        init(agent: String, isDaily: Bool, earlierSetBacks: Int) {
-            (self.agent, self.isDaily, self.earlierSetBacks) = (agent, isDaily, earlierSetBacks)
-        }
-    }
+    private static let helper = "spenders-helper"
+    /// No run comes near this amount, and no other amount pays for a response of the greatest length.
+    private static let ample = 1_000_000_000_000, greatestLength = 128_000
 
     private unowned let cluster: Cluster
     private var random: SeededRandom
-    private var budgets: [Budget] = []
+    private var budgets: [BudgetHistory] = []
+    private var delegations: [String: Delegation] = [:]
+    /// By `Call.number`. The fields describe the node when the call was sent.
+    private var calls: [(budget: BudgetHistory, isKnown: Bool, known: VersionVector, periods: Set<UInt64>)] = []
 
     init(_ cluster: Cluster, _ random: SeededRandom) {
         (self.cluster, self.random) = (cluster, random)
@@ -41,86 +29,166 @@ final class BudgetWorkload: Workload {
     }
 
     func step() {
+        cluster.followClones()
         guard let node = cluster.anyNode(&random) else { return }
         guard let budget = random.pick(budgets.suffix(2)), !random.oneIn(30) else {
-            budgets.append(
-                Budget(
-                    agent: "spender-\(budgets.count)", isDaily: random.oneIn(3),
-                    earlierSetBacks: cluster.setBackDisks - cluster.statistics[.clones]))
-            return set(budgets[budgets.count - 1], to: 1_000, at: node)
+            budgets.append(BudgetHistory(agent: "spender-\(budgets.count)", isDaily: random.oneIn(3), cluster))
+            return set(budgets[budgets.count - 1], to: random.oneIn(6) ? Self.ample : 1_000, at: node)
         }
-        if random.oneIn(8) { return set(budget, to: [0, 300, 1_000, 1_500][Int(random.below(4))], at: node) }
+        if random.oneIn(8), budget.highest != Self.ample {
+            return set(budget, to: [0, 300, 1_000, 1_500][Int(random.below(4))], at: node)
+        }
+        if random.oneIn(60) { return release(at: node) }
+        let task = delegate(for: budget.agent, at: node)
         for _ in 0...random.below(3) {
             var call = SimulatedGateway.Call(agent: budget.agent, promptTokens: 1 + Int(random.below(100)))
             (call.outputTokens, call.durationMs) = (1 + Int(random.below(100)), random.below(1_500))
-            if random.oneIn(6) { call.ending = random.oneIn(2) ? .withoutUsage : .overloaded }
-            cluster.send(call, to: node)
+            call.hasLimit = random.oneIn(4)
+            call.maximumTokens = !call.hasLimit && random.oneIn(5) ? Self.greatestLength : 64
+            if random.oneIn(4) { call.ending = [.withoutUsage, .overloaded, .stopped][Int(random.below(3))] }
+            if let task, random.oneIn(4) { (call.agent, call.task) = (Self.helper, task) }
+            send(call, under: budget, to: node)
         }
     }
 
-    private func set(_ budget: Budget, to amount: Int, at node: Node) {
+    private func send(
+        _ call: SimulatedGateway.Call, under budget: BudgetHistory, to node: Node, _ handle: @escaping (Response) -> Void = { _ in }
+    ) {
+        guard node.takesClients else { return }
+        var call = call
+        call.number = calls.count
+        calls.append((budget, budget.isKnown(at: node), node.read, budget.periods(at: node)))
+        cluster.send(call, to: node) { handle($0) }
+    }
+
+    /// Takes the next step towards a task of `agent` that the helper has claimed. Returns the task once it has.
+    private func delegate(for agent: String, at node: Node) -> String? {
+        let task = "task-of-\(agent)"
+        switch delegations[agent] {
+        case nil:
+            cluster.introduce(Self.helper, at: node)
+            let body = #"{"id":"\#(task)","created_by":"\#(agent)","description":"d","lease_ms":86400000}"#
+            cluster.send(.post("/api/tasks"), body, to: node) { [self] in
+                if $0.isSuccess, delegations[agent] == nil { delegations[agent] = .posted }
+            }
+        case .posted?:
+            cluster.send(.post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(Self.helper)"}"#, to: node) { [self] in
+                if $0.isSuccess { delegations[agent] = .claimed }
+            }
+        case .claimed?: return task
+        }
+        return nil
+    }
+
+    private func set(_ budget: BudgetHistory, to amount: Int, at node: Node) {
         budget.highest = max(budget.highest, amount)
         let body = #"{"tokens":\#(amount),"per":"\#(budget.isDaily ? "day" : "total")"}"#
-        cluster.send(.put("/api/budgets/agent/\(budget.agent)"), body, by: node.operatorClaim, to: node) {
-            [self] response in
-            guard response.isSuccess else { return }
-            if response.status == 201 { budget.creations.append(budget.acknowledgements.count) }
-            budget.acknowledgements.append(response.source)
-            countRecreations(of: budget)
+        change(.put(budget.path), body, at: node) { response in
+            let write = BudgetHistory.Write(source: response.source, read: node.read)
+            if response.status == 201 { budget.creations.append(write) }
+            budget.acknowledgements.append(write)
         }
     }
 
-    private func countRecreations(of budget: Budget) {
-        guard let lost = budget.acknowledgements.firstIndex(where: { !cluster.survives($0) }) else { return }
-        budget.recreations += budget.creations.count { $0 > lost }
-        budget.creations.removeAll { $0 > lost }
+    private func release(at node: Node) {
+        func note() { for budget in budgets { budget.noteRelease() } }
+        note()
+        change(.post("/api/budgets/release"), "", at: node) { _ in note() }
+    }
+
+    private func change(_ request: Request, _ body: String, at node: Node, onSuccess: @escaping (Response) -> Void) {
+        cluster.send(request, body, by: node.operatorClaim, to: node) { [self] (response) throws(Violation) in
+            switch response.status {
+            case 200, 201: onSuccess(response)
+            case 503: break
+            case 507: if let violation = cluster.diskFullViolation(node) { throw violation }
+            default:
+                throw Violation("only an unavailable node refuses a change of a budget", "\(response.status) \(response.json)")
+            }
+        }
     }
 
     private func note(_ bill: SimulatedGateway.Bill) throws(Violation) {
-        guard let budget = budgets.first(where: { $0.agent == bill.agent }) else { return }
-        guard bill.isCapped else {
-            // A node that has not learned of a budget cannot apply it.
-            let knows = budget.acknowledgements.contains {
-                $0.node == bill.source.node && $0.history == bill.source.history && $0.at < bill.began
-            }
-            guard knows else { return }
-            throw Violation(
-                "a node applies a budget that it has acknowledged", "\(budget.agent) at node \(bill.source.node)")
-        }
-        // A call counts for the day of its reservation, which may be on either side of a jump.
-        guard let period = period(of: budget), !budget.isDaily || cluster.jumped.at < bill.received else { return }
+        let (budget, isKnown, known, periods) = calls[bill.call.number]
         let node = cluster.nodes[bill.source.node]
-        budget.billed.append((bill.tokens, period, bill.source, node.replica, node.read))
-        budget.billed.removeAll { !cluster.survives($0.source) && cluster.wasWrittenOff($0.read, of: $0.member) }
-        countRecreations(of: budget)
-        let sum = budget.billed.filter { $0.period == period }.reduce(0) { $0 + $1.tokens }
-        guard sum > budget.highest * (1 + budget.recreations + cluster.setBackDisks - budget.earlierSetBacks) else {
-            return
+        let detail = "\(bill.call.agent) under the budget of \(budget.agent) at node \(node.index)"
+        if bill.isCapped, budget.highest == Self.ample || bill.call.hasLimit {
+            throw Violation("a call is capped only if it has no limit and the budget is short", detail)
         }
-        throw Violation("no more than a budget is spent", "\(sum) of \(budget.highest) by \(budget.agent)")
+        // A starter pays until ten minutes after the end of the lease.
+        let mayHaveExpired = cluster.jumped.at >= budget.createdAt || cluster.statistics[.farClocks] > 0
+        guard bill.isCapped || isKnown && (bill.call.task == nil || !mayHaveExpired) else {
+            return budget.hasUncoveredCalls = true
+        }
+        if !bill.isCapped, bill.call.maximumTokens > budget.highest {
+            throw Violation("a node applies a budget that it has", detail)
+        }
+        cluster.statistics.add(bill.call.task == nil ? .budgetedCalls : .delegatedCalls)
+        cluster.followClones()
+        try budget.add(
+            BudgetHistory.Bill(
+                tokens: bill.tokens, periods: periods.union(budget.periods(at: node)),
+                reservation: BudgetHistory.Write(source: bill.source, read: node.read), member: node.replica, known: known,
+                foundings: cluster.operatorState.foundings, wasAlone: !cluster.inService.contains { $0 !== node && $0.hasEverJoined }))
     }
 
-    /// The current period; nil if clocks may disagree about the day.
-    private func period(of budget: Budget) -> UInt64? {
-        guard budget.isDaily else { return 0 }
-        guard cluster.statistics[.farClocks] == 0 else { return nil }
-        let days = [cluster.wallMs - 60_000, cluster.wallMs + 60_000].map { $0 / 86_400_000 }
-        return days[0] == days[1] ? days[0] : nil
+    private func views(at node: Node) throws(Violation) -> [(budget: BudgetHistory, view: JSON?)] {
+        let list = try cluster.response(.get("/api/budgets"), at: node.index).1.array ?? []
+        return budgets.map { budget in (budget, list.first { $0["name"]?.text == budget.agent }) }
     }
 
-    func settle() throws(Violation) { try cluster.run(milliseconds: 10_000) }
+    /// Waits until no node shows an amount in a field of any budget. `retry` is called for a node that does.
+    private func awaitNone(_ field: String, _ invariant: String, retry: (Node) -> Void = { _ in }) throws(Violation) {
+        try cluster.eventually(invariant, withinMs: 130_000) { (cluster) throws(Violation) in
+            for node in cluster.running {
+                guard let view = try views(at: node).compactMap(\.view).first(where: { $0[field]?.number != 0 }) else { continue }
+                retry(node)
+                try cluster.run(milliseconds: 1_000)
+                return "node \(node.index) shows \(view)"
+            }
+            return nil
+        }
+    }
+
+    func settle() throws(Violation) {
+        try cluster.run(milliseconds: 10_000)
+        try awaitNone("tokens_unavailable", "all shares are available after a release", retry: release)
+        try awaitNone("tokens_reserved", "each reservation ends")
+        guard let node = cluster.anyNode(&random) else { return }
+        for (budget, view) in try views(at: node).suffix(2) where budget.highest != Self.ample {
+            try spendRemainder(Int(view?["tokens_left"]?.number ?? 0), of: budget, at: node)
+        }
+    }
+
+    /// Lost packets may delay a transfer of shares, so a 503 is retried.
+    private func spendRemainder(_ tokens: Int, of budget: BudgetHistory, at node: Node) throws(Violation) {
+        guard tokens > 0 else { return }
+        var last: Response?
+        for _ in 0..<10 where last?.status ?? 503 == 503 {
+            last = nil
+            send(SimulatedGateway.Call(agent: budget.agent, promptTokens: tokens), under: budget, to: node) { last = $0 }
+            try cluster.awaitMoment("a model call gets a response") { last != nil }
+            try cluster.run(milliseconds: last?.status == 503 ? 3_000 : 100)
+        }
+        guard last?.status != 200 else { return }
+        throw Violation("the amount that is left can be spent", "\(tokens) at node \(node.index): \(last?.json ?? .null)")
+    }
 
     func check() throws(Violation) {
         for node in cluster.running {
-            let list = try cluster.response(.get("/api/budgets"), at: node.index).1.array ?? []
-            for budget in budgets {
-                let billed = budget.billed.filter { $0.period == period(of: budget) && cluster.survives($0.source) }
-                    .reduce(0) { $0 + $1.tokens }
-                let shown = list.first { $0["name"]?.text == budget.agent }?["tokens_spent"]?.number
-                guard billed > Int(shown ?? 0) else { continue }
-                throw Violation(
-                    "billed spending stays spent",
-                    "\(budget.agent) was billed \(billed), and node \(node.index) shows \(shown ?? -1)")
+            let costs = try cluster.response(.get("/api/costs/summary"), at: node.index).1["by_payer"]
+            for (budget, view) in try views(at: node) {
+                let (periods, spent) = (budget.periods(at: node), Int(view?["tokens_spent"]?.number ?? 0))
+                let kept = budget.bills.filter { $0.periods.union(periods).count == 1 && cluster.survives($0.reservation.source) }
+                let (billed, cost) = (kept.reduce(0) { $0 + $1.tokens }, Int(costs?[budget.agent]?["tokens"]?.number ?? 0))
+                let detail = "\(budget.agent) was billed \(billed); node \(node.index) shows \(spent) spent, and costs of \(cost)"
+                guard billed <= spent else { throw Violation("billed spending stays spent", detail) }
+                guard !cluster.hadHoles else { continue }
+                // An outdated disk may show a call as open, and so have it counted again.
+                let mayBeHigher = budget.isDaily || budget.hasUncoveredCalls || cluster.nodes.contains(where: \.diskDamage.wasEverDamaged)
+                guard cost == spent || cost > spent && mayBeHigher else {
+                    throw Violation("costs and budgets show the same amount", detail)
+                }
             }
         }
     }

@@ -12,6 +12,19 @@ struct Damage {
     let holders: [Acknowledgement]
 }
 
+/// A start from an outdated disk whose node cannot tell that it is outdated. It may spend or give away its shares again.
+struct Rewind {
+    /// The time of the fault or, for a clone, the last time at which two machines had its id.
+    var at: UInt64
+    /// The entries that had been written by then.
+    var written: VersionVector
+    /// A clone and its original, for as long as they have the same id.
+    var twins: [Int]
+
+    /// Whether a node with the entries `known` may lack the earlier use of a share that has existed since a time.
+    func hides(from known: VersionVector, since: UInt64) -> Bool { !twins.isEmpty || at >= since && !known.covers(written) }
+}
+
 /// A copy of a disk.
 struct DiskImage {
     let disk: Disk
@@ -79,6 +92,26 @@ extension Cluster {
     /// The number of starts from an outdated disk whose node cannot tell that it is outdated: a copy of a disk, or a
     /// disk that has lost a file. After each such start, the node may spend its share of a budget a second time.
     var setBackDisks: Int { statistics[.clones] + statistics[.staleDisks] + statistics[.lostFiles] }
+
+    func noteRewind(twins: [Int] = []) { rewinds.append(Rewind(at: now, written: allWritten, twins: twins)) }
+
+    private var allWritten: VersionVector { nodes.reduce(into: everWritten) { $0.merge(written(to: $1)) } }
+
+    /// Updates the `Rewind` of a clone.
+    func followClones() {
+        for (index, rewind) in rewinds.enumerated() where !rewind.twins.isEmpty {
+            let areApart = Set(rewind.twins.map { nodes[$0].replica }).count > 1
+            rewinds[index] = Rewind(at: now, written: allWritten, twins: areApart ? [] : rewind.twins)
+        }
+    }
+
+    /// The days since the Unix epoch that a node may take for today. It uses the clock that it has read at its start, unless
+    /// two or more peers outvote it.
+    func possibleDays(at node: Node) -> Set<UInt64> {
+        let wrong = nodes.filter { abs($0.skewAtStartMs) > Plan.maxClockErrorMs }
+        let errors = [0] + wrong.filter { $0 === node || wrong.count > 1 }.map(\.skewAtStartMs)
+        return Set(errors.flatMap { [$0 - 60_000, $0 + 60_000] }.map { UInt64(Int64(wallMs) + $0) / 86_400_000 })
+    }
 
     /// Whether a payment that was made twice under one id may stay unreversed. The credits of a node whose disk was
     /// damaged or replaced wait for an operator. And ids are kept beyond 30 days only for known members.

@@ -58,6 +58,7 @@ extension Cluster {
         case .lostFile(let downMs):
             guard takeDown(node, downMs), let gone = node.disk!.loseFile() else { return }
             statistics.add(.lostFiles)
+noteRewind()
             for digest in drawUploads(at: node) { node.blobs.lose(digest) }
             noteDamage(node)
             trace.line(at: now, "n\(node.index) loses \(gone)")
@@ -77,6 +78,7 @@ extension Cluster {
     func setBack(_ node: Node, to image: Int, downMs: UInt64, isReported: Bool) {
         guard !isCalm, node.disk != nil, takeDown(node, downMs) else { return }
         statistics.add(isReported ? .restoredDisks : .staleDisks)
+if !isReported { noteRewind() }
         install(images[image], on: node)
         if isReported {
             markRestored(node, as: .restored)
@@ -119,6 +121,7 @@ extension Cluster {
     /// Records that a machine's disk may have lost data.
     func markDamaged(_ node: Node) {
         trace.line(at: now, "the disk of n\(node.index) is damaged")
+        everWritten.merge(written(to: node))
         node.history += 1
         node.standing = .unknown
         node.syncedContacts = []

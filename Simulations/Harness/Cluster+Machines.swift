@@ -41,7 +41,7 @@ extension Cluster {
         // Save the last process's observer session, against which the recovered events are checked. If that process
         // stopped before it had synced anything but its own start, keep the observer of the process before it.
         if node.disk == nil || node.commitsSynced > 1 { node.lastObserver = node.sessions.first }
-        node.startedAt = now
+        (node.startedAt, node.skewAtStartMs) = (now, node.skewMs)
         let (previous, last) = (node.lastObserver, node.life > 0 ? node.replica : nil)
         node.begin(as: ReplicaID(starts.next() | 1))
         if node.disk == nil { node.history += 1 }

@@ -52,6 +52,9 @@ final class Cluster {
     var traffic = Traffic()
     /// Damaged disks that have not been repaired.
     var damages: [Damage] = []
+    var rewinds: [Rewind] = []
+    /// The entries that disks had before they were damaged.
+    var everWritten = VersionVector()
     /// The total of the signal approximations that were counted by processes that have ended.
     var pastApproximations = 0
     /// Measurements of the scenario, as lines for the report.

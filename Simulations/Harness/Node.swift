@@ -87,6 +87,8 @@ final class Node {
     /// The error of the wall clock, in milliseconds, and the drift of the monotonic clock.
     var skewMs: Int64
     private(set) var driftPpm: Int64
+    /// The error of the wall clock when the last process read it.
+    var skewAtStartMs: Int64 = 0
     /// The reading of the monotonic clock at the start of the run. `anchor` is its reading at the last change of rate.
     private let clockBase: UInt64
     private var anchor: (world: UInt64, clock: UInt64)

@@ -11,41 +11,51 @@ import NodeCore
 struct SimulatedGateway {
     /// A client's request. Its body tells the provider how to behave.
     struct Call: JSONRecord {
-        enum Ending: String, CaseIterable { case complete, withoutUsage, overloaded }
+        enum Ending: String, CaseIterable {
+case complete, withoutUsage, overloaded
+/// The response is a stream, which the client leaves.
+case stopped
+}
 
         var agent = "", promptTokens = 0
         /// The most that the provider generates, if no cap is lower.
         var outputTokens = 0
+        /// The request's length limit if it has one, and otherwise the model's.
+        var maximumTokens = 0, hasLimit = false
         var durationMs: UInt64 = 10
         var ending = Ending.complete
-        /// When the gateway received it, in simulated microseconds. The node reserves it afterwards.
-        var receivedAt: UInt64 = 0
+        /// The task that the API key names.
+        var task: String?
+        /// For the client's own use.
+        var number = 0
 
         static let fields: [JSONField<Self>] = [
             .computed("model", { _ in "m" }, .text), .field("agent", \.agent, .text),
             .field("prompt", \.promptTokens, .count), .field("output", \.outputTokens, .count),
             .field("duration", \.durationMs, .count), .field("ending", \.ending, .choice),
+.field("maximum", \.maximumTokens, .count), .flag("limited", \.hasLimit), .ifSet("task", \.task, .text), .field("number", \.number, .count),
         ]
     }
 
     struct Bill {
-        let agent: String
+        let call: Call
         let tokens: Int
-        /// Whether the node has capped the call, as it does under a budget.
         let isCapped: Bool
         let source: Acknowledgement
-        /// When the gateway received the call, and when the provider began and ended it, in simulated microseconds.
-        let received: UInt64, began: UInt64, ends: UInt64
+        /// When the provider began and ended the call, in simulated microseconds.
+        let began: UInt64, ends: UInt64
     }
 
     fileprivate struct Link {
         let life: Int, session: SessionID
         var calls: [UInt64: Call] = [:]
+        /// The endings of the attempts that run until they are cancelled, and the requests that their clients will leave.
+        var streams: [UInt64: GatewayFrame.Ending] = [:], readers: [RequestID] = []
         var hasHeartbeat = false
     }
 
-    /// The cap that the gateway proposes. All simulated requests leave their length open.
-    static let cap = 64
+    /// The tokens that the gateway adds to those that it has seen of a stopped stream.
+    static let margin = 5
     /// Session numbers lie between those of the subscribers and the request ids of workloads.
     fileprivate static let sessions: Range<UInt64> = 1 << 38..<1 << 39
 
@@ -59,7 +69,7 @@ struct SimulatedGateway {
 
     func isConnected(to node: Node) -> Bool { links[node.index]?.life == node.life }
 
-    func billed(_ agent: String) -> Int { bills.reduce(0) { $0 + ($1.agent == agent ? $1.tokens : 0) } }
+    func billed(_ agent: String) -> Int { bills.reduce(0) { $0 + ($1.call.agent == agent ? $1.tokens : 0) } }
 }
 
 extension Cluster {
@@ -89,15 +99,21 @@ extension Cluster {
         }
         var claim = node.operatorClaim
         claim.agent = Name(call.agent)
-        send(
-            .post("/v1/chat/completions"), String(decoding: call.encoded(), as: UTF8.self), by: claim, to: node, handle)
+        var request = Request.post("/v1/chat/completions")
+        if let task = call.task { request = request.attaching(ModelKey.TaskReference(id: Name(task), token: nil)) }
+        send(request, String(decoding: call.encoded(), as: UTF8.self), by: claim, to: node, handle)
     }
 
-    /// Delivers frames of a node's gateway. Without frames, it is the heartbeat.
+    /// Delivers frames of a node's gateway. Without frames, it is the heartbeat, at which clients also leave their streams.
     func gatewaySends(_ frames: [GatewayFrame], _ attempt: UInt64, to index: Int, life: Int) {
         guard let link = gateway.links[index], link.life == life, nodes[index].life == life, nodes[index].isRunning
         else { return }
         if frames.isEmpty {
+            gateway.links[index]?.readers = []
+            for id in link.readers {
+                feed(nodes[index], .requestAbandoned(id))
+                _ = respondToWorkload(id, Reply(status: 200), [])
+            }
             let isNeeded = workloads.hasPendingRequests(at: index)
             gateway.links[index]?.hasHeartbeat = isNeeded
             if isNeeded { eventQueue.add(.gateway(node: index, life: life, attempt: 0, frames: []), at: now + 500_000) }
@@ -113,6 +129,8 @@ extension Cluster {
         case .relay(let relayed):
             if case .response(let status, _) = relayed.kind {
                 _ = respondToWorkload(RequestID(relayed.connection), Reply(status: status), relayed.bytes[...])
+            } else if case .head = relayed.kind {
+gateway.links[node.index]?.readers.append(RequestID(relayed.connection))
             } else if gateway.links[node.index]?.session.rawValue == relayed.connection {
                 for (attempt, frame) in (try? GatewayFrame.decode(relayed.bytes.span.bytes)) ?? [] {
                     gatewayReceives(frame, attempt, node)
@@ -140,32 +158,40 @@ extension Cluster {
                 return fail("a request reaches its gateway unchanged", String(decoding: bytes, as: UTF8.self))
             }
             gateway.links[node.index]?.calls[attempt] = call
-            gateway.links[node.index]?.calls[attempt]?.receivedAt = now
             var estimate = GatewayFrame.Estimate()
-            (estimate.inputTokens, estimate.needsCap) = (call.promptTokens, true)
-            estimate.outputTokens = call.outputTokens == 0 ? 0 : SimulatedGateway.cap
+            (estimate.inputTokens, estimate.needsCap) = (call.promptTokens, !call.hasLimit)
+            estimate.outputTokens = call.maximumTokens
             reply([.estimate(estimate)])
         case .cancel:
             if gateway.links[node.index]?.calls.removeValue(forKey: attempt) != nil {
                 reply([.end(GatewayFrame.Ending())])
-            }
+            } else if let ending = gateway.links[node.index]?.streams.removeValue(forKey: attempt) {
+reply([.end(ending)])
+}
         case .start(let cap):
             guard let call = gateway.links[node.index]?.calls.removeValue(forKey: attempt) else { return }
-            var ending = GatewayFrame.Ending()
-            guard call.ending != .overloaded else {
-                ending.failure = AttemptFailure(.transient, "overloaded", status: 529)
-                return reply([.end(ending)], afterMs: call.durationMs)
+            func usage(_ output: Int) -> TokenUsage {
+                TokenUsage(promptTokens: call.promptTokens, completionTokens: min(output, cap ?? call.maximumTokens))
             }
-            let usage = TokenUsage(
-                promptTokens: call.promptTokens, completionTokens: min(call.outputTokens, cap ?? .max))
             let bill = SimulatedGateway.Bill(
-                agent: call.agent, tokens: usage.total, isCapped: cap != nil,
-                source: Acknowledgement(node: node.index, history: node.history, at: now), received: call.receivedAt,
-                began: now,
+                call: call, tokens: call.ending == .overloaded ? 0 : usage(call.outputTokens).total, isCapped: cap != nil,
+                source: Acknowledgement(node: node.index, history: node.history, at: now), began: now,
                 ends: now + call.durationMs * 1_000)
             gateway.add(bill)
             do throws(Violation) { try gateway.onBill(bill) } catch { fail(error.invariant, error.detail) }
-            (ending.usage, ending.isEstimated) = call.ending == .complete ? (usage, false) : (TokenUsage(), true)
+            var ending = GatewayFrame.Ending()
+            switch call.ending {
+            case .complete: ending.usage = usage(call.outputTokens)
+            case .withoutUsage: (ending.usage, ending.isEstimated) = (TokenUsage(), true)
+            case .overloaded:
+                ending.failure = AttemptFailure(.transient, "overloaded", status: 529)
+                return reply([.end(ending)], afterMs: call.durationMs)
+            case .stopped:
+                (ending.usage, ending.isEstimated) = (usage(0), true)
+                ending.bound = usage(call.outputTokens + SimulatedGateway.margin)
+                gateway.links[node.index]?.streams[attempt] = ending
+                return reply([.head(.eventStream), .data(Array("data: {}\n\n".utf8))], afterMs: call.durationMs)
+            }
             reply([.head(GatewayFrame.Head()), .data(Array("{}".utf8)), .end(ending)], afterMs: call.durationMs)
         default: break
         }

@@ -66,6 +66,8 @@ enum Statistic: String, CaseIterable, Sendable {
     case actionsAccepted = "of these acknowledged (2xx)"
     case actionsRefused = "of these refused (4xx)"
     case workloadResponses = "responses to workloads"
+    case budgetedCalls = "model calls under a budget"
+    case delegatedCalls = "model calls under a starter's budget"
     case journalCommits = "journal commits acknowledged"
     case singleLineCommits = "commits that had to be on one line"
     case blobUploads = "blobs uploaded"

@@ -126,6 +126,17 @@ extension Cluster {
         for workload in workloads.all { try workload.check() }
     }
 
+    /// Plays a plan whose only clients are workloads, and checks them.
+    func playWorkloads(_ schedule: Plan) throws(Violation) {
+        try play(schedule)
+        try awaitConvergence(trustMs: 30_000, eventsMs: 30_000)
+        try awaitVoters(withinMs: 30_000)
+        try settleWorkloads()
+        // Nodes compare their states, and delete old finished work, some ten seconds after the last member's return.
+        try run(milliseconds: 15_000)
+        try checkWorkloads()
+    }
+
     /// Sends a request without waiting. `handle` is called if and when the node responds; it must not send requests.
     func send(
         _ request: Request, _ body: String = "", by claim: Claim = .local, ack: AckLevel = .local, to node: Node,
@@ -161,6 +172,16 @@ extension Cluster {
 
     /// Whether a jump has outlasted the week for which finished votes and executions are kept.
     var hasSkippedAWeek: Bool { jumped.ms >= 7 * 86_400_000 }
+}
+
+extension Options {
+    /// These options with one workload as the only client.
+    func running(only kind: WorkloadKind) -> Options {
+        var options = self
+        (options.agents, options.roamers, options.clients, options.subscribersPerNode) = (0, 0, 0, 0)
+        (options.usesServices, options.workloads) = (false, [kind])
+        return options
+    }
 }
 
 extension SeededRandom {

@@ -30,6 +30,15 @@ extension BudgetScenario {
         try cluster.run(milliseconds: 1_000)
     }
 
+    /// Checks the amounts that a node shows, and the reasons of the unavailable shares.
+    func expectShown(spent: Int, left: Int, unavailable: [String] = [], at node: Int, _ cluster: Cluster) throws(Violation) {
+        let view = try cluster.response(.get("/api/budgets/agent/ada"), at: node).1
+        let amounts = ["", "_spent", "_left", "_unavailable"].map { Int(view["tokens" + $0]?.number ?? -1) }
+        let reasons = (view["unavailable"]?.array ?? []).compactMap { $0["reason"]?.text }
+        guard amounts[1...] != [spent, left, amounts[0] - spent - left] || reasons != unavailable else { return }
+        throw Violation("a budget shows its unavailable shares", "node \(node) shows \(view)")
+    }
+
     /// Spends at a node until it refuses, and checks the amount and the refusal.
     func expect(_ tokens: Int, then status: Int = 429, at node: Int, _ cluster: Cluster) throws(Violation) {
         let (spent, last) = try cluster.spend(at: node)
@@ -90,6 +99,7 @@ struct BudgetWithoutItsCreator: BudgetScenario {
         try cluster.run(milliseconds: 1_000)
         cluster.crash(1)
         try cluster.run(milliseconds: 30_000)
+        try expectShown(spent: 50, left: 400, unavailable: ["unreachable"], at: 0, cluster)
         try expect(400, then: 503, at: 0, cluster)
         try cluster.submit(.delete("/api/cluster/members/n1"), "", at: 2)
         try cluster.run(milliseconds: 30_000)
@@ -132,6 +142,7 @@ struct LostSpending: BudgetScenario {
         cluster.start(1)
         try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 10_000)
         try cluster.run(milliseconds: 30_000)
+        try expectShown(spent: 0, left: 400, unavailable: ["lost"], at: 1, cluster)
         try expect(400, at: 1, cluster)
         try expect(0, at: 0, cluster)
         cluster.jump(milliseconds: 86_400_000)
@@ -177,11 +188,70 @@ struct FirstBudgetInMinority: BudgetScenario {
         cluster.start(3)
         try cluster.run(milliseconds: 10_000)
         for node in [0, 2] { try set(600, at: node, cluster) }
+        try expectShown(spent: 0, left: 0, unavailable: ["no_majority"], at: 2, cluster)
         try expect(450, then: 503, at: 0, cluster)
         try expect(0, then: 503, at: 2, cluster)
         try cluster.healAndConverge()
         try expect(150, at: 2, cluster)
     }
+}
+
+struct BudgetAfterRestore: BudgetScenario {
+    static let name = "budget-after-restore"
+    static let invariant = "A release, or a restore of the cluster, frees lost shares and keeps all spending on record."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        cluster.operatorState.isAutomatic = false
+        func spendAndCopy(_ tokens: Int, at node: Int) throws(Violation) -> DiskImage {
+            try cluster.spend(at: node, most: tokens)
+            try cluster.run(milliseconds: 2_000)
+            return cluster.takeImage(of: cluster.nodes[node])
+        }
+        func restore(_ node: Int, _ image: DiskImage, as source: Engine.Opening.Source = .restored) {
+            cluster.install(image, on: cluster.nodes[node])
+            cluster.restore(cluster.nodes[node], as: source)
+            cluster.start(node)
+        }
+        let first = try spendAndCopy(50, at: 1)
+        _ = try spendAndCopy(50, at: 1)
+        cluster.destroy([1])
+        restore(1, first)
+        try cluster.run(milliseconds: 40_000)
+        try expectShown(spent: 100, left: 400, unavailable: ["lost"], at: 1, cluster)
+        try cluster.submit(.post("/api/budgets/release"), "", at: 2)
+        try cluster.run(milliseconds: 5_000)
+        try expectShown(spent: 100, left: 500, at: 1, cluster)
+
+        let (early, late) = (try spendAndCopy(50, at: 0), try spendAndCopy(250, at: 1))
+        cluster.destroy([0, 1, 2])
+        restore(0, early, as: .newCluster)
+        try cluster.run(milliseconds: 1_000)
+        try expectShown(spent: 150, left: 450, at: 0, cluster)
+        try cluster.spend(at: 0, most: 100)
+        restore(1, late)
+        cluster.start(2)
+        try cluster.run(milliseconds: 40_000)
+        try expectShown(spent: 500, left: 100, at: 2, cluster)
+        try expect(100, at: 2, cluster)
+    }
+}
+
+/// The faults of a random run, with `BudgetWorkload` as the only client.
+struct RandomBudgets: Scenario {
+    static let name = "random-budgets"
+    static let invariant = "Under any fault schedule, the provider bills no more than a budget, and the rest can be spent."
+
+    private var schedule = Plan()
+
+    mutating func prepare(seed: UInt64, keep: Plan?) { schedule = keep ?? Plan(seed: seed) }
+
+    var plan: Plan? { schedule }
+
+    func options(_ rng: inout SeededRandom) -> Options { schedule.options.running(only: .budgets) }
+
+    func run(_ cluster: Cluster) throws(Violation) { try cluster.playWorkloads(schedule) }
 }
 
 struct ModelLimits: Scenario {

@@ -14,22 +14,9 @@ struct RandomJournal: Scenario {
 
     var plan: Plan? { schedule }
 
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = schedule.options
-        (options.agents, options.roamers, options.clients, options.subscribersPerNode) = (0, 0, 0, 0)
-        (options.usesServices, options.workloads) = (false, [.journal])
-        return options
-    }
+    func options(_ rng: inout SeededRandom) -> Options { schedule.options.running(only: .journal) }
 
-    func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.play(schedule)
-        try cluster.awaitConvergence(trustMs: 30_000, eventsMs: 30_000)
-        try cluster.awaitVoters(withinMs: 30_000)
-        try cluster.settleWorkloads()
-        // Nodes compare their states, and delete old finished work, some ten seconds after the last member's return.
-        try cluster.run(milliseconds: 15_000)
-        try cluster.checkWorkloads()
-    }
+    func run(_ cluster: Cluster) throws(Violation) { try cluster.playWorkloads(schedule) }
 }
 
 extension Options {
