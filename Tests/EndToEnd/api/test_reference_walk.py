@@ -235,6 +235,7 @@ def model_settings(walk):
             setting = walk("PUT", *path, body=body)
             assert setting.items() >= body.items() and setting == walk("GET", *path) and setting in walk("GET", listing)
             walk("DELETE", *path)
+    assert walk("POST", "/api/budgets/release") == {"nodes": []}
     price = walk("PUT", "/api/prices/{model}", name, body={"input": 1, "output": 2})
     assert price == walk("GET", "/api/prices/{model}", name) and price in walk("GET", "/api/prices")
     walk("DELETE", "/api/prices/{model}", name)

@@ -340,6 +340,19 @@ def test_a_backlog_is_shown_and_a_dead_letter_is_redelivered_once(page, three):
     expect(page.get_by_text("Not redelivered: the event is not one of this group")).to_be_visible()
 
 
+def test_an_unavailable_share_of_a_budget_is_shown_and_released(page, make_cluster):
+    cluster = make_cluster(2).start()
+    call(cluster[0], "PUT", "/api/budgets/agent/ada?ack=mem:2", {"usd": 5})
+    cluster[1].kill()
+    visit(page, f"{cluster.url(0)}/#/")
+    region(page, "Needs attention").get_by_role("link", name="agent ada").click()
+    expect(region(page, "Budgets")).to_contain_text("$2.50 unavailable: n2 is unreachable")
+    cluster[1].start()
+    click(page, "Release lost shares")
+    page.get_by_role("dialog").get_by_role("button", name="Release").click()
+    expect(region(page, "Budgets")).not_to_contain_text("unavailable")
+
+
 def test_a_budget_is_set_and_a_stopped_one_needs_attention(page, three):
     visit(page, f"{three.url(0)}/#/costs")
     click(page, "Set a budget")

@@ -11,7 +11,7 @@ import pytest
 import requests
 
 from support.cluster import poll
-from support.commands import succeeded
+from support.commands import hypha, succeeded
 from support.durable import data_command
 from support.gateways import HELLO, anthropic_provider, events, post, put, spent
 from support.journal import Holder, begin
@@ -205,10 +205,50 @@ def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gatew
     put(cluster[2], "/api/budgets/agent/ada?ack=mem:3", tokens=640)
     cluster[2].kill()
     poll(lambda: cluster[0].reachable() == 2, 20, "the node is found dead")
+    budget = cluster[0].get("/api/budgets/agent/ada").json()
+    assert (budget["tokens_left"], budget["tokens_unavailable"]) == (426, 214)
+    assert [(share["node"], share["reason"]) for share in budget["unavailable"]] == [(cluster[2].name, "unreachable")]
+    assert f"hypha members remove {cluster[2].name}" in succeeded(hypha("budgets", "--node", cluster[0].url))
+    assert succeeded(hypha("budgets", "release", "--node", cluster[0].url)) == "no share is lost\n"
     refusal = spend(cluster[0], "ada")
     assert refusal.status_code == 503 and cluster[2].name in refusal.text and billed(provider) == 400
     assert cluster[0].request("DELETE", f"/api/cluster/members/{cluster[2].name}").ok
     poll(lambda: spend(cluster[0], "ada").status_code == 429 and billed(provider) == 600, 30, "the whole budget is spent", every=0.02)
+
+
+def test_a_restored_node_without_peers_spends_the_rest_of_a_budget_at_once(world, gateways, providers, tmp_path):
+    [node], provider = world.launch("a"), providers(default=greedy)
+    gateways([node], providers={"p": provider})
+    put(node, "/api/budgets/agent/ada", tokens=640)
+    for number, flags in enumerate([[], ["--new-cluster"], []], 1):
+        assert post(node, {"max_tokens": 40}).ok
+        node.stop()
+        succeeded(data_command("backup", node.data, tmp_path / f"backup-{number}"))
+        node.wipe()
+        succeeded(data_command("restore", *flags, tmp_path / f"backup-{number}", node.data))
+        node.start()
+        poll(lambda: node.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
+    assert spend(node, "ada").status_code == 429 and billed(provider) == 600
+
+
+def test_the_share_of_a_wiped_node_is_unavailable_until_it_is_released(world, gateways, providers):
+    nodes, provider = world.launch("a b c"), providers(default=greedy)
+    gateways(nodes, providers={"p": provider})
+    put(node := nodes[2], "/api/budgets/agent/ada?ack=3", tokens=640)
+    assert post(node, {"max_tokens": 40}).ok
+    put(node, "/api/context/global/synced?ack=3", value=1)
+    node.kill()
+    node.wipe()
+    node.start()
+    settle(nodes)
+    poll(lambda: node.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
+    poll(lambda: "hypha budgets release" in spend(node, "ada").text, 30, "the other shares are spent")
+    budget = node.get("/api/budgets/agent/ada").json()
+    assert (billed(provider), budget["tokens_left"], budget["tokens_unavailable"]) == (450, 26, 164)
+    assert [share["reason"] for share in budget["unavailable"]] == ["lost"]
+    assert "released the shares of" in succeeded(hypha("budgets", "release", "--node", node.url))
+    poll(lambda: spend(node, "ada").status_code == 429 and billed(provider) == 600, 30, "the whole budget is spent")
+    assert "unavailable" not in node.get("/api/budgets/agent/ada").json()
 
 
 @pytest.mark.parametrize("founder_knows", ["the budget", "another budget", "no budget"])
@@ -241,12 +281,12 @@ def test_the_spending_in_a_later_backup_counts_once_it_is_merged(world, gateways
     succeeded(data_command("restore", "--new-cluster", tmp_path / "a", a.data))
     succeeded(data_command("restore", tmp_path / "b", b.data))
 
-    # A founder that does not know the budget takes it for a new one, and claims the slots a second time.
+    # The founder does not know that the slots were claimed, and claims them a second time.
     settle([a.start()])
     world.elapse(1)
     put(a, "/api/budgets/agent/ada", tokens=3_000)
     call(a, 3)
-    assert billed(provider) == (1_250 if founder_knows == "the budget" else 1_400)
+    assert billed(provider) == 1_400
     settle([a, b.start(), c.start()])
     wait_for_count()
     for node in b, c:
@@ -259,7 +299,7 @@ def test_the_spending_in_a_later_backup_counts_once_it_is_merged(world, gateways
     settle(nodes)
     for node in nodes:
         spend(node, "ada")
-    assert billed(provider) == 1_250 if founder_knows == "the budget" else 1_400 < billed(provider) <= 3_000
+    assert 1_400 < billed(provider) <= 3_000
 
 
 def test_a_budget_holds_under_partitions_restarts_and_changes(world, gateways, providers):

@@ -119,7 +119,7 @@ class Operator:
         for listing, part in SETTINGS.items():
             for item in self.call("GET", listing, query={"limit": 1000}):
                 path = "/".join([listing, *(item[field] for field in ("scope", "name", "model") if field in item)])
-                terms = {field: value for field, value in item.items() if not field.endswith(("_spent", "_left"))}
+                terms = {field: value for field, value in item.items() if not field.endswith(("_spent", "_left", "unavailable"))}
                 found[path] = (Place("costs", part), terms)
         return found
 
