@@ -1,5 +1,8 @@
 import CRDT
+import Engine
 import Gossip
+import JSON
+import NodeCore
 
 /// The requests that have set one budget, and the provider's bills under it.
 ///
@@ -43,7 +46,7 @@ final class BudgetHistory {
         (self.agent, self.isDaily, self.cluster, createdAt) = (agent, isDaily, cluster, cluster.now)
     }
 
-    var path: String { "/api/budgets/agent/\(agent)" }
+    var path: URLText { "/api/budgets/agent/\(agent)" }
 
     /// Whether a node has acknowledged the budget, has received it from a peer, or shows it to clients.
     func isKnown(at node: Node) -> Bool {

@@ -222,7 +222,8 @@ def test_a_restored_node_without_peers_spends_the_rest_of_a_budget_at_once(world
     put(node, "/api/budgets/agent/ada", tokens=640)
     for number, flags in enumerate([[], ["--new-cluster"], []], 1):
         assert post(node, {"max_tokens": 40}).ok
-        node.stop()
+        put(node, "/api/context/global/synced", value=number)
+        node.kill()
         succeeded(data_command("backup", node.data, tmp_path / f"backup-{number}"))
         node.wipe()
         succeeded(data_command("restore", *flags, tmp_path / f"backup-{number}", node.data))
