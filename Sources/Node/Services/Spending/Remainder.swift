@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 import Kit
 
@@ -48,7 +49,7 @@ struct Remainder: Sendable {
 
     init(of budget: Budget, in ledger: Ledger, _ slots: Slots, _ tx: borrowing Transaction) {
         let (availability, me) = (tx.cluster.availability, tx.cluster.me)
-        let reachable = tx.cluster.presentNodes.intersection(availability.available).union([me])
+        let reachable = availability.available.filter { tx.cluster.member($0)?.state == .alive }.union([me])
         let lacksMajority = slots.all.isEmpty && !tx.cluster.isCaughtUpWithMajority
         var held: [ReplicaID: [Unit: UInt64]] = [:]
         for (unit, amount) in budget.limits {

@@ -13,7 +13,7 @@ extension DocumentKind {
 ///
 /// There are 60 equal slots, dealt out over the roster when the first budget is created. They let any node start
 /// spending from a new budget or on a new day without asking another, also in a partition. A slot has one writer at a
-/// time: its owner or, once that has left the roster, the one heir that `ClusterState.succession` names.
+/// time: its owner or, once that has left the roster, the heir, which is the member with the lowest id.
 ///
 /// A node claims its slots in a period's `Ledger` before it spends there. Logs are applied in causal order, so a later
 /// owner sees that claim and does not use the slot in that period.
@@ -41,6 +41,8 @@ struct Slots: Sendable {
     private static let moved = Table(.budgetSlots, "slot", Slot.jsonType)
     /// How long a node keeps a slot that it was handed. The previous owner may still look present while it stops.
     private static let restMs: UInt64 = 5_000
+    /// The time after which all connected members know a new one.
+    private static let gossipMs: UInt64 = 60_000
 
     private(set) var all: [Slot] = []
     /// Nodes that have lost their data, and whose shares may be spent as the remaining records show them.
@@ -78,7 +80,11 @@ struct Slots: Sendable {
         guard !roster.isEmpty else { return false }
         let misplaced = all.indices.filter { all[$0].owner != roster[$0 % roster.count] }
         guard !misplaced.isEmpty else { return false }
-        let gone = tx.inherited(from: Set(all.map(\.owner)).sorted())
+        let changedMs =
+            tx.documents.fields(of: DocumentKind.budgetSlots.name(Self.key)).map(\.stamp.milliseconds).max() ?? 0
+        let owners = Set(all.map(\.owner))
+        let gone = tx.inherited(
+            from: owners.sorted(), notNew: tx.cluster.stampMs > changedMs + Self.gossipMs ? owners : released)
         var changes: [DocumentMap.Change] = []
         for index in misplaced {
             var slot = all[index]
@@ -135,11 +141,21 @@ extension Transaction {
     fileprivate var isSoleVoter: Bool { cluster.isOnlyMember && cluster.member(cluster.me)?.isPending == false }
 
     /// The nodes among `holders` that have left the roster, if this node is their heir for budgets.
-    func inherited(from holders: [ReplicaID]) -> [ReplicaID] {
+    ///
+    /// - Parameter notNew: Nodes that cannot be new members of which this node has yet to learn.
+    func inherited(from holders: [ReplicaID], notNew: Set<ReplicaID>) -> [ReplicaID] {
         // No peer can have further writes of theirs, so the only member need not wait for the end of their logs.
         if isSoleVoter { return holders.filter { $0 != cluster.me } }
-        let succession = cluster.succession(
-            of: holders, in: DocumentKind.budgetSlots.rawValue, needsRemoval: false)
-        return succession?.heir == cluster.me ? succession?.gone ?? [] : []
+        let roster = cluster.availability.roster
+        guard roster.min() == cluster.me else { return [] }
+        let ended =
+            cluster.succession(of: holders, in: DocumentKind.budgetSlots.rawValue, needsRemoval: false)?.gone ?? []
+        guard cluster.isCaughtUpWithMajority, roster.isSubset(of: cluster.presentNodes) else { return ended }
+        // A node gets slots without asking, so it may have no log whose end could be awaited.
+        return holders.filter { node in
+            guard !ended.contains(node) else { return true }
+            guard !roster.contains(node), cluster.member(node) != nil || notNew.contains(node) else { return false }
+            return !events.vectorWithEndedLogs.entries.contains { cluster.node(of: $0.replica) == node }
+        }
     }
 }

@@ -380,7 +380,7 @@ package struct Spending: Service {
             !roster.contains($0) && (tx.cluster.isRemoved($0) || released.contains($0))
         }
         guard !departed.isEmpty else { return NextCheck(atMs: dueMs, isLive: true) }
-        let gone = tx.inherited(from: departed)
+        let gone = tx.inherited(from: departed, notNew: released)
         for node in gone { ledger.moveStake(of: node, to: tx.cluster.me) }
         if !gone.isEmpty { try ledger.write(&tx) }
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
