@@ -60,7 +60,9 @@ final class BudgetHistory {
     func periods(at node: Node) -> Set<UInt64> { isDaily ? cluster.possibleDays(at: node) : [0] }
 
     func noteRelease() {
-        for index in bills.indices where !cluster.survives(bills[index].reservation.source) { bills[index].isReleased = true }
+        for index in bills.indices where !cluster.survives(bills[index].reservation.source) {
+            bills[index].isReleased = true
+        }
     }
 
     func add(_ new: Bill) throws(Violation) {
@@ -72,9 +74,11 @@ final class BudgetHistory {
         }
         bills.removeAll { isForgotten($0, by: new) }
         bills.append(new)
-        for periods in Set(bills.map(\.periods)).sorted(by: { $0.count < $1.count }) where new.periods.isSubset(of: periods) {
+        for periods in Set(bills.map(\.periods)).sorted(by: { $0.count < $1.count })
+        where new.periods.isSubset(of: periods) {
             let counted = bills.filter { $0.periods.isSubset(of: periods) }
-            let repeated = min(sum(counted.filter { !$0.rewinds.isEmpty }), highest * Set(counted.flatMap(\.rewinds)).count)
+            let repeated = min(
+                sum(counted.filter { !$0.rewinds.isEmpty }), highest * Set(counted.flatMap(\.rewinds)).count)
             try expect(sum(counted) - repeated, within: periods, "no more than a budget is spent")
         }
     }
@@ -90,7 +94,9 @@ final class BudgetHistory {
     /// operator has put the share back into use: by a removal, a release, a restore of the cluster, or a new creation.
     private func isForgotten(_ bill: Bill, by later: Bill) -> Bool {
         let read = bill.reservation.read
-        guard !cluster.survives(bill.reservation.source), cluster.hadHoles || !later.known.covers(read) else { return false }
+        guard !cluster.survives(bill.reservation.source), cluster.hadHoles || !later.known.covers(read) else {
+            return false
+        }
         return cluster.wasWrittenOff(read, of: bill.member) || bill.isReleased || bill.wasAlone
             || later.foundings > bill.foundings || creations.count > 1 && creations.contains { !read.covers($0.read) }
     }

@@ -52,7 +52,8 @@ final class BudgetWorkload: Workload {
     }
 
     private func send(
-        _ call: SimulatedGateway.Call, under budget: BudgetHistory, to node: Node, _ handle: @escaping (Response) -> Void = { _ in }
+        _ call: SimulatedGateway.Call, under budget: BudgetHistory, to node: Node,
+        _ handle: @escaping (Response) -> Void = { _ in }
     ) {
         guard node.takesClients else { return }
         var call = call
@@ -103,7 +104,8 @@ final class BudgetWorkload: Workload {
             case 503: break
             case 507: if let violation = cluster.diskFullViolation(node) { throw violation }
             default:
-                throw Violation("only an unavailable node refuses a change of a budget", "\(response.status) \(response.json)")
+                throw Violation(
+                    "only an unavailable node refuses a change of a budget", "\(response.status) \(response.json)")
             }
         }
     }
@@ -128,8 +130,10 @@ final class BudgetWorkload: Workload {
         try budget.add(
             BudgetHistory.Bill(
                 tokens: bill.tokens, periods: periods.union(budget.periods(at: node)),
-                reservation: BudgetHistory.Write(source: bill.source, read: node.read), member: node.replica, known: known,
-                foundings: cluster.operatorState.foundings, wasAlone: !cluster.inService.contains { $0 !== node && $0.hasEverJoined }))
+                reservation: BudgetHistory.Write(source: bill.source, read: node.read), member: node.replica,
+                known: known,
+                foundings: cluster.operatorState.foundings,
+                wasAlone: !cluster.inService.contains { $0 !== node && $0.hasEverJoined }))
     }
 
     private func views(at node: Node) throws(Violation) -> [(budget: BudgetHistory, view: JSON?)] {
@@ -141,7 +145,9 @@ final class BudgetWorkload: Workload {
     private func awaitNone(_ field: String, _ invariant: String, retry: (Node) -> Void = { _ in }) throws(Violation) {
         try cluster.eventually(invariant, withinMs: 130_000) { (cluster) throws(Violation) in
             for node in cluster.running {
-                guard let view = try views(at: node).compactMap(\.view).first(where: { $0[field]?.number != 0 }) else { continue }
+                guard let view = try views(at: node).compactMap(\.view).first(where: { $0[field]?.number != 0 }) else {
+                    continue
+                }
                 retry(node)
                 try cluster.run(milliseconds: 1_000)
                 return "node \(node.index) shows \(view)"
@@ -166,12 +172,15 @@ final class BudgetWorkload: Workload {
         var last: Response?
         for _ in 0..<10 where last?.status ?? 503 == 503 {
             last = nil
-            send(SimulatedGateway.Call(agent: budget.agent, promptTokens: tokens), under: budget, to: node) { last = $0 }
+            send(SimulatedGateway.Call(agent: budget.agent, promptTokens: tokens), under: budget, to: node) {
+                last = $0
+            }
             try cluster.awaitMoment("a model call gets a response") { last != nil }
             try cluster.run(milliseconds: last?.status == 503 ? 3_000 : 100)
         }
         guard last?.status != 200 else { return }
-        throw Violation("the amount that is left can be spent", "\(tokens) at node \(node.index): \(last?.json ?? .null)")
+        throw Violation(
+            "the amount that is left can be spent", "\(tokens) at node \(node.index): \(last?.json ?? .null)")
     }
 
     func check() throws(Violation) {
@@ -179,13 +188,20 @@ final class BudgetWorkload: Workload {
             let costs = try cluster.response(.get("/api/costs/summary"), at: node.index).1["by_payer"]
             for (budget, view) in try views(at: node) {
                 let (periods, spent) = (budget.periods(at: node), Int(view?["tokens_spent"]?.number ?? 0))
-                let kept = budget.bills.filter { $0.periods.union(periods).count == 1 && cluster.survives($0.reservation.source) }
-                let (billed, cost) = (kept.reduce(0) { $0 + $1.tokens }, Int(costs?[budget.agent]?["tokens"]?.number ?? 0))
-                let detail = "\(budget.agent) was billed \(billed); node \(node.index) shows \(spent) spent, and costs of \(cost)"
+                let kept = budget.bills.filter {
+                    $0.periods.union(periods).count == 1 && cluster.survives($0.reservation.source)
+                }
+                let (billed, cost) = (
+                    kept.reduce(0) { $0 + $1.tokens }, Int(costs?[budget.agent]?["tokens"]?.number ?? 0)
+                )
+                let detail =
+                    "\(budget.agent) was billed \(billed); node \(node.index) shows \(spent) spent, and costs of \(cost)"
                 guard billed <= spent else { throw Violation("billed spending stays spent", detail) }
                 guard !cluster.hadHoles else { continue }
                 // An outdated disk may show a call as open, and so have it counted again.
-                let mayBeHigher = budget.isDaily || budget.hasUncoveredCalls || cluster.nodes.contains(where: \.diskDamage.wasEverDamaged)
+                let mayBeHigher =
+                    budget.isDaily || budget.hasUncoveredCalls
+                    || cluster.nodes.contains(where: \.diskDamage.wasEverDamaged)
                 guard cost == spent || cost > spent && mayBeHigher else {
                     throw Violation("costs and budgets show the same amount", detail)
                 }

@@ -22,7 +22,9 @@ struct Rewind {
     var twins: [Int]
 
     /// Whether a node with the entries `known` may lack the earlier use of a share that has existed since a time.
-    func hides(from known: VersionVector, since: UInt64) -> Bool { !twins.isEmpty || at >= since && !known.covers(written) }
+    func hides(from known: VersionVector, since: UInt64) -> Bool {
+        !twins.isEmpty || at >= since && !known.covers(written)
+    }
 }
 
 /// A copy of a disk.

@@ -58,7 +58,7 @@ extension Cluster {
         case .lostFile(let downMs):
             guard takeDown(node, downMs), let gone = node.disk!.loseFile() else { return }
             statistics.add(.lostFiles)
-noteRewind()
+            noteRewind()
             for digest in drawUploads(at: node) { node.blobs.lose(digest) }
             noteDamage(node)
             trace.line(at: now, "n\(node.index) loses \(gone)")
@@ -78,7 +78,7 @@ noteRewind()
     func setBack(_ node: Node, to image: Int, downMs: UInt64, isReported: Bool) {
         guard !isCalm, node.disk != nil, takeDown(node, downMs) else { return }
         statistics.add(isReported ? .restoredDisks : .staleDisks)
-if !isReported { noteRewind() }
+        if !isReported { noteRewind() }
         install(images[image], on: node)
         if isReported {
             markRestored(node, as: .restored)

@@ -129,7 +129,7 @@ extension Cluster {
             else { return }
             if nodes[on].isRunning { crash(on) }
             statistics.add(.clones)
-noteRewind(twins: [of, on])
+            noteRewind(twins: [of, on])
             oldestStartedImageAt = oldestStartedImageAt ?? now
             nodes[of].wasCloned = true
             nodes[of].commitsCloned = min(nodes[of].commitsRequested, nodes[of].commitsSynced + 1)

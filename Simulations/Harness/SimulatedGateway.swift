@@ -12,10 +12,10 @@ struct SimulatedGateway {
     /// A client's request. Its body tells the provider how to behave.
     struct Call: JSONRecord {
         enum Ending: String, CaseIterable {
-case complete, withoutUsage, overloaded
-/// The response is a stream, which the client leaves.
-case stopped
-}
+            case complete, withoutUsage, overloaded
+            /// The response is a stream, which the client leaves.
+            case stopped
+        }
 
         var agent = "", promptTokens = 0
         /// The most that the provider generates, if no cap is lower.
@@ -33,7 +33,8 @@ case stopped
             .computed("model", { _ in "m" }, .text), .field("agent", \.agent, .text),
             .field("prompt", \.promptTokens, .count), .field("output", \.outputTokens, .count),
             .field("duration", \.durationMs, .count), .field("ending", \.ending, .choice),
-.field("maximum", \.maximumTokens, .count), .flag("limited", \.hasLimit), .ifSet("task", \.task, .text), .field("number", \.number, .count),
+            .field("maximum", \.maximumTokens, .count), .flag("limited", \.hasLimit), .ifSet("task", \.task, .text),
+            .field("number", \.number, .count),
         ]
     }
 
@@ -130,7 +131,7 @@ extension Cluster {
             if case .response(let status, _) = relayed.kind {
                 _ = respondToWorkload(RequestID(relayed.connection), Reply(status: status), relayed.bytes[...])
             } else if case .head = relayed.kind {
-gateway.links[node.index]?.readers.append(RequestID(relayed.connection))
+                gateway.links[node.index]?.readers.append(RequestID(relayed.connection))
             } else if gateway.links[node.index]?.session.rawValue == relayed.connection {
                 for (attempt, frame) in (try? GatewayFrame.decode(relayed.bytes.span.bytes)) ?? [] {
                     gatewayReceives(frame, attempt, node)
@@ -166,15 +167,16 @@ gateway.links[node.index]?.readers.append(RequestID(relayed.connection))
             if gateway.links[node.index]?.calls.removeValue(forKey: attempt) != nil {
                 reply([.end(GatewayFrame.Ending())])
             } else if let ending = gateway.links[node.index]?.streams.removeValue(forKey: attempt) {
-reply([.end(ending)])
-}
+                reply([.end(ending)])
+            }
         case .start(let cap):
             guard let call = gateway.links[node.index]?.calls.removeValue(forKey: attempt) else { return }
             func usage(_ output: Int) -> TokenUsage {
                 TokenUsage(promptTokens: call.promptTokens, completionTokens: min(output, cap ?? call.maximumTokens))
             }
             let bill = SimulatedGateway.Bill(
-                call: call, tokens: call.ending == .overloaded ? 0 : usage(call.outputTokens).total, isCapped: cap != nil,
+                call: call, tokens: call.ending == .overloaded ? 0 : usage(call.outputTokens).total,
+                isCapped: cap != nil,
                 source: Acknowledgement(node: node.index, history: node.history, at: now), began: now,
                 ends: now + call.durationMs * 1_000)
             gateway.add(bill)

@@ -31,7 +31,9 @@ extension BudgetScenario {
     }
 
     /// Checks the amounts that a node shows, and the reasons of the unavailable shares.
-    func expectShown(spent: Int, left: Int, unavailable: [String] = [], at node: Int, _ cluster: Cluster) throws(Violation) {
+    func expectShown(spent: Int, left: Int, unavailable: [String] = [], at node: Int, _ cluster: Cluster)
+        throws(Violation)
+    {
         let view = try cluster.response(.get("/api/budgets/agent/ada"), at: node).1
         let amounts = ["", "_spent", "_left", "_unavailable"].map { Int(view["tokens" + $0]?.number ?? -1) }
         let reasons = (view["unavailable"]?.array ?? []).compactMap { $0["reason"]?.text }
@@ -241,7 +243,8 @@ struct BudgetAfterRestore: BudgetScenario {
 /// The faults of a random run, with `BudgetWorkload` as the only client.
 struct RandomBudgets: Scenario {
     static let name = "random-budgets"
-    static let invariant = "Under any fault schedule, the provider bills no more than a budget, and the rest can be spent."
+    static let invariant =
+        "Under any fault schedule, the provider bills no more than a budget, and the rest can be spent."
 
     private var schedule = Plan()
 

@@ -152,7 +152,8 @@ enum Scenarios {
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
                 LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, BudgetAfterRestore.self, RandomBudgets.self, ModelLimits.self,
+                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, BudgetAfterRestore.self,
+                RandomBudgets.self, ModelLimits.self,
                 PaidTwice.self, InterruptedReversal.self,
             ]),
         Group(
