@@ -60,8 +60,9 @@ package struct GatewayConfiguration: JSONRecord {
             return value
         }
         for (name, var provider) in declaredProviders {
-            provider.name = name
+            (provider.name, provider.servesTenants) = (name, !tenants.isEmpty)
             if let key = provider.keyVariable { provider.key = try secret(key, for: "providers.\(name).key_env") }
+            provider.secrets = provider.findSecrets()
             providers[name] = provider
         }
         for (name, tenant) in tenants {
@@ -132,7 +133,11 @@ struct Provider: JSONRecord {
     /// The most that a model is assumed to write if the provider states no limit for it.
     private(set) var maxOutputTokens = 128_000
 
-    fileprivate(set) var name: Name = "", key = ""
+    fileprivate(set) var name: Name = "", key = "", servesTenants = false
+    /// The credentials, in each form in which the provider may repeat them.
+    fileprivate var secrets: [String] = []
+    /// The declared dialects, or else those that are tried.
+    private var dialects: [Dialect] = []
     private(set) var server = NodeURL.local
     /// The value for `Announcement.servers`.
     private(set) var serverID: Name = ""
@@ -163,6 +168,8 @@ struct Provider: JSONRecord {
             parts.node, parts.path.hasSuffix("/") ? String(parts.path.dropLast()) : parts.path, String(url[mark...])
         )
         serverID = Self.identify(server.target, from: ProcessEnvironment.current.hostName)
+        let isLocal = isLocalKind || NameConstraints([server.target.host]).permits(server.target.host)
+        dialects = declaredDialects ?? (isAnthropic ? [.messages] : isLocal ? Dialect.allCases : [.chat, .responses])
         if keyHeader != nil, keyVariable == nil { throw .invalid(field: "key_header", "needs key_env") }
         for (name, value) in headers.map({ ($0.key.text, $0.value) }) + (keyHeader.map { [($0, "")] } ?? []) {
             let isReserved = [
@@ -185,21 +192,12 @@ struct Provider: JSONRecord {
         return Name(bytes: digits)
     }
 
-    /// The key for the ids of stored responses. All gateways with the same key for this provider have it.
-    var signingKey: UInt64 {
-        let bytes = Array(key.utf8)
-        return SipHash.hash(bytes.span.bytes, key: 1)
-    }
-
     /// Whether the gateway announces the models that this provider lists, and watches its health.
     var isDiscovered: Bool { discovers ?? isLocalKind }
 
     var isLocalKind: Bool { kind != .openai && kind != .anthropic }
 
-    func speaks(_ dialect: Dialect) -> Bool {
-        (declaredDialects ?? (isLocalKind ? Dialect.allCases : isAnthropic ? [.messages] : [.chat, .responses]))
-            .contains(dialect)
-    }
+    func speaks(_ dialect: Dialect) -> Bool { dialects.contains(dialect) }
 
     /// Whether the provider may turn out to have only Chat Completions, as older servers do.
     var mayBeChatOnly: Bool { declaredDialects == nil && !isAnthropic }
@@ -234,27 +232,41 @@ struct Provider: JSONRecord {
         return httpHead("\(method) \(path)\(endpoint)\(query)", to: server, lines)
     }
 
-    /// A provider's error without the gateway's credentials, which some providers repeat, and without other secrets.
-    func redacting(_ bytes: [UInt8]) -> [UInt8] {
+    fileprivate func findSecrets() -> [String] {
         let parameters = query.dropFirst().split(separator: "&").map { $0.split(separator: "=", maxSplits: 1) }
         let settings =
             headers.map { ($0.key.text, $0.value) }
             + parameters.filter { $0.count == 2 }.map { (String($0[0]), String($0[1])) }
-        let secrets = settings.filter {
-            ["key", "token", "secret", "auth", "sig"].contains(where: $0.0.lowercased().contains)
+        // A long value of letters and digits may be a credential under any name.
+        let credentials = settings.filter { name, value in
+            ["key", "token", "secret", "auth", "sig", "pass", "cookie"].contains(where: name.lowercased().contains)
+                || value.utf8.split { !$0.isInWord }.contains { $0.count >= 16 }
         }
-        // A header's value may begin with a scheme such as `Bearer`, and a parameter may be repeated decoded.
-        var forms: [String] = []
-        for value in [key] + secrets.map(\.1) {
-            guard let secret = value.split(separator: " ").last else { continue }
-            forms.append(String(secret))
-            if let decoded = String(percentEncoded: secret.utf8, isInQuery: false), decoded != secret {
-                forms.append(decoded)
-            }
+        // A header's value may begin with a scheme such as `Bearer`.
+        return ([key] + credentials.map(\.1)).compactMap { $0.split(separator: " ").last }.flatMap { secret in
+            let decoded = String(percentEncoded: secret.utf8, isInQuery: false) ?? String(secret)
+            let encoded = decoded.percentEncoded
+            let lowered = ["%2F", "%2B", "%3D"].reduce(encoded) { $0.replacing($1, with: $1.lowercased()) }
+            return Set([String(secret), decoded, encoded, lowered, encoded.replacing("%2F", with: "/")]).sorted()
         }
+    }
+
+    /// A shorter credential, such as the placeholder `x`, is recognized only as a word.
+    private static let shortestSecretBytes = 6
+
+    func revealsSecret(_ text: String) -> Bool {
+        secrets.contains {
+            $0.utf8.count >= Self.shortestSecretBytes && $0.utf8.count <= text.utf8.count && text.contains($0)
+        }
+    }
+
+    /// A provider's error without the gateway's credentials, which some providers repeat, and without other secrets.
+    func redacting(_ bytes: [UInt8]) -> [UInt8] {
         // JSON has several ways to write a character, and encoding it again leaves one.
         let plain = (try? JSONValue(bytes))?.encoded() ?? bytes
-        let redacted = forms.reduce(plain) { Self.removing($1, from: $0) }
+        // Whole forms go first, because removing a part would hide the rest of another form.
+        let rest = secrets.reduce(plain) { Self.removing($1, from: $0) }
+        let redacted = secrets.reduce(rest) { Self.removingParts(of: $1, from: $0) }
         let text = redacted == plain ? bytes : redacted
         guard let json = try? JSONValue(text) else {
             return Array(SecretScrubber.clean(String(decoding: text, as: UTF8.self)).utf8)
@@ -263,13 +275,17 @@ struct Provider: JSONRecord {
         return cleaned == json ? text : cleaned.encoded()
     }
 
-    /// Removes a secret, and the words that show a part of it, such as `abcd***wxyz`.
     private static func removing(_ secret: String, from text: [UInt8]) -> [UInt8] {
-        let (mark, bytes) = (SecretScrubber.mark.utf8, Array(secret.utf8))
+        guard secret.utf8.count >= shortestSecretBytes else { return text }
         let quoted = String("\(JSONValue.string(secret))".dropFirst().dropLast())
-        // A placeholder such as `x` is removed only as a word.
-        let forms = bytes.count < 6 ? [] : Set([secret, quoted, secret.replacing("/", with: "\\/")])
-        let text = forms.reduce(text) { $0.replacing($1.utf8, with: mark) }
+        return Set([secret, quoted, secret.replacing("/", with: "\\/")]).reduce(text) {
+            $0.replacing($1.utf8, with: SecretScrubber.mark.utf8)
+        }
+    }
+
+    /// Removes the words that show a secret or a part of it, such as `abcd***wxyz`.
+    private static func removingParts(of secret: String, from text: [UInt8]) -> [UInt8] {
+        let (mark, bytes) = (SecretScrubber.mark.utf8, Array(secret.utf8))
         var (result, copied) = ([UInt8](), 0)
         for word in text.split(whereSeparator: { !$0.isInIdentifier }) {
             let isEnd = bytes.starts(with: word) || bytes.suffix(word.count) == word

@@ -147,8 +147,8 @@ struct ProviderCall {
     }
 
     /// Sends the request until the provider accepts it, or no `Adaptation` is left. Returns nil if the provider's error
-    /// is the response for the client.
-    private mutating func open(cap: Int?) async throws -> ResponseReader? {
+    /// is the response for the client. `start` is the part of the body that has been read.
+    private mutating func open(cap: Int?) async throws -> (response: ResponseReader, start: [UInt8])? {
         var (body, count) = (try await changeRequest { try $0.encode(cap: cap) }, 1)
         while true {
             isBillable = true
@@ -156,15 +156,17 @@ struct ProviderCall {
             let status = response.head.status
             contact = .responded
             noteHeaders(of: response, cap: cap)
-            if (200..<300).contains(status) {
+            let isSuccess = (200..<300).contains(status)
+            let start = isSuccess && !response.hasEvents ? try await response.next(until: deadline) ?? [] : []
+            if isSuccess, !ProviderError.isDisguised(start) {
                 let (found, route) = (request.adaptation.findings, request.offer.route)
                 gateway.quirks.withLock { $0.confirm(found, of: route, now: .now) }
                 translator = request.finish()
                 meter = ResponseMeter(request.target, request.estimate, began: began)
-                return response
+                return (response, start)
             }
             isBillable = Self.timeoutStatuses.contains(status)
-            let error = ProviderError(status: status, body: (try? await response.body(until: deadline)) ?? [])
+            let error = ProviderError(status: status, body: start + ((try? await response.body(until: deadline)) ?? []))
             try Task.checkCancellation()
             if request.target == .countTokens, error.isUnknownPath {
                 respondWithEstimate()
@@ -216,6 +218,7 @@ struct ProviderCall {
         let relayed = response.headers.filter { name, value in
             Self.relayedHeaders.contains(where: name.hasPrefix) && name.utf8.count + value.utf8.count <= 256
                 && name.utf8.allSatisfy(\.isInIdentifier) && value.utf8.allSatisfy { (32..<127).contains($0) }
+                && !request.provider.revealsSecret(value)
         }
         for (name, value) in relayed.prefix(32) { head.headers[Name(name)] = value }
         head.headers = head.headers.filter { (1...Name.maximumBytes).contains($0.value.utf8.count) }
@@ -223,19 +226,26 @@ struct ProviderCall {
 
     private mutating func relay(cap: Int?) async throws {
         if request.target == .countTokens, !request.provider.speaks(.messages) { return respondWithEstimate() }
-        guard let response = try await open(cap: cap) else { return }
+        guard let (response, start) = try await open(cap: cap) else { return }
         let type = response.header("content-type") ?? "application/json"
-        if type.hasPrefix("text/event-stream") { return try await relayEvents(response) }
+        // SDKs read the events of a stream whatever its type is.
+        if response.hasEvents
+            || request.isStream && ["data:", "event:", ":"].contains(where: { start.starts(with: $0.utf8) })
+        {
+            return try await relayEvents(response, start: start)
+        }
+        unsent = start
         head.contentType = type.isEmpty || type.utf8.count > 256 ? "application/octet-stream" : type
         guard request.target != .speech || type.contains("json") else {
             head.isStream = true
+            await send(takeFrames())
             while let piece = try await response.next(until: deadline) {
                 unsent = piece
                 await send(takeFrames())
             }
             return
         }
-        unsent = try await response.body(until: deadline)
+        unsent += try await response.body(until: deadline)
         guard let value = try? JSONValue(unsent) else {
             // A transcription can be plain text. Other responses may be JSON that only this parser refuses.
             guard translator == nil,
@@ -245,12 +255,12 @@ struct ProviderCall {
             }
             return
         }
+        if request.target == .countTokens, value["input_tokens"] == nil { return respondWithEstimate() }
         checkDialect(of: value)
         try meter.read(response: value)
         guard var translator = translator.take() else {
             unsent = request.tagger?.tag(unsent, value) ?? unsent
-            guard request.isStream, request.target.generatesText else { return }
-            throw AttemptFailure(.refused, "it does not stream; leave out stream, or use another model")
+            return
         }
         guard value["choices"] ?? value["content"] != nil else {
             throw AttemptFailure(.transient, "its response has no output")
@@ -268,14 +278,14 @@ struct ProviderCall {
         (translator, meter) = (needed, ResponseMeter(request.target, request.estimate, began: began))
     }
 
-    private mutating func relayEvents(_ response: ResponseReader) async throws {
+    private mutating func relayEvents(_ response: ResponseReader, start: [UInt8]) async throws {
         let isWanted = request.isStream || translator == nil
         (head.isStream, head.contentType) = (
             isWanted, isWanted ? GatewayFrame.Head.eventStream.contentType : "application/json"
         )
         var (parser, total, hasOutput, isComplete) = (ServerEvents(), 0, false, false)
         var quietSince = ContinuousClock.now
-        while !isComplete, let piece = try await response.next(until: deadline) {
+        while !isComplete, let piece = total < start.count ? start : try await response.next(until: deadline) {
             total += piece.count
             guard parser.pendingBytes + unsent.count <= Self.maximumEventBytes,
                 translator == nil || total <= Self.maximumTranslatedBytes
@@ -339,4 +349,8 @@ struct ProviderCall {
         }
         return role
     }
+}
+
+extension ResponseReader {
+    fileprivate nonisolated var hasEvents: Bool { header("content-type")?.hasPrefix("text/event-stream") == true }
 }

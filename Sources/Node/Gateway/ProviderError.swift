@@ -15,11 +15,16 @@ struct ProviderError {
     private let words: [String]
 
     init(status: Int, body: [UInt8]) {
-        (self.status, self.body) = (status, body)
+        (self.status, self.body) = (Self.isDisguised(body) ? 404 : status, body)
         // Parsing resolves escapes such as `\u003e`.
         let text = body.count > Self.searchedBytes ? body : (try? JSONValue(body))?.encoded() ?? body
         words = text.prefix(Self.searchedBytes).replacing("\\n".utf8, with: [32]).split { !$0.isInWord }
             .map { String(decoding: $0, as: UTF8.self).lowercased() }
+    }
+
+    /// Whether a body is LM Studio's error for an unknown path, which has the status 200.
+    static func isDisguised(_ body: [UInt8]) -> Bool {
+        body.count < 256 && (try? JSONValue(body))?["error"]?.string?.hasPrefix("Unexpected endpoint") == true
     }
 
     func mentions(_ phrases: String...) -> Bool { phrases.contains { position(of: $0) != nil } }
@@ -112,11 +117,13 @@ struct ProviderError {
         throw failure
     }
 
-    /// Google wraps its error in an array, and servers built on FastAPI call it `detail`.
-    private static func reason(in json: JSONValue) -> String? {
+    /// Google wraps its error in an array, servers built on FastAPI call it `detail`, and OpenRouter has the reason of its
+    /// own provider in `metadata`.
+    static func reason(in json: JSONValue) -> String? {
         let json = json.elements?.first ?? json
-        return [json["error"]?["message"], json["message"], json["detail"], json["error"]].compactMap(\.self)
-            .first { $0 != .null && $0 != "" }?.plain
+        let found = [json["error"]?["message"], json["message"], json["detail"], json["error"]].compactMap(\.self)
+            .first { $0 != .null && $0 != "" }
+        return found.map { $0.plain + (json["error"]?["metadata"]?["raw"].map { ": \($0.plain)" } ?? "") }
     }
 }
 

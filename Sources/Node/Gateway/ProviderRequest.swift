@@ -70,7 +70,7 @@ struct ProviderRequest: Sendable {
             )
         }
         (isStream, includesUsage) = (json["stream"] == true, json["stream_options"]?["include_usage"] == true)
-        if offer.endpoint == .responses { tagger = ResponseTagger(offer, at: provider, request: json) }
+        if offer.endpoint == .responses { tagger = try ResponseTagger(offer, at: provider, request: json) }
         estimate.outlivesConnection = offer.endpoint.generatesText && !isStream && !provider.isLocalKind
         guard json["background"] ?? false == false || json["background"] == .null else {
             throw AttemptFailure(

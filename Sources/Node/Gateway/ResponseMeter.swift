@@ -124,10 +124,13 @@ struct ResponseMeter {
     }
 
     private static func checkForError(in value: JSONValue) throws(AttemptFailure) {
+        for choice in value["choices"]?.elements ?? [] where choice["finish_reason"] == "error" {
+            try checkForError(in: choice)
+        }
         guard let error = value["error"].flatMap({ $0 == .null ? nil : $0 }) ?? (value["type"] == "error" ? value : nil)
         else { return }
         let kind = [error["type"], error["code"]].compactMap { $0?.plain }.joined(separator: " ")
-        let message = error["message"]?.string ?? error.plain
+        let message = ProviderError.reason(in: value) ?? error.plain
         if kind.contains("invalid") || kind.contains("context_length") || kind.contains("400") {
             throw AttemptFailure(.refused, message, status: 400)
         }

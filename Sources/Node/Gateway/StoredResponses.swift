@@ -5,53 +5,92 @@ import JSON
 import ModelAPI
 import Transport
 
-/// Replaces the ids in a provider's response with `StoredResponseID`s, and keeps all its other bytes.
+/// Signs the ids of one caller's stored responses, because all callers share the gateway's account at the provider.
 ///
-/// All callers share the gateway's account at the provider, so each id is signed for its creator. Reading a response
-/// reveals the id of its predecessor, which may be another caller's. The signature therefore also covers the `Lineage`.
-struct ResponseTagger: Sendable {
-    enum Lineage: CaseIterable, Sendable {
+/// The upper half of a signature proves the tenant, whose callers may all continue the conversation: another worker may
+/// take a task over. The lower half proves the creator, who alone may read or delete the response.
+struct ResponseSigner: Sendable {
+    /// Reading a response reveals the id of its predecessor, which may be another caller's.
+    enum Lineage: String, CaseIterable, Sendable {
         /// The caller has also created all earlier responses of the conversation.
         case own
         case mixed
     }
 
-    private let account: String, model: Name, server: Name, key: UInt64
-    private var lineage = Lineage.own
-    private var isStored = true
-    /// The response that the request continues.
-    private(set) var previous: StoredResponseID?
+    /// The first one signs, and the others are from before a rotation. A cluster without a key has one empty secret.
+    private let secrets: [String]
+    private let subject: String
+    let isInTenant: Bool
 
-    /// For a request that creates a response.
-    init(_ offer: GatewayFrame.Offer, at provider: Provider, request: JSONValue) {
-        (account, model, server, key) = (offer.account, offer.model, provider.serverID, provider.signingKey)
+    /// `account` is `SECRET,SECRET/TENANT/SUBJECT`, as the node writes it.
+    init(account: String) {
+        let parts = account.utf8.split(separator: UInt8(ascii: "/"), maxSplits: 2, omittingEmptySubsequences: false)
+        let texts = parts.map { String(decoding: $0, as: UTF8.self) } + ["", ""]
+        secrets = texts[0].split(separator: ",", omittingEmptySubsequences: false).map { String($0) }
+        (isInTenant, subject) = (!texts[1].isEmpty, texts[2])
+    }
+
+    /// Without a lineage, the response has no known creator.
+    func signature(of id: StoredResponseID, _ lineage: Lineage?) -> UInt64 { signature(of: id, lineage, secrets[0]) }
+
+    func isOfTenant(_ id: StoredResponseID) -> Bool {
+        secrets.contains { signature(of: id, nil, $0) >> 32 == id.signature >> 32 }
+    }
+
+    /// Nil unless the caller has created the response.
+    func lineage(of id: StoredResponseID) -> Lineage? {
+        Lineage.allCases.first { lineage in secrets.contains { signature(of: id, lineage, $0) == id.signature } }
+    }
+
+    private func signature(of id: StoredResponseID, _ lineage: Lineage?, _ secret: String) -> UInt64 {
+        func half(_ holder: [String]) -> UInt64 {
+            let text = JSONValue.texts([secret, id.server.text, id.model.text, id.original] + holder).encoded()
+            return SipHash.hash(text.span.bytes, key: UInt64(secret.prefix(16), radix: 16) ?? 0) >> 32
+        }
+        return half([]) << 32 | (lineage.map { half([subject, $0.rawValue]) } ?? 0)
+    }
+}
+
+/// Replaces the ids in a provider's response with `StoredResponseID`s, and keeps all its other bytes.
+struct ResponseTagger: Sendable {
+    private let signer: ResponseSigner, model: Name, server: Name
+    private var lineage = ResponseSigner.Lineage.own
+    private var isStored = true
+    /// The response that the request continues, or that a lookup names.
+    private(set) var previous: StoredResponseID?, lookedUp: StoredResponseID?
+
+    private init(_ offer: GatewayFrame.Offer, at provider: Provider) {
+        (signer, model, server) = (ResponseSigner(account: offer.account), offer.model, provider.serverID)
+    }
+
+    /// For a request that creates a response. Throws if it may continue the conversation of another tenant.
+    init(_ offer: GatewayFrame.Offer, at provider: Provider, request: JSONValue) throws(AttemptFailure) {
+        self.init(offer, at: provider)
         isStored = request["store"] != false
-        guard let text = request["previous_response_id"]?.string else { return }
-        previous = StoredResponseID(text)
-        lineage = previous.flatMap(verify) ?? .mixed
+        guard let value = request["previous_response_id"], value != .null, value != "" else { return }
+        previous = value.string.flatMap { StoredResponseID($0) }
+        lineage = previous.flatMap(signer.lineage) ?? .mixed
+        // The provider's own id is no proof, because it is a part of the signed one.
+        guard previous.map(signer.isOfTenant) == true || !signer.isInTenant && !provider.servesTenants else {
+            throw AttemptFailure(
+                .invalid,
+                "previous_response_id: this tenant has no such response; use the whole id that POST /v1/responses has "
+                    + "returned, or send the whole conversation")
+        }
     }
 
     /// For a lookup. Returns nil unless the caller has created the response.
     init?(_ offer: GatewayFrame.Offer, at provider: Provider, reading id: StoredResponseID) {
-        self.init(offer, at: provider, request: .null)
-        guard let found = verify(id) else { return nil }
-        lineage = found
+        self.init(offer, at: provider)
+        guard let found = signer.lineage(of: id) else { return nil }
+        (lineage, lookedUp) = (found, id)
     }
 
-    private func signature(of id: StoredResponseID, _ lineage: Lineage) -> UInt64 {
-        let text = JSONValue.texts([account, id.model.text, id.original, lineage == .own ? "own" : "mixed"]).encoded()
-        return SipHash.hash(text.span.bytes, key: key)
-    }
-
-    private func verify(_ id: StoredResponseID) -> Lineage? {
-        Lineage.allCases.first { signature(of: id, $0) == id.signature }
-    }
-
-    private func id(_ original: JSONValue?, signedAs lineage: Lineage?) -> StoredResponseID? {
+    private func id(_ original: JSONValue?, signedAs lineage: ResponseSigner.Lineage?) -> StoredResponseID? {
         guard var id = StoredResponseID(original: original?.string ?? "", server: server, model: model) else {
             return nil
         }
-        if let lineage { id.signature = signature(of: id, lineage) }
+        id.signature = signer.signature(of: id, lineage)
         return id
     }
 
@@ -59,7 +98,7 @@ struct ResponseTagger: Sendable {
     mutating func tag(_ bytes: [UInt8], _ response: JSONValue) -> [UInt8] {
         if response["store"] == false { isStored = false }
         var ids: [String: StoredResponseID] = [:]
-        if isStored { ids["id"] = id(response["id"], signedAs: lineage) }
+        if isStored { ids["id"] = lookedUp ?? id(response["id"], signedAs: lineage) }
         if let found = id(response["previous_response_id"], signedAs: lineage == .own ? .own : nil) {
             ids["previous_response_id"] = previous ?? found
         }

@@ -2,6 +2,7 @@
 
 import json
 import re
+from urllib.parse import quote
 
 import openai.types.responses
 import pytest
@@ -51,7 +52,7 @@ def served(three, gateways, providers):
 def test_dialects_are_found_by_real_calls(served):
     gateway, provider = served
     for kind, unknown in UNKNOWN_PATHS.items():
-        for path in [RESPONSES] if kind == "openai" else BODIES:
+        for path in BODIES:
             body = BODIES[path] | {"model": kind}
             provider.default, provider.plan = "ok", [refusal("model 'big' not found", 404)]
             assert post(gateway, body, path).status_code == 404 and post(gateway, body, path).ok and paths(provider) == [path, path]
@@ -63,6 +64,34 @@ def test_dialects_are_found_by_real_calls(served):
     assert "previous_response_id" in post(gateway, stored, RESPONSES).json()["error"]["message"]
     provider.default = "ok"
     assert post(gateway, stored, RESPONSES).ok
+
+
+def test_an_unknown_path_may_have_the_status_200(served):
+    gateway, provider = served
+    provider.default = lambda request: "ok" if request.path == CHAT else {"error": f"Unexpected endpoint or method. (POST {request.path})"}
+    for path, body in BODIES.items():
+        assert "said" in post(gateway, body | {"model": "openai"}, path).text and paths(provider) == [path, CHAT]
+    provider.plan = [completion()]
+    for _ in range(2):
+        assert post(gateway, {"model": "openai", "messages": HELLO}, MESSAGES + "/count_tokens").json()["input_tokens"] > 0
+
+
+def test_a_stream_may_be_whole_or_have_another_type(served):
+    gateway, provider = served
+    whole, stream = completion(), [chunk({"content": "Hi"}, "stop"), "[DONE]"]
+    provider.plan = [whole, (200, f"data: {json.dumps(stream[0])}\n\ndata: [DONE]\n\n".encode(), {"Content-Type": "text/plain"})]
+    assert post(gateway, {"model": "chat", "stream": True}).json() == whole
+    assert events(post(gateway, {"model": "chat", "stream": True}, stream=True)) == stream and len(provider.seen) == 2
+
+
+def test_a_nested_reason_arrives_without_any_form_of_a_credential(three, gateways, providers):
+    key, other, provider = "AbCdEf12345/GhIjK+MnOpQ=", "Zy0123456789XwVuT", providers()
+    gateways(three, providers={"p": {"url": provider.url, "key_env": "KEY", "headers": {"x-org": other}}}, environment={"KEY": key})
+    error = {"message": "Failed", "metadata": {"raw": f"Reason {quote(key)} {quote(key, safe='')} {other}"}}
+    failed = {"choices": [{"index": 0, "delta": {}, "finish_reason": "error", "error": error}]}
+    for provider.default in (400, {"error": error}, {"x-request-id": key}), (403, {"error": error}, {}), [failed, "[DONE]"]:
+        response = post(three[0], {"stream": True})
+        assert 'Reason [removed] [removed] [removed]"' in response.text and key not in str(response.headers)
 
 
 @pytest.mark.soak
@@ -88,6 +117,7 @@ def test_bytes_query_and_headers_pass_through(served):
     provider.default = (200, completion(), {"anthropic-ratelimit-tokens-remaining": "7", "Set-Cookie": "a", "openai-organization": "o"})
     body = rb' { "topK" : 1.0, "model": "%s", "max_tokens": 9, "system": "\u00e9\/ \ud83d\ude00 \\ud83d \ud83d" } '
     headers = {"anthropic-beta": "b," * 900 + "b", "user-agent": "claude-cli/2"}
+    headers |= dict.fromkeys("x-claude-code-session-id x-app session-id thread-id originator x-client-request-id x-codex-beta-features".split(), "s")
     keys = {"Authorization": "Bearer hypha:ada", "X-API-Key": "sk-ant-own"}
     response = requests.post(f"{gateway.url}{MESSAGES}?beta=true", data=body % b"ollama", headers=headers | keys, timeout=20)
     assert response.ok, response.text

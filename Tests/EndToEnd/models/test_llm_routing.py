@@ -68,6 +68,24 @@ def test_a_new_local_model_is_found_before_a_wildcard_takes_its_call(one, gatewa
     assert post(one, {"model": "gpt"}).ok and server.polls == before
 
 
+def test_a_model_that_is_added_to_a_busy_server_does_not_go_to_a_wildcard(one, gateways, providers):
+    released = threading.Event()
+    server, paid = providers(models=["m"], default=lambda _: released.wait(30) and "ok"), providers(models=["gpt"])
+    gateways([one], providers={"local": local(server)}, models={})
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(post, one)
+        poll(lambda: server.active, 10, "the server is busy")
+        before, server.models = server.polls, ["m", "new"]
+        refusal = post(one, {"model": "new"}).text
+        gateways([one], providers={"paid": paid}, models={"*": "paid/*"})
+        waiting = [pool.submit(post, one, {"model": name}) for name in ("new", "alias")]
+        time.sleep(0.5)
+        assert post(one, {"model": "gpt"}).ok and server.polls == before
+        released.set()
+        assert [call.result().headers["Hypha-Route"] for call in (running, *waiting)] == ["local/m", "local/new", "paid/alias"]
+    assert "local once that is idle" in refusal
+
+
 def test_calls_take_turns_at_a_server_that_would_interrupt_one_for_the_next(one, gateways, providers):
     server, paid = providers(models=["m"], default=lambda _: time.sleep(0.1) or "ok"), providers()
     server.about = {"owned_by": "me", "permissions": []}

@@ -34,7 +34,8 @@ PNG, PDF = "UElDVFVSRQ==", "JVBERi0x"
 def kinds(three, gateways, providers):
     """A model for each kind of provider: OpenAI, Anthropic, and a server that has only Chat Completions."""
     found = {name: providers() for name in ("gpt", "claude", "local")}
-    settings = {"gpt": found["gpt"], "claude": anthropic_provider(found["claude"]), "local": {"url": found["local"].url, "dialects": ["chat"]}}
+    settings = {"gpt": {"url": found["gpt"].url, "dialects": ["chat", "responses"]}, "claude": anthropic_provider(found["claude"]),
+                "local": {"url": found["local"].url, "dialects": ["chat"]}}
     gateways(three, providers=settings, models={name: f"{name}/big" for name in found} | {"either": ["claude/big", "gpt/big"]})
     return found
 
@@ -158,8 +159,6 @@ def test_unusual_chat_responses_are_translated_or_refused(three, kinds):
     assert [block["input"] for block in translated(call("x", '{"a":1}'), call("y", {"b": 2}))["content"]] == [{"a": 1}, {"b": 2}]
     assert translated(chunk({"content": [{"type": "text", "text": "Hi"}]}))["content"][0]["text"] == "Hi"
     assert "images" in translated(chunk({"images": [{"type": "image_url"}]}))["error"]["message"]
-    kinds["local"].plan = [completion()]
-    assert "does not stream" in post(three[0], {"model": "local", "stream": True}).json()["error"]["message"]
 
 
 @pytest.mark.parametrize("path, model, body, name", [

@@ -46,6 +46,8 @@ struct ModelCall: Sendable {
     var turn: ConversationTurn?
     /// The only server that can take the call, because it stores a response that the call names.
     var server: Name?
+    /// When it last waited for a server that may have its model, and is too busy to be polled.
+    var sawBusyServerAt: Instant?
 
     /// The routes that have failed in this round, and those that no later round will try.
     var tried: Set<Pool.Target> = [], excluded: Set<Pool.Target> = []

@@ -11,6 +11,8 @@ import Workflows
 extension Models {
     /// How long a call waits for this node to learn of its task, or for a gateway to connect.
     private static let lagMs: UInt64 = 2_000
+    /// How long a call that would take a wildcard route waits for the list of a busy server.
+    private static let busyListMs: UInt64 = 30_000
     private static let ordinaryResponseBytes = 16 << 10
 
     mutating func begin(
@@ -22,7 +24,7 @@ extension Models {
         }
         let task = tx.call.attachment as? ModelKey.TaskReference
         var offer = offer
-        (offer.model, offer.account) = (model, "\(tx.settings.tenant ?? "")/\(tx.caller.rights.account)")
+        (offer.model, offer.account) = (model, offer.endpoint == .responses ? Self.responseAccount(tx) : "")
         offer.caller =
             "\(tx.settings.tenant ?? "")/\(tx.caller.isAuthenticated ? tx.caller.owner.key : tx.caller.agent ?? "")"
         lastNumber += 1
@@ -127,12 +129,7 @@ extension Models {
             throw CallError(error)
         }
         let waitedMs = tx.now.milliseconds(since: call.since)
-        // A local server may have gained the model, and a wildcard route may lead out of the network.
-        if call.attempts == 0, call.server == nil, waitedMs < Self.listWaitMs, candidates.allSatisfy(\.isWildcard),
-            candidates.isEmpty || !pool.hasServed(call.model), awaitsLists(since: call.since, from: \.discovers, &tx)
-        {
-            return
-        }
+        if awaitsDiscovery(id, candidates, &tx) { return }
         guard !candidates.isEmpty else {
             if let problem { throw CallError(problem) }
             if let failure = call.failure { throw failure }
@@ -162,6 +159,27 @@ extension Models {
         update(id) { ($0.phase, $0.since) = (.routing(notBefore: resumeAt), tx.now) }
     }
 
+    /// Whether a call for a name without a route of its own waits for model lists. A local server may have gained the
+    /// model, and a wildcard route may lead out of the network.
+    private mutating func awaitsDiscovery(_ id: RequestID, _ candidates: [Pool.Candidate], _ tx: inout Transaction)
+        -> Bool
+    {
+        guard let call = calls[id], call.attempts == 0, call.server == nil, candidates.allSatisfy(\.isWildcard),
+            candidates.isEmpty || !pool.hasServed(call.model)
+        else { return false }
+        let (now, isBusy) = (tx.now, pool.busyDiscoveredProvider != nil)
+        if isBusy, call.purpose == .response, now.milliseconds(since: call.since) < Self.busyListMs,
+            pool.isUnlisted(call.model, at: candidates)
+        {
+            update(id) { $0.sawBusyServerAt = now }
+            return true
+        }
+        // No list from the time when the server was busy counts as new.
+        let start = call.sawBusyServerAt?.advanced(milliseconds: Self.listFreshMs) ?? call.since
+        return now < start.advanced(milliseconds: Self.listWaitMs)
+            && awaitsLists(since: start, from: { $0.discovers || isBusy && $0.models[ModelRoute.wildcard] != nil }, &tx)
+    }
+
     private func missingRoute(for model: Name, _ tx: borrowing Transaction) -> NodeError {
         if let gateway = pool.lostGateway(of: model, now: tx.now) {
             return .unavailable(
@@ -170,7 +188,9 @@ extension Models {
         guard !pool.gateways.isEmpty else {
             return .unavailable("no model gateway is connected to this node; start one with `hypha llm`")
         }
-        return NodeError(.notFound, "there is no model \(model.shown); GET /v1/models lists the models", field: "model")
+        let note = pool.busyDiscoveredProvider.map { ", and gains the new ones of \($0.shown) once that is idle" } ?? ""
+        return NodeError(
+            .notFound, "there is no model \(model.shown); GET /v1/models lists the models\(note)", field: "model")
     }
 
     // MARK: - The response

@@ -42,8 +42,14 @@ extension Models {
     private struct CallHeaders: JSONRecord {
         var features: [Name: String] = [:], contentType = "", isBeta = false
 
+        /// Claude Code and Codex name themselves and their sessions in these. `GatewayListener` lists them too.
+        private static let sessionHeaders = [
+            "x-claude-code-session-id", "x-app", "session-id", "thread-id", "originator", "x-client-request-id",
+            "x-codex-beta-features",
+        ]
+
         static let fields: [JSONField<Self>] =
-            ModelEndpoint.featureHeaders.map { name in
+            (ModelEndpoint.featureHeaders + sessionHeaders).map { name in
                 .field(name, \.features[Name(name)], .optional(.text), "Passed on to the provider.").inHeader
             } + [
                 .field("Content-Type", \.contentType, .text, "The type of the body.").inHeader,

@@ -1,4 +1,5 @@
 import Engine
+import Gossip
 import JSON
 import Kit
 import ModelAPI
@@ -87,6 +88,19 @@ extension Models {
             models.update(id) { $0.server = stored.server }
             return .sent
         }
+    }
+
+    /// The caller as `SECRET,SECRET/TENANT/SUBJECT`, with which a gateway signs and checks the ids of stored responses.
+    ///
+    /// The secrets derive from the tenant's content keys, which all nodes have, and which outlive a rotation. That of the
+    /// key in use comes first.
+    static func responseAccount(_ tx: borrowing Transaction) -> String {
+        let secrets = tx.settings.secrets.map { secrets in
+            let keys = secrets.ring.keys.filter { !$0.content.isEmpty }
+            return (keys.filter { $0.id == secrets.sealing } + keys.filter { $0.id != secrets.sealing })
+                .map { secrets.cipher.mac($0.content, Array("hypha stored responses 1".utf8)).hex }
+        }
+        return "\(secrets?.joined(separator: ",") ?? "")/\(tx.settings.tenant ?? "")/\(tx.caller.rights.account)"
     }
 
     /// The error for a call that has no route to the server of its stored response.

@@ -116,6 +116,22 @@ struct Pool: Sendable {
         return busy
     }
 
+    /// A provider whose discovered models may be out of date, because a busy server is not polled.
+    var busyDiscoveredProvider: Name? {
+        let busy = busyServers
+        return gateways.values.map(\.announcement).flatMap { announcement in
+            announcement.servers.filter { name, server in
+                busy[server] != nil && announcement.pooled.values.joined().contains { $0.provider == name }
+            }.keys
+        }.min()
+    }
+
+    /// Whether the providers of these wildcard routes list models, and not this one.
+    func isUnlisted(_ model: Name, at candidates: [Candidate]) -> Bool {
+        let listed = candidates.compactMap { gateways[$0.target.gateway]?.announcement.listed }.joined()
+        return !listed.isEmpty && !listed.contains(model)
+    }
+
     /// The names that clients can request, except those that only a wildcard matches and no provider lists.
     var names: Set<Name> {
         Set(
