@@ -96,7 +96,7 @@ def test_it_takes_a_list_of_messages(three, provider):
         assert json.loads(sent(data)[1]["content"]) == data
     assert "messages[3]: expected a `role`" in str(run([*talk, {"role": "usr", "content": "x"}]))
     with Client(three[1].url) as client:
-        assert client.call("talker", talk) == "You said: bees"
+        assert client.execute("talker", talk) == "You said: bees"
     message = {"messageId": "1", "parts": [{"data": {"messages": talk}}]}
     assert "You said: bees" in rpc(three[2], "/a2a/talker", "SendMessage", {"message": message}, {}).text
 
