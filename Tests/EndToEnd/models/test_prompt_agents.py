@@ -95,8 +95,9 @@ def test_it_takes_a_list_of_messages(three, provider):
     for data in ([], [{"role": "user", "name": "Ada"}], {"messages": talk, "question": "Is it polite?"}):
         assert json.loads(sent(data)[1]["content"]) == data
     assert "messages[3]: expected a `role`" in str(run([*talk, {"role": "usr", "content": "x"}]))
-    with Client(three[1].url) as client:
-        assert client.execute("talker", talk) == "You said: bees"
+    with Client(three[1].url, agent="ada") as client:
+        task = client.post_task("Continue", input=talk, to="talker")
+        assert client.wait_for_task(task.id, timeout=20).result == "You said: bees"
     message = {"messageId": "1", "parts": [{"data": {"messages": talk}}]}
     assert "You said: bees" in rpc(three[2], "/a2a/talker", "SendMessage", {"message": message}, {}).text
 
