@@ -53,6 +53,7 @@ def fill(node):
             ok(node, "PUT", f"/api/context/{namespace}/k{n}", {"value": "word " * (n + 1)})
         ok(node, "PUT", f"/api/budgets/agent/a{n}", {"tokens": 100})
         ok(node, "PUT", f"/api/prices/m{n}", {"input": 1})
+        ok(node, "PUT", f"/api/prompt-agents/p{n}", {"model": "m"})
         ok(node, "PUT", f"/api/model-limits/agent/a{n}", {"concurrency": 1})
         ok(node, "PUT", f"/api/workflows/w{n}", STEPS)
         ok(node, "PUT", f"/api/schedules/s{n}", {"workflow": "w0", "every_ms": 86_400_000})
