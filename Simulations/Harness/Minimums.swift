@@ -27,7 +27,7 @@ enum Minimums {
         (.replicatedAcks, 40_000), (.tooFew, 25_000),
         (.tooLate, 12_000),
         (.resumes, 8_000), (.aheadResumes, 200), (.gapsReported, 50), (.overruns, 200),
-        (.drains, 50),
+        (.drains, 50), (.budgetedCalls, 5_000), (.delegatedCalls, 500),
         // There is no minimum for forked logs. Nearly all cloned nodes are detected before their logs diverge, so forks
         // are left to scenarios and unit tests.
         (.clones, 5),
