@@ -63,7 +63,7 @@ final class GatewayListener: ClientHandler {
         loop = try EventLoop()
         (self.gateway, outbox) = (gateway, Outbox(loop.waker))
         // This comes before any thread is started, because threads inherit the signal mask.
-        try loop.onSignals([SIGINT, SIGTERM]) { [unowned self] _ in loop.stop() }
+        try loop.onSignals([SIGINT, SIGTERM]) { [unowned self] _ in stop() }
         loop.onWake = { [unowned self] in flush() }
         var settings = ClientSettings()
         settings.request = HTTPParser.Limits(head: 32 << 10, body: ModelEndpoint.maximumBodyBytes)
@@ -100,6 +100,22 @@ final class GatewayListener: ClientHandler {
     }
 
     func run() { loop.run() }
+
+    private var isIdle: Bool { calls.isEmpty && gateway.providers.isIdle }
+
+    private func stop() {
+        if gateway.isServing, !isIdle {
+            printError("running calls have \(Shutdown.drainSeconds) seconds to finish; a second signal stops them")
+        }
+        gateway.shutdown.withLock { $0.signal(now: .now) }
+        loop.deadline = 0
+        loop.onDeadline = { [unowned self] now in
+            loop.deadline = now + 50_000
+            let isIdle = isIdle
+            gateway.shutdown.withLock { $0.tick(isIdle: isIdle, now: .now) }
+            if gateway.shutdown.withLock({ $0 == .complete }) { loop.stop() }
+        }
+    }
 
     // MARK: - Requests
 
@@ -164,6 +180,7 @@ final class GatewayListener: ClientHandler {
         let path = bytes.text(head.path.range)
         let endpoint = ModelEndpoint.allCases.first { $0.path == path }
         do throws(NodeError) {
+            guard gateway.isServing else { throw .unavailable("the gateway is stopping; retry, or call a node") }
             if head.method == .get, path == "/health" {
                 guard gateway.nodes.linkCount > 0 else {
                     throw .unavailable("the gateway is not connected to any node")

@@ -53,6 +53,11 @@ final class GatewayWorker: Sendable {
         let worker = Worker(client: cluster, concurrency: Self.concurrency) { [self] in
             try await perform($0, as: name, models)
         }
+        let draining = Task {
+            while gateway.isServing { try await Task.sleep(for: .milliseconds(250)) }
+            await worker.setConcurrency(0)
+        }
+        defer { draining.cancel() }
         while true {
             do {
                 try await worker.run(connectingWith: local) {

@@ -37,10 +37,12 @@ package final class ModelGateway: Sendable {
     let nodes: NodeList
     let lanes = Lanes()
     let quirks = Mutex(RouteQuirks())
+    let shutdown = Mutex(Shutdown.serving)
     private let identity: Mutex<String>
     private let attempts = Atomic(0), failures = Atomic(0)
 
     var name: String { identity.withLock { $0 } }
+    var isServing: Bool { shutdown.withLock { $0 == .serving } }
 
     private init(_ configuration: GatewayConfiguration, _ options: GatewayOptions) throws(Problem) {
         let proxy: HTTPProxy?

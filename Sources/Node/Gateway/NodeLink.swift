@@ -55,13 +55,25 @@ actor NodeLink {
         var (version, status, sentAt) = (-1, [Name: ProviderStatus](), ContinuousClock.now)
         while true {
             if exchange(&version, with: gateway.providers.version) != version { announce() }
-            let current = gateway.providers.status(for: id)
+            if case .reporting = gateway.shutdown.withLock({ $0 }) {
+                for case .running(let task) in attempts.values { task.cancel() }
+            }
+            let current = currentStatus
             if current != status || .now - sentAt >= .milliseconds(GatewayFrame.heartbeatMs) - Self.statusInterval {
                 (status, sentAt) = (current, .now)
                 enqueue([.status(current)], 0)
             }
             await flush()
             try await Task.sleep(for: Self.statusInterval)
+        }
+    }
+
+    /// A gateway that is stopping has no free slots, so calls go to other gateways or wait for its successor.
+    private var currentStatus: [Name: ProviderStatus] {
+        gateway.providers.status(for: id).mapValues { status in
+            var status = status
+            if !gateway.isServing { (status.concurrency, status.otherCalls) = (1, max(status.otherCalls, 1)) }
+            return status
         }
     }
 
@@ -161,10 +173,10 @@ actor NodeLink {
         _ number: UInt64, at provider: Provider,
         _ work: @escaping @Sendable () async throws -> ([GatewayFrame], GatewayFrame.Ending, ServerState.Contact)
     ) {
-        guard let slot = gateway.providers.begin(at: provider, link: id) else {
+        guard gateway.isServing, let slot = gateway.providers.begin(at: provider, link: id) else {
             end(number, AttemptFailure(.busy, "all its slots are taken"))
             // The node counts the provider as full until it gets a status.
-            return enqueue([.status(gateway.providers.status(for: id))], 0)
+            return enqueue([.status(currentStatus)], 0)
         }
         let task = Task.detached { [gateway] in
             var (frames, ending, contact) = ([GatewayFrame](), GatewayFrame.Ending(), ServerState.Contact.unknown)

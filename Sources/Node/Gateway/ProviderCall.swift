@@ -91,10 +91,7 @@ struct ProviderCall {
     private func bound(after failure: AttemptFailure?) -> TokenUsage? {
         guard request.target.generatesText else { return nil }
         let limit = hasOutgrownReservation ? meter.upperOutputTokens : reservedOutput
-        guard let failure else {
-            let isUnread = !meter.hasOutput && !head.isStream && (try? JSONValue(unsent)) == nil
-            return isUnread ? nil : meter.bound(limit: limit, isComplete: true)
-        }
+        guard let failure else { return meter.bound(limit: limit, isComplete: true) }
         let mayContinue =
             Self.timeoutStatuses.contains(failure.status) && !hasBegun
             || request.estimate.outlivesConnection && Task.isCancelled
@@ -136,6 +133,7 @@ struct ProviderCall {
             AttemptFailure(
                 .transient,
                 "\(error.mayHaveBeenReceived ? "the connection was lost" : "it cannot be reached") (\(error.reason))")
+        case is CancellationError: AttemptFailure(.transient, "its gateway has stopped the call")
         default: AttemptFailure(.transient, "it has stopped responding")
         }
     }
@@ -246,11 +244,9 @@ struct ProviderCall {
             return
         }
         unsent += try await response.body(until: deadline)
-        guard let value = try? JSONValue(unsent) else {
-            // A transcription can be plain text. Other responses may be JSON that only this parser refuses.
-            guard translator == nil,
-                request.target.isMultipart || unsent.first == UInt8(ascii: "{") && type.contains("json")
-            else {
+        guard let value = JSONValue(response: unsent) else {
+            // A transcription can be plain text.
+            guard request.target.isMultipart else {
                 throw AttemptFailure(.transient, "its response is not JSON")
             }
             return
@@ -328,7 +324,7 @@ struct ProviderCall {
 
     /// Adds the client's version of an event to `unsent`.
     private mutating func take(_ event: ServerEvents.Event) throws(AttemptFailure) -> ResponseMeter.Event {
-        let value = try? JSONValue(event.data)
+        let value = JSONValue(response: event.data)
         if let value { checkDialect(of: value) }
         let role: ResponseMeter.Event =
             if let value { try meter.read(event: value) } else if event.data.isEmpty { .keepAlive } else {

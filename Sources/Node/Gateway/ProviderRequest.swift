@@ -158,7 +158,7 @@ struct ProviderRequest: Sendable {
             }
         }
         var changes = lengthChanges(to: json, cap: cap)
-        changes["model"] = .name(offer.route.model)
+        setModel(of: json, in: &changes)
         changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
         if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
             !adaptation.quirks.contains(.refusesStreamOptions)
@@ -174,6 +174,21 @@ struct ProviderRequest: Sendable {
         }
         guard isTranslated else { return try VendorJSON.setting(changes, in: body) }
         return changes.sorted { $0.key < $1.key }.reduce(json) { $0.setting([$1.key: $1.value]) }.encoded()
+    }
+
+    /// OpenRouter and LiteLLM also take models from other fields, which would evade the route's grants and its price.
+    private mutating func setModel(of json: JSONValue, in changes: inout [String: JSONValue]) {
+        let model = JSONValue.name(offer.route.model)
+        changes["model"] = model
+        for name in ["models", "fallbacks", "context_window_fallbacks", "content_policy_fallbacks"]
+        where json[name]?.elements?.isEmpty == false && !provider.isAnthropic {
+            changes[name] = name == "models" ? [model] : []
+            dropped.add(name)
+        }
+        if let extra = changes["extra_body"] ?? json["extra_body"], extra["model"] ?? extra["models"] != nil {
+            changes["extra_body"] = extra.setting(["model": nil, "models": nil])
+            dropped.add("extra_body.model")
+        }
     }
 
     private var translatedLength: Int? {

@@ -56,6 +56,8 @@ final class Providers: Sendable {
 
     // MARK: - Calls
 
+    var isIdle: Bool { state.withLock { !$0.servers.values.contains(where: \.isBusy) } }
+
     /// Takes one of a provider's slots. Returns nil if all are taken.
     func begin(at provider: Provider, link: Int) -> Slot? {
         state.withLock { state in

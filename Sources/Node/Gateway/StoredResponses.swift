@@ -103,13 +103,18 @@ struct ResponseTagger: Sendable {
             ids["previous_response_id"] = previous ?? found
         }
         guard !ids.isEmpty else { return bytes }
-        return (try? VendorJSON.setting(ids.mapValues { .string($0.description) }, in: bytes)) ?? bytes
+        let changes = ids.mapValues { JSONValue.string($0.description) }
+        return (try? VendorJSON.setting(changes, in: bytes))
+            ?? (try? VendorJSON.setting(changes, in: response.encoded())) ?? bytes
     }
 
     /// Returns an event as it is sent to the client. `value` is its parsed data.
     mutating func tag(_ event: ServerEvents.Event, _ value: JSONValue) -> [UInt8] {
-        let data = event.data
-        guard let response = value["response"],
+        guard let response = value["response"] else { return event.raw }
+        let original = event.data
+        // Only strict JSON can be edited in place.
+        let data = (try? VendorJSON.fields(of: original.span.bytes)) == nil ? value.encoded() : original
+        guard
             let range = try? VendorJSON.fields(of: data.span.bytes).first(where: { $0.name == "response" })?.value
                 .range,
             case let tagged = tag(Array(data[range]), response), tagged.count != range.count
@@ -145,7 +150,7 @@ extension ResponseLookup {
             head.status = response.head.status
             body = try ProviderError(status: head.status, body: body)
                 .response(from: provider, at: .responses, for: .responses, retryAfterMs: nil)
-        } else if action != .listInput, let value = try? JSONValue(body) {
+        } else if action != .listInput, let value = JSONValue(response: body) {
             body = tagger.tag(body, value)
         }
         return [.head(head)] + GatewayFrame.pieces(of: body)

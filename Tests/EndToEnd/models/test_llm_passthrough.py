@@ -84,6 +84,27 @@ def test_a_stream_may_be_whole_or_have_another_type(served):
     assert events(post(gateway, {"model": "chat", "stream": True}, stream=True)) == stream and len(provider.seen) == 2
 
 
+def test_a_response_with_flaws_that_sdks_accept_is_counted_and_translated(three, served):
+    gateway, provider = served
+    flaws = ['"a' + "\\u0301" * 70 + '"', '"\\ud83d"', "[" * 300 + '"]"' + "]" * 300, "-Infinity", "1e999"]
+    text = 'a "\\\n\U0001f600é'
+    for flaw in flaws:
+        provider.default = 200, (f'{{"x": {flaw}, ' + json.dumps(completion(text, prompt=1_000, output=0))[1:]).encode(), {}
+        assert post(gateway, {"model": "chat"}, key="hypha:zalgo").content == provider.default[1]
+        assert post(gateway, BODIES[MESSAGES] | {"model": "chat"}, MESSAGES, "hypha:zalgo").json()["content"][0]["text"] == text
+    poll(lambda: spent(three[0], "zalgo")["tokens"] == 2_000 * len(flaws), 10, "the reported usage is counted")
+    provider.default = [{"type": "response.completed", "response": {"id": "resp_1", "x": json.loads(flaws[0])}}]
+    [last] = events(post(gateway, {"model": "openai", "input": "x", "stream": True}, RESPONSES, stream=True))
+    assert last["response"]["id"].startswith("resp_1_hypha")
+
+
+def test_no_other_field_chooses_the_model(served):
+    gateway, provider = served
+    others = {"models": ["dear"], "fallbacks": ["dear"], "extra_body": {"model": "dear", "top_k": 1}}
+    assert dropped(post(gateway, {"model": "openai"} | others)) == {"models", "fallbacks", "extra_body.model"}
+    assert "dear" not in str(provider.seen[0].body) and provider.seen[0].body["extra_body"] == {"top_k": 1}
+
+
 def test_a_nested_reason_arrives_without_any_form_of_a_credential(three, gateways, providers):
     key, other, provider = "AbCdEf12345/GhIjK+MnOpQ=", "Zy0123456789XwVuT", providers()
     gateways(three, providers={"p": {"url": provider.url, "key_env": "KEY", "headers": {"x-org": other}}}, environment={"KEY": key})

@@ -12,7 +12,7 @@ import pytest
 
 from support import provider as stand_in
 from support.cluster import poll
-from support.gateways import HELLO, chat, client, events, post, put
+from support.gateways import HELLO, chat, client, events, post, put, spent
 from support.provider import chunk
 
 #: Longer than the pause between two polls.
@@ -112,6 +112,27 @@ def test_a_server_that_cannot_be_reached_comes_last_until_it_is_back(one, gatewa
     assert post(one).headers["Hypha-Route"] == "paid/m" and gateway.metric("hypha_llm_provider_failing") == 1
     providers(port=server.server.server_port)
     poll(lambda: post(one).headers["Hypha-Route"] == "local/big", 15, "the server is used again")
+
+
+@pytest.mark.parametrize("signals", [1, 2])
+def test_a_gateway_that_is_stopped_finishes_its_calls_or_reports_their_usage(one, gateways, providers, signals):
+    released, agent = threading.Event(), f"drained{signals}"
+
+    def slow(_):
+        yield chunk({"content": "Hi"})
+        released.wait(30)
+        yield from (chunk({}, "stop"), "[DONE]")
+
+    old = gateways([one], providers={"old": {"url": providers(default=slow).url, "priority": 1}})
+    gateways([one], providers={"new": providers()})
+    put(one, f"/api/budgets/agent/{agent}", tokens=10_000_000)
+    response = post(old, {"stream": True}, key=f"hypha:{agent}", stream=True)
+    old.process.terminate()
+    poll(lambda: "the gateway is stopping" in post(old, {"model": "none"}).text, 10, "it refuses new calls")
+    assert post(one).headers["Hypha-Route"] == "new/big"
+    released.set() if signals == 1 else old.process.terminate()
+    assert ("[DONE]" if signals == 1 else "its gateway has stopped the call") in str(events(response)[-1])
+    assert old.process.wait(20) == 0 and spent(one, agent)["tokens"] < 20_000
 
 
 def test_a_stream_without_a_finish_reason_is_an_error_in_every_dialect(one, gateways, providers):
