@@ -28,6 +28,7 @@ extension NodeCore.Input {
         case .removed: 46
         case .hosts: 48
         case .neighbours: 63
+        case .prices: 66
         case .signers: 44
         case .authenticationFailed: 45
         case .processorTime: 61
@@ -68,6 +69,7 @@ extension NodeCore.Input {
         case .settings: "new settings"
         case .removed(let node): "the node at \(node.address) is removed"
         case .hosts: "the cluster's roster"
+        case .prices: "the cluster's prices"
         case .neighbours: "the memory of other cores"
         case .keys(let ring): "\(ring.live.count) keys"
         case .signers(_, let signers): "\(signers.count) signers"

@@ -66,6 +66,8 @@ extension NodeCore {
         indirect case removed(RemovedNode)
         /// For a tenant's core: the roster of the cluster has changed.
         indirect case hosts(HostRoster)
+        /// For a tenant's core: the prices of the cluster have changed.
+        indirect case prices(ClusterPrices)
         /// The memory for documents and signals, or the space for blobs, that the other cores of this process use has
         /// changed.
         case neighbours(bytes: Int, blobBytes: Int)

@@ -91,6 +91,8 @@ package struct NodeCore: ~Copyable, Sendable {
         return try engine.withTransaction(services.directory, &reaction, work)
     }
 
+    package var prices: ClusterPrices { services.directory[Spending.self].service.clusterPrices }
+
     /// The NATS client addresses of the cluster's nodes, this one first.
     package var natsAddresses: [String] {
         let own = engine.settings.pubSubAddress
@@ -181,6 +183,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .leave: engine.requestLeave(&reaction)
         case .removed(let node): engine.removeMembers(of: node, &reaction)
         case .hosts(let roster): engine.follow(roster)
+        case .prices(let prices): services.directory[Spending.self].service.clusterPrices = prices
         case .neighbours(let bytes, let blobBytes): engine.setNeighbourBytes(bytes, ofBlobs: blobBytes)
         case .keys(let ring): engine.follow(ring, &reaction)
         case .seeds(let addresses):

@@ -28,6 +28,8 @@ final class Instance {
     var hasLeft = false
     /// The last value of `NodeCore.Input.neighbours` that the core has received.
     var neighbours = (bytes: 0, blobBytes: 0)
+    /// The version of the last `NodeCore.Input.prices`.
+    var pricesVersion = 0
 
     init(
         tenant: String, realm: String, number: UInt32, store: DurableStore?, blobs: BlobExecutor,

@@ -4,6 +4,7 @@ import CLISupport
 import Engine
 import Gossip
 import NodeCore
+import Spending
 import Transport
 
 /// Starts and stops the tenants' cores, which share the node's sockets.
@@ -80,6 +81,16 @@ extension Shell {
         let hosts = own.core.engine.hostRoster
         tenants.hosts = hosts
         for tenant in tenants.instances.values { feed(.hosts(hosts), to: tenant) }
+    }
+
+    /// Passes the cluster's prices to the tenants' cores that do not have them yet.
+    func announcePrices() {
+        guard !tenants.isEmpty else { return }
+        let prices = own.core.prices
+        for tenant in tenants.instances.values where tenant.pricesVersion != prices.version {
+            tenant.pricesVersion = prices.version
+            feed(.prices(prices), to: tenant)
+        }
     }
 
     /// Notifies each core of the memory and the space for blobs that the others use, if either has changed by a thousandth

@@ -146,6 +146,7 @@ final class Shell {
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
             noteAdmission()
             announceRoster()
+            announcePrices()
             announceUsage()
             clients.passPosts()
             guard isDurable else { return }

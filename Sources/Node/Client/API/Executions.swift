@@ -15,9 +15,11 @@ extension Client {
     }
 
     /// Starts a new execution that reuses the outcomes before a step or an operation. Returns the new execution.
-    public func fork(execution id: String, from step: String) async throws -> JSONValue {
+    /// The starters of `forTask`, a task that this agent has claimed, also pay for it.
+    public func fork(execution id: String, from step: String, forTask: String? = nil) async throws -> JSONValue {
         try await request(
-            .post, "/api/executions/\(id)/fork", body: ["from": .string(step)], retry: .withIdempotencyKey)
+            .post, "/api/executions/\(id)/fork", body: ["from": .string(step), "for_task": .optional(forTask)],
+            retry: .withIdempotencyKey)
     }
 
     /// Cancels an execution, and returns it. With `force`, its functions do not run their cleanup.

@@ -18,11 +18,12 @@ struct BudgetsCommand: AsyncCommand {
             ["SCOPE", "NAME", "PER", "UNIT", "AMOUNT", "SPENT", "RESERVED", "LEFT", "UNAVAILABLE"],
             rightAligned: [4, 5, 6, 7, 8])
         for budget in budgets {
+            let scope = cell(budget["scope"]) + (budget["locked"] == .bool(true) ? " (locked)" : "")
             for unit in ["usd", "tokens"] where budget[unit] != nil {
                 let amounts = ["", "_spent", "_reserved", "_left", "_unavailable"].map { suffix -> String in
                     budget[unit + suffix].map { unit == "usd" ? fixed($0.double ?? 0, 4) : cell($0) } ?? ""
                 }
-                table.add([cell(budget["scope"]), cell(budget["name"]), cell(budget["per"]), unit] + amounts)
+                table.add([scope, cell(budget["name"]), cell(budget["per"]), unit] + amounts)
             }
         }
         printOutput(table.text + unavailableSharesText(of: budgets))

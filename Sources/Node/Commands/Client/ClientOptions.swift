@@ -14,6 +14,17 @@ struct ClientOptions {
     /// A client that tries each node once, so that commands report errors immediately.
     var client: Client { .forUser(nodes, agent: agent, retryTimeout: .zero) }
 
+    /// The client and the `for_task` of a command that starts work. In a process that does a task for `hypha run`, that
+    /// task's starters also pay, unless the command names another agent.
+    func starting(as creator: String? = nil) -> (client: Client, forTask: String?) {
+        let variables = ProcessEnvironment.current.environment.filter { !$0.value.isEmpty }
+        guard let task = variables["HYPHA_TASK"], let worker = variables["HYPHA_AGENT"], creator ?? worker == worker
+        else { return (client, nil) }
+        var client = client
+        client.agent = worker
+        return (client, task)
+    }
+
     static func flags<Settings>(_ path: WritableKeyPath<Settings, ClientOptions>) -> [Flag<Settings>] {
         [
             nodesFlag(path.appending(path: \.nodes), "Nodes, tried in order"),

@@ -95,6 +95,7 @@ struct ExecutionForkCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        await ExecutionCommand.show(try await options.client.fork(execution: id, from: from), options)
+        let (client, task) = options.starting()
+        await ExecutionCommand.show(try await client.fork(execution: id, from: from, forTask: task), options)
     }
 }

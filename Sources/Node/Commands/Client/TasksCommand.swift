@@ -49,7 +49,7 @@ struct TasksCommand: AsyncCommand {
             let skills = JSONValue.texts(skill.map { [$0] } ?? [])
             let body: JSONValue = [
                 "description": .string(description), "skills_required": skills, "created_by": .optional(agent),
-                "concurrency_key": .optional(key),
+                "concurrency_key": .optional(key), "for_task": .optional(options.starting(as: agent).forTask),
             ]
             return try await options.post("/api/tasks", body)
         }

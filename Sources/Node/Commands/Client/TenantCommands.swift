@@ -52,8 +52,8 @@ struct TenantCapCommand: AsyncCommand {
     static let page = HelpPage(
         name: "tenant cap", summary: "Show or set the most that a tenant may spend on models.",
         detail: """
-            The tenant can see its cap, and cannot change it. --usd also copies the cluster's prices into the tenant,
-            except where you have already set one there.
+            The tenant can see its cap, and cannot change it. Dollars are counted at the cluster's prices,
+            except where you have set one in the tenant.
             """,
         examples: [
             ("tenant cap acme --usd 100 --per month", "limit acme to $100 a month"),
@@ -86,9 +86,8 @@ struct TenantCapCommand: AsyncCommand {
         else {
             throw Problem("there is no tenant \(name); `hypha tenant list` shows the tenants")
         }
-        var cap = try await Self.locked("/api/budgets", tenant).first { $0["scope"] == "cluster" }
+        var cap = try await Self.locked(path, tenant)
         if sets {
-            if usd != nil { try await Self.copyPrices(from: cluster, to: tenant) }
             // Another period would begin a new count.
             let body = JSONValue.members([
                 "usd": usd.map { JSONValue($0) }, "tokens": tokens.map { .number($0) },
@@ -107,15 +106,12 @@ struct TenantCapCommand: AsyncCommand {
         printOutput(settings.options.json ? line(cap) : tableText([cap], columns) + unavailableSharesText(of: [cap]))
     }
 
-    private static func locked(_ path: Client.Path, _ tenant: Client) async throws -> [JSONValue] {
-        try await tenant.items(path).items.filter { $0["locked"] == .bool(true) }
-    }
-
-    private static func copyPrices(from cluster: Client, to tenant: Client) async throws {
-        let known = Set(try await locked("/api/prices", tenant).compactMap { $0["model"]?.string })
-        for price in try await cluster.items("/api/prices").items {
-            guard let model = price["model"]?.string, !known.contains(model) else { continue }
-            try await tenant.request(.put, "/api/prices/\(model)", body: price)
+    private static func locked(_ path: Client.Path, _ tenant: Client) async throws -> JSONValue? {
+        do {
+            let budget = try await tenant.request(.get, path)
+            return budget["locked"] == .bool(true) ? budget : .none
+        } catch let error as APIError where error.status == 404 {
+            return .none
         }
     }
 }

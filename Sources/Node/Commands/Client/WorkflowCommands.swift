@@ -45,7 +45,8 @@ struct WorkflowCommand: AsyncCommand {
             printOutput("\(printable(stored["message"]?.plain ?? ""))\n")
         }
         if let input {
-            let body = JSONValue.object([("input", input), ("concurrency_key", .optional(key))])
+            let (client, task) = options.starting()
+            let body: JSONValue = ["input": input, "concurrency_key": .optional(key), "for_task": .optional(task)]
             let run = try await client.request(.post, "\(path)/execute", body: body)
             await ExecutionCommand.show(run, options)
             guard run["status"]?.string == "completed" else { throw ExitCode.failure }

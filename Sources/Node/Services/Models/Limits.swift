@@ -8,8 +8,13 @@ import Spending
 extension DocumentKind {
     /// A `Limit`, by `LimitScope.key`.
     static let modelLimit = DocumentKind(rawValue: "model_limit")
+    static let lockedModelLimit = DocumentKind(rawValue: "locked_model_limit")
     /// A `Permit`, by an id that its node chose.
     static let modelPermit = DocumentKind(rawValue: "model_permit")
+}
+
+extension SettingKind {
+    static let limits = SettingKind("model_limits", .modelLimit, locked: .lockedModelLimit, remedy: "delete some")
 }
 
 /// The calls that a limit covers.
@@ -23,7 +28,8 @@ struct LimitScope: Sendable, CustomStringConvertible {
     init(_ kind: Kind, _ name: Name) { (self.kind, self.name) = (kind, name) }
 
     init?(key: Name) {
-        guard let (word, name) = SettingDocument.subject(ofKey: key).splitAtSlash, let kind = Kind(rawValue: word.text)
+        guard let (word, name) = SettingDocument(.limits, key: key).subject.splitAtSlash,
+            let kind = Kind(rawValue: word.text)
         else { return nil }
         self.init(kind, name)
     }
@@ -49,6 +55,14 @@ struct Limit: JSONRecord {
             "tokens_per_minute", \.tokensPerMinute, .integer(1...1 << 40),
             "The maximum number of tokens in any 60 seconds. A call waits if running calls may use the rest."),
     ]
+
+    static func of(key: Name, _ tx: borrowing Transaction) throws(NodeError) -> Limit? {
+        try SettingDocument(.limits, key: key).read(stored, tx)
+    }
+
+    private var amounts: [Int?] { [concurrency, requestsPerMinute, tokensPerMinute] }
+
+    func exceeds(_ other: Limit) -> Bool { zip(amounts, other.amounts).contains { $0 ?? 0 > $1 ?? .max } }
 
     var hasRate: Bool { requestsPerMinute != nil || tokensPerMinute != nil }
 
@@ -153,7 +167,7 @@ struct Limits: Sendable {
 
     /// The keys of the limits that exist for these scopes.
     static func applying(to scopes: [LimitScope], _ tx: borrowing Transaction) -> [Name] {
-        Set(scopes.map { SettingDocument(.modelLimit, $0.key, tx) }.filter { $0.exists(tx) }.map(\.key)).sorted()
+        Set(scopes.flatMap { SettingKind.limits.documents(for: $0.key, tx) }.map(\.key)).sorted()
     }
 
     /// Requests a permit, and returns its id.
@@ -177,7 +191,7 @@ struct Limits: Sendable {
     mutating func release(_ id: Name, tokens: Int?, _ tx: inout Transaction) throws(NodeError) {
         guard own.remove(id) != nil, tx.documents.exists(DocumentKind.modelPermit.name(id)) else { return }
         var hasRate = false
-        for key in permits[id]?.terms.limits ?? [] where try Limit.stored.value(of: key, tx)?.hasRate == true {
+        for key in permits[id]?.terms.limits ?? [] where try Limit.of(key: key, tx)?.hasRate == true {
             hasRate = true
         }
         if let tokens, hasRate {
@@ -250,7 +264,7 @@ struct Limits: Sendable {
             var applying: [(key: Name, limit: Limit, tally: Tally)] = []
             var tokens = permit.terms.tokens(left: .max, of: .max)
             for key in permit.terms.limits {
-                if limits[key] == nil { limits[key] = .some(try Limit.stored.value(of: key, tx)) }
+                if limits[key] == nil { limits[key] = .some(try Limit.of(key: key, tx)) }
                 guard let limit = limits[key] ?? nil else { continue }
                 let tally = tallies[key] ?? Tally()
                 applying.append((key, limit, tally))

@@ -14,8 +14,8 @@ extension Models {
                 .get, "/api/model-limits", "List the limits on model calls", tag: Spending.tag, needs: Spending.reading
             ) {
                 (_, page: Page<Name>, tx) in
-                try page.response(sorting: SettingDocument.subjects(of: .modelLimit, tx), tx.meter) {
-                    try LimitScope(key: $0).map { try LimitView($0, tx) }
+                try page.response(sorting: SettingKind.limits.keys(tx), tx.meter) { key in
+                    try LimitScope(key: key).map { try LimitView($0, SettingDocument(.limits, key: key), tx) }
                 }
             }
         ]
@@ -239,13 +239,14 @@ extension Models {
             .inline(computed: \.limit), .locked { $0.isLocked },
         ]
 
-        init(_ scope: LimitScope, _ tx: borrowing Transaction) throws(NodeError) {
-            let document = SettingDocument(.modelLimit, scope.key, tx)
-            guard let limit = try Limit.stored.value(of: document.key, tx) else {
-                throw .notFound("\(scope) has no limit; set one with PUT")
-            }
+        init(_ scope: LimitScope, _ document: SettingDocument?, _ tx: borrowing Transaction) throws(NodeError) {
+            guard let document, let limit = try document.read(Limit.stored, tx) else { throw unknown(scope) }
             (self.scope, self.limit, isLocked) = (scope, limit, document.isLocked)
         }
+    }
+
+    private static func unknown(_ scope: LimitScope) -> NodeError {
+        .notFound("\(scope) has no limit; set one with PUT")
     }
 
     private static func limitRoutes<Path: JSONRecord>(
@@ -261,20 +262,25 @@ extension Models {
                 ], audit: "model_limit.set"
             ) { (_, request: Setting<Path, Limit, LimitView>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
-                let document = try SettingDocument(toChange: .modelLimit, scope.key, tx)
+                let document = try SettingKind.limits.document(toSet: scope.key, tx) {
+                    try $0.read(Limit.stored, tx).map(request.value.exceeds) == true
+                }
                 let reply = try document.put([Limit.stored.set(request.value)], &tx)
-                return .with(reply, try LimitView(scope, tx))
+                return .with(reply, try LimitView(scope, document, tx))
             }.example(#"{"concurrency": 4}"#),
             Route(.get, path, "Get \(subject)", tag: Spending.tag, needs: Spending.reading, statuses: [404: missing]) {
-                (_, path: Path, tx) in .ok(try LimitView(scope(path), tx))
+                (_, path: Path, tx) in
+                .ok(try LimitView(scope(path), SettingKind.limits.documents(for: scope(path).key, tx).first, tx))
             },
             Route(
                 .delete, path, "Delete \(subject)", tag: Spending.tag, needs: writing, traits: .end,
                 statuses: [404: missing], audit: "model_limit.deleted"
             ) {
                 (_, path: Path, tx) -> Response<NoContent> in
-                let known = try LimitView(scope(path), tx)
-                return .noContent(stamp: try SettingDocument(toChange: .modelLimit, known.scope.key, tx).remove(&tx))
+                guard let document = try SettingKind.limits.document(toDelete: scope(path).key, tx) else {
+                    throw unknown(scope(path))
+                }
+                return .noContent(stamp: try tx.put(document.name, [.remove]))
             },
         ]
     }

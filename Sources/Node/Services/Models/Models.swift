@@ -14,8 +14,8 @@ import Spending
 /// the node only copies bytes.
 package struct Models: Service {
     package static let declarations = Declarations(
-        limits: [CountLimit("model_limits", 10_000, of: [.modelLimit], remedy: "delete some")],
-        managementKinds: [.modelLimit, .modelCharge])
+        limits: [SettingKind.limits.limit],
+        managementKinds: [.modelLimit, .lockedModelLimit, .modelCharge])
 
     package static let reconcilers = [
         Reconciler<Self>(
@@ -173,8 +173,9 @@ package struct Models: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        case .document(.budget, _), .everything: (haveBudgetsChanged, isDirty, limits.hasChanged) = (true, true, true)
-        case .document(.modelLimit, _): limits.hasChanged = true
+        case .document(.budget, _), .document(.lockedBudget, _), .everything:
+            (haveBudgetsChanged, isDirty, limits.hasChanged) = (true, true, true)
+        case .document(.modelLimit, _), .document(.lockedModelLimit, _): limits.hasChanged = true
         case .document(.ledger, _), .document(.budgetSlots, _): isDirty = true
         case .document, .event: break
         }

@@ -6,8 +6,13 @@ import Kit
 extension DocumentKind {
     /// A budget, by `BudgetScope.key`.
     package static let budget = DocumentKind(rawValue: "budget")
+    package static let lockedBudget = DocumentKind(rawValue: "locked_budget")
     /// The kind under which `Workflows` keeps an execution. A budget's period can be an execution.
     static let execution = DocumentKind(rawValue: "execution")
+}
+
+extension SettingKind {
+    static let budgets = SettingKind("budgets", .budget, locked: .lockedBudget, remedy: "delete some")
 }
 
 /// The model calls that a budget covers.
@@ -23,8 +28,7 @@ package struct BudgetScope: Hashable, Sendable, CustomStringConvertible {
     package init(_ kind: Kind, _ name: Name) { (self.kind, self.name) = (kind, name) }
 
     init?(key: Name) {
-        guard let (word, name) = SettingDocument.subject(ofKey: key).splitAtSlash, let kind = Kind(rawValue: word.text)
-        else { return nil }
+        guard let (word, name) = key.splitAtSlash, let kind = Kind(rawValue: word.text) else { return nil }
         self.init(kind, name)
     }
 
@@ -75,6 +79,8 @@ struct Budget: JSONRecord {
 
     var limits: [(unit: Unit, amount: UInt64)] { Unit.allCases.compactMap { unit in limit(unit).map { (unit, $0) } } }
 
+    func exceeds(_ other: Budget) -> Bool { limits.contains { $0.amount > other.limit($0.unit) ?? .max } }
+
     /// Whether an amount is 0, which stops even calls that cost nothing.
     var isStop: Bool { tokens == 0 || microdollars == 0 }
 }
@@ -91,23 +97,26 @@ package struct ExecutionReference: Sendable {
 }
 
 /// A budget in one period.
-package struct Allowance: Sendable {
+package struct Allowance: Sendable, CustomStringConvertible {
     /// The most by which the clocks of two nodes may disagree about the start of a day.
     private static let clockSkewMs: UInt64 = 60_000
 
     let scope: BudgetScope
     let budget: Budget
-    let isLocked: Bool
+    let document: SettingDocument
     /// The key of its `Ledger`: the period's name, a slash, and the key of the budget.
     let key: Name
     /// No node can have spent from it before this time on the hybrid logical clock, in milliseconds.
     let beganMs: UInt64
 
-    /// The current period of a scope's budget; nil if it has none. `execution` selects the period of a budget per
+    /// The current period of a budget; nil if it does not exist. `execution` selects the period of a budget per
     /// execution.
-    init?(_ scope: BudgetScope, execution: ExecutionReference? = nil, _ tx: borrowing Transaction) throws(NodeError) {
-        let document = SettingDocument(.budget, scope.key, tx)
-        guard let budget = try Budget.stored.value(of: document.key, tx) else { return nil }
+    init?(_ document: SettingDocument, execution: ExecutionReference? = nil, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        guard let scope = BudgetScope(key: document.subject), let budget = try document.read(Budget.stored, tx) else {
+            return nil
+        }
         let date = ISOTime.text(milliseconds: tx.nowMs)
         let period: Name =
             switch budget.period {
@@ -118,9 +127,10 @@ package struct Allowance: Sendable {
             }
         let calendarMs = Self.interval(of: period).map { $0.lowerBound - min($0.lowerBound, Self.clockSkewMs) }
         let startMs = budget.period == .execution ? execution?.createdMs : calendarMs
-        let createdMs = try Budget.creations.entries(of: document.key, tx).map(\.field.stamp.milliseconds).min() ?? 0
+        let creations = tx.documents.fields(of: document.name).filter { $0.name != Budget.stored.name }
+        let createdMs = creations.map(\.stamp.milliseconds).min() ?? 0
         (self.scope, self.budget, key) = (scope, budget, "\(period)/\(document.key)")
-        isLocked = document.isLocked
+        self.document = document
         beganMs = max(createdMs, startMs ?? 0)
     }
 
@@ -137,13 +147,19 @@ package struct Allowance: Sendable {
     package static func all(
         for payers: Payers, under executions: [ExecutionReference], _ tx: borrowing Transaction
     ) throws(NodeError) -> [Allowance] {
-        var found = [try Allowance(.cluster, tx)]
-        for payer in payers.names { found.append(try Allowance(BudgetScope(.agent, payer), tx)) }
+        var found: [Allowance?] = []
+        func add(_ scope: BudgetScope, execution: ExecutionReference? = nil) throws(NodeError) {
+            for document in SettingKind.budgets.documents(for: scope.key, tx) {
+                found.append(try Allowance(document, execution: execution, tx))
+            }
+        }
+        try add(.cluster)
+        for payer in payers.names { try add(BudgetScope(.agent, payer)) }
         for (index, execution) in executions.enumerated() {
-            found.append(try Allowance(BudgetScope(.execution, execution.id), tx))
+            try add(BudgetScope(.execution, execution.id))
             // A child of the same workflow, such as a call of a workflow as code, spends from its ancestor's period.
             guard !executions[(index + 1)...].contains(where: { $0.workflow == execution.workflow }) else { continue }
-            found.append(try Allowance(BudgetScope(.workflow, execution.workflow), execution: execution, tx))
+            try add(BudgetScope(.workflow, execution.workflow), execution: execution)
         }
         return found.compactMap(\.self)
     }
@@ -154,14 +170,22 @@ package struct Allowance: Sendable {
         return NodeError(
             .budgetExceeded,
             "\(model.shown) has no \(isLocked ? "locked " : "")price, and this call is under a budget in dollars; "
-                + "\(manager) can set one with PUT /api/prices/\(model.shown)\(isLocked ? " in this tenant" : "")")
+                + "\(manager) can set one with PUT /api/prices/\(model.shown)"
+                + (isLocked && !isCap ? " in this tenant" : ""))
     }
 
+    private var isLocked: Bool { document.isLocked }
+    private var isCap: Bool { isLocked && scope == .cluster }
     private var manager: String { isLocked ? "the cluster's operator" : "an operator" }
+
+    package var description: String {
+        isCap ? "the tenant's cap" : "the \(isLocked ? "locked " : "")budget of \(scope)"
+    }
+    var remedy: String { isLocked ? "ask the cluster's operator for more" : "raise the budget at \(scope.path)" }
 
     /// The error for all calls if an operator has set the budget to 0.
     package var stop: NodeError? {
         budget.isStop
-            ? NodeError(.budgetExceeded, "the budget of \(scope) is 0; \(manager) can raise it at \(scope.path)") : nil
+            ? NodeError(.budgetExceeded, "\(self) is 0; \(manager) can raise it at \(scope.path)") : nil
     }
 }

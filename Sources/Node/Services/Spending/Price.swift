@@ -6,6 +6,34 @@ import ModelAPI
 extension DocumentKind {
     /// A `Price`, by `MODEL` or `PROVIDER/MODEL`.
     static let price = DocumentKind(rawValue: "price")
+    static let lockedPrice = DocumentKind(rawValue: "locked_price")
+}
+
+extension SettingKind {
+    static let prices = SettingKind(
+        "prices", .price, locked: .lockedPrice, remedy: "delete some with DELETE /api/prices/{model}")
+}
+
+/// The prices outside tenants. The server passes them from the node's own core to those of the tenants, so that a cap
+/// follows each change. They are never written to a tenant's log.
+package struct ClusterPrices: Sendable {
+    private var byModel: [Name: Price] = [:]
+    package private(set) var version = 0
+
+    /// A price stays live, so that its deletion by a snapshot is noticed.
+    mutating func load(_ model: Name, _ tx: borrowing Transaction) throws(NodeError) -> NextCheck {
+        guard tx.settings.tenant == nil else { return .onChange }
+        version += 1
+        byModel[model] = try Price.stored.value(of: model, tx)
+        return NextCheck(atMs: nil, isLive: byModel[model] != nil)
+    }
+
+    /// Empty unless this is a tenant with a cap in dollars.
+    func inForce(_ tx: borrowing Transaction) throws(NodeError) -> [Name: Price] {
+        guard tx.settings.tenant != nil else { return [:] }
+        let cap = try SettingDocument(.budgets, BudgetScope.cluster.key, isLocked: true).read(Budget.stored, tx)
+        return cap?.microdollars == nil ? [:] : byModel
+    }
 }
 
 /// The price of a model, in dollars per million tokens.
@@ -27,16 +55,25 @@ package struct Price: JSONRecord {
 
     package init() {}
 
-    /// The price of a model at one provider, or else at all providers; nil if it has neither. Locked prices come first.
+    /// The price of a model at one provider, or else at all providers; nil if it has neither.
     package static func of(_ model: Name, at provider: Name? = nil, _ tx: borrowing Transaction) throws(NodeError)
         -> Price?
     {
+        try of(model, at: provider, inheriting: tx.reading(Spending.self) { $0.clusterPrices }.inForce(tx), tx)
+    }
+
+    /// In a tenant, locked prices come first, then those of the cluster, and then its own.
+    static func of(_ model: Name, at provider: Name?, inheriting cluster: [Name: Price], _ tx: borrowing Transaction)
+        throws(NodeError) -> Price?
+    {
         let names = model.modelSpellings
         let specific: [Name] = provider.map { provider in names.map { "\(provider)/\($0)" } } ?? []
-        let documents = (specific + names).map { SettingDocument(.price, $0, tx) }.filter { $0.exists(tx) }
-        guard let document = documents.first(where: \.isLocked) ?? documents.first else { return nil }
-        var price = try stored.value(of: document.key, tx)
-        price?.isLocked = document.isLocked
+        let documents = (specific + names).flatMap { SettingKind.prices.documents(for: $0, tx) }
+        let locked = try documents.first(where: \.isLocked)?.read(stored, tx)
+        guard var price = locked ?? (specific + names).compactMap({ cluster[$0] }).first else {
+            return try documents.first?.read(stored, tx)
+        }
+        price.isLocked = true
         return price
     }
 

@@ -71,19 +71,19 @@ struct Remainder: Sendable {
 
     /// The error for a call that does not fit, even if the `reserved` amount of running calls is refunded. It is 503 if
     /// shares that return by themselves would pay for the call.
-    func shortage(of wanted: UInt64, _ unit: Unit, reserved: UInt64, in scope: BudgetScope) -> NodeError {
+    func shortage(of wanted: UInt64, _ unit: Unit, reserved: UInt64, in allowance: Allowance) -> NodeError {
         func text(_ amount: UInt64) -> String { unit == .usd ? "$\(Double(amount) / 1_000_000)" : "\(amount) tokens" }
         func amount(_ share: UnavailableShare) -> UInt64 { share.amounts[unit] ?? 0 }
         let (left, unavailable) = (left[unit] ?? 0, unavailable[unit] ?? 0)
         let ranked = shares.filter { amount($0) > 0 }.sorted { amount($0) > amount($1) }
         let lost = ranked.filter { $0.reason == .lost }
-        let start = "the budget of \(scope) has \(text(left)) left, and this call may use \(text(wanted)); "
+        let start = "\(allowance) has \(text(left)) left, and this call may use \(text(wanted)); "
         let cause = start + "another \(text(unavailable)) cannot be used: "
         let possible = left + reserved + unavailable
         if possible >= wanted + lost.map(amount).reduce(0, +), let share = ranked.first(where: { $0.reason != .lost }) {
             return .unavailable(cause + share.message)
         }
         if possible >= wanted, let share = lost.first { return NodeError(.budgetExceeded, cause + share.message) }
-        return NodeError(.budgetExceeded, start + "lower the call's length limit, or raise the budget at \(scope.path)")
+        return NodeError(.budgetExceeded, start + "lower the call's length limit, or \(allowance.remedy)")
     }
 }

@@ -3,63 +3,93 @@ import Engine
 import JSON
 import Kit
 
+/// Budgets, prices or limits on model calls.
+package struct SettingKind: Sendable {
+    fileprivate let unlocked: DocumentKind, locked: DocumentKind
+    /// Locked settings have their own count, or a tenant could use it up to prevent a cap.
+    package let limit: CountLimit
+
+    package init(_ name: String, _ unlocked: DocumentKind, locked: DocumentKind, remedy: String) {
+        (self.unlocked, self.locked) = (unlocked, locked)
+        limit = CountLimit(name, 10_000, of: [unlocked], remedy: remedy)
+    }
+
+    /// The keys of all its documents.
+    package func keys(_ tx: borrowing Transaction) -> [Name] {
+        tx.keys(of: unlocked) + (tx.settings.tenant == nil ? [] : tx.keys(of: locked))
+    }
+
+    /// The documents that exist for a subject, the locked one first.
+    package func documents(for subject: Name, _ tx: borrowing Transaction) -> [SettingDocument] {
+        (tx.settings.tenant == nil ? [false] : [true, false]).map { SettingDocument(self, subject, isLocked: $0) }
+            .filter { $0.exists(tx) }
+    }
+
+    /// The document that the caller writes. Throws 403 if a tenant's value is in conflict with the locked one.
+    package func document(
+        toSet subject: Name, _ tx: borrowing Transaction, conflicts: (_ locked: SettingDocument) throws -> Bool
+    ) throws -> SettingDocument {
+        if !tx.locksSettings, let first = documents(for: subject, tx).first, first.isLocked, try conflicts(first) {
+            throw SettingDocument.lockedError
+        }
+        return SettingDocument(self, subject, isLocked: tx.locksSettings)
+    }
+
+    /// The first document that the caller may delete; nil if the subject has none at all.
+    package func document(toDelete subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> SettingDocument? {
+        let all = documents(for: subject, tx)
+        guard !tx.locksSettings else { return all.first }
+        if all.last?.isLocked == true { throw SettingDocument.lockedError }
+        return all.last
+    }
+}
+
 /// The document of a budget, a price or a limit on model calls.
 ///
 /// A setting that the cluster's operator makes inside a tenant is *locked*: the tenant can read it, and cannot change it.
-/// It is a separate document, which takes precedence over the tenant's. So a tenant that writes at a node which has not
-/// received the lock, for example in a partition, can neither overwrite it nor delete its ledgers.
+/// It is a separate document beside the tenant's. So a tenant that writes at a node which has not received the lock, for
+/// example in a partition, can neither overwrite it nor delete its ledgers.
 package struct SettingDocument: Sendable {
     /// No client can choose a key that begins with this (`Spending.exactName`).
     private static let lockPrefix = "*"
+    static let lockedError = NodeError.forbidden(
+        "the cluster's operator has locked this setting for the tenant; ask that operator to change it")
 
-    private let kind: DocumentKind, subject: Name
-    package let isLocked: Bool
+    private let kind: SettingKind
+    package let subject: Name, isLocked: Bool
 
-    /// The document that is in force for a subject. It may not exist.
-    package init(_ kind: DocumentKind, _ subject: Name, _ tx: borrowing Transaction) {
-        (self.kind, self.subject) = (kind, subject)
-        isLocked = tx.settings.tenant != nil && tx.documents.exists(kind.name(Self.lockedKey(subject)))
+    init(_ kind: SettingKind, _ subject: Name, isLocked: Bool) {
+        (self.kind, self.subject, self.isLocked) = (kind, subject, isLocked)
     }
 
-    /// The document that the caller writes. Throws 403 if the setting is locked against it.
-    package init(toChange kind: DocumentKind, _ subject: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        (self.kind, self.subject) = (kind, subject)
-        // Only the token of the cluster's key can enter a tenant from outside.
-        isLocked = if case .key? = tx.caller.credential { tx.settings.tenant != nil } else { false }
-        guard !isLocked, Self(kind, subject, tx).isLocked else { return }
-        throw .forbidden(
-            "the cluster's operator has locked this setting for the tenant; ask that operator to change it")
+    package init(_ kind: SettingKind, key: Name) {
+        let isLocked = key.text.utf8.starts(with: Self.lockPrefix.utf8)
+        self.init(kind, isLocked ? Name(bytes: key.text.utf8.dropFirst()) : key, isLocked: isLocked)
     }
 
-    private static func lockedKey(_ subject: Name) -> Name { "\(lockPrefix)\(subject)" }
+    /// Identifies it in ledgers and permits.
+    package var key: Name { isLocked ? "\(Self.lockPrefix)\(subject)" : subject }
+    package var name: String { (isLocked ? kind.locked : kind.unlocked).name(key) }
 
-    package static func subject(ofKey key: Name) -> Name {
-        key.text.dropping(prefix: lockPrefix).map { Name($0) } ?? key
+    package func exists(_ tx: borrowing Transaction) -> Bool { tx.documents.exists(name) }
+
+    package func read<Value>(_ field: Stored<Value>, _ tx: borrowing Transaction) throws(NodeError) -> Value? {
+        guard isLocked else { return try field.value(of: key, tx) }
+        return try field.value(in: tx.documents.fields(of: name))
     }
 
-    /// The subjects of all settings of a kind.
-    package static func subjects(of kind: DocumentKind, _ tx: borrowing Transaction) -> [Name] {
-        Set(tx.keys(of: kind).map(subject(ofKey:))).sorted()
-    }
-
-    package var key: Name { isLocked ? Self.lockedKey(subject) : subject }
-
-    package func exists(_ tx: borrowing Transaction) -> Bool { tx.documents.exists(kind.name(key)) }
-
-    /// Writes the setting. A locked one replaces the tenant's.
     package func put(_ changes: [DocumentMap.Change], _ tx: inout Transaction) throws(NodeError) -> Reply {
-        let isNew = !Self(kind, subject, tx).exists(tx)
-        var stamp = try tx.putOrCreate(kind.name(key), changes)
-        if isLocked, tx.documents.exists(kind.name(subject)) { stamp = try tx.put(kind.name(subject), [.remove]) }
-        return Reply(status: isNew ? 201 : 200, stamp: stamp)
+        let isNew = !exists(tx)
+        if isNew, isLocked {
+            try tx.checkCapacity(kind.limit, for: .operator, held: 0, total: tx.keys(of: kind.locked).count)
+        }
+        return Reply(status: isNew ? 201 : 200, stamp: try tx.putOrCreate(name, changes))
     }
+}
 
-    /// Deletes a setting that exists, whether it is locked or not.
-    package func remove(_ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
-        let current = Self(kind, subject, tx)
-        if current.isLocked, tx.documents.exists(kind.name(subject)) { try tx.put(kind.name(subject), [.remove]) }
-        return try tx.put(kind.name(current.key), [.remove])
-    }
+extension Transaction {
+    /// Whether the caller is the cluster's operator inside a tenant. Only the token of the cluster's key can enter one.
+    var locksSettings: Bool { if case .key? = caller.credential { settings.tenant != nil } else { false } }
 }
 
 extension JSONField {

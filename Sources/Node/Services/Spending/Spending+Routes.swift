@@ -27,8 +27,8 @@ extension Spending {
             ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
             Route(.get, "/api/budgets", "List budgets and their remainders", tag: tag, needs: reading) {
                 (spending, page: Page<Name>, tx) in
-                try page.response(sorting: SettingDocument.subjects(of: .budget, tx), tx.meter) { key in
-                    try BudgetScope(key: key).flatMap { try spending.view(of: $0, tx) }
+                try page.response(sorting: SettingKind.budgets.keys(tx), tx.meter) { key in
+                    try spending.view(of: SettingDocument(.budgets, key: key), tx)
                 }
             },
             Route(
@@ -74,7 +74,9 @@ extension Spending {
             }.example(#"{"usd": 5, "per": "day"}"#),
             Route(.get, path, "Get \(subject)", tag: tag, needs: reading, statuses: [404: missing]) {
                 (spending, path: Path, tx) -> Response<BudgetView> in
-                guard let view = try spending.view(of: scope(path), tx) else { throw unknown(scope(path)) }
+                guard let document = SettingKind.budgets.documents(for: scope(path).key, tx).first,
+                    let view = try spending.view(of: document, tx)
+                else { throw unknown(scope(path)) }
                 return .ok(view)
             },
             Route(
@@ -95,20 +97,21 @@ extension Spending {
         guard budget.period != .execution || scope.kind == .workflow else {
             throw NodeError.invalid(field: "per", "only a workflow can have a budget per execution")
         }
-        let document = try SettingDocument(toChange: .budget, scope.key, tx)
+        let document = try SettingKind.budgets.document(toSet: scope.key, tx) {
+            try $0.read(Budget.stored, tx).map(budget.exceeds) == true
+        }
         try Slots.createIfMissing(&tx)
         let creation = document.exists(tx) ? [] : [Budget.creations[Name("\(tx.cluster.myLog)")].set(true)]
         let reply = try document.put([Budget.stored.set(budget)] + creation, &tx)
-        return .with(reply, try view(of: scope, tx) ?? BudgetView(scope: scope, budget: budget))
+        return .with(reply, try view(of: document, tx) ?? BudgetView(scope: scope, budget: budget))
     }
 
     private static func delete(_ scope: BudgetScope, _ tx: inout Transaction) throws -> Response<NoContent> {
-        guard SettingDocument(.budget, scope.key, tx).exists(tx) else { throw unknown(scope) }
-        let document = try SettingDocument(toChange: .budget, scope.key, tx)
-        for key in tx.keys(of: .ledger).sorted() where [scope.key, document.key].contains(key.splitAtSlash?.1) {
+        guard let document = try SettingKind.budgets.document(toDelete: scope.key, tx) else { throw unknown(scope) }
+        for key in tx.keys(of: .ledger).sorted() where key.splitAtSlash?.1 == document.key {
             try tx.put(DocumentKind.ledger.name(key), [.remove])
         }
-        return .noContent(stamp: try document.remove(&tx))
+        return .noContent(stamp: try tx.put(document.name, [.remove]))
     }
 
     private struct Release: JSONView {
@@ -121,9 +124,7 @@ extension Spending {
 
     private static func release(_ tx: inout Transaction) throws -> Response<Release> {
         // All budgets use the same slots, so the caller must be allowed to change each of them.
-        for subject in SettingDocument.subjects(of: .budget, tx) {
-            _ = try SettingDocument(toChange: .budget, subject, tx)
-        }
+        guard tx.locksSettings || tx.keys(of: .lockedBudget).isEmpty else { throw SettingDocument.lockedError }
         let nodes = try Slots(tx).release(&tx)
         return .ok(Release(nodes: nodes.map { tx.cluster.name(of: $0) }))
     }
@@ -165,9 +166,11 @@ extension Spending {
         ]
     }
 
-    private mutating func view(of scope: BudgetScope, _ tx: borrowing Transaction) throws(NodeError) -> BudgetView? {
-        guard let allowance = try Allowance(scope, tx) else { return nil }
-        var view = BudgetView(scope: scope, budget: allowance.budget, isLocked: allowance.isLocked)
+    private mutating func view(of document: SettingDocument, _ tx: borrowing Transaction) throws(NodeError)
+        -> BudgetView?
+    {
+        guard let allowance = try Allowance(document, tx) else { return nil }
+        var view = BudgetView(scope: allowance.scope, budget: allowance.budget, isLocked: document.isLocked)
         guard allowance.budget.period != .execution else { return view }
         let ledger = try ledger(of: allowance, tx)
         view.running = try Ledger.running(
@@ -197,41 +200,56 @@ extension Spending {
         ]
     }
 
-    private static func price(_ model: Name, _ tx: borrowing Transaction) throws(NodeError) -> PriceView {
-        guard let price = try Price.of(model, tx) else {
+    private func price(_ model: Name, _ tx: borrowing Transaction) throws(NodeError) -> PriceView {
+        guard let price = try Price.of(model, at: nil, inheriting: clusterPrices.inForce(tx), tx) else {
             throw .notFound("\(model.shown) has no price; set one with PUT")
         }
         return PriceView(model: model, price: price)
     }
 
+    private func set(_ new: Price, of model: Name, _ tx: inout Transaction) throws -> Response<PriceView> {
+        // A tenant's price at one provider would have no effect beside a locked one for all providers.
+        for name in [model, model.splitAtSlash?.1 ?? model] where !tx.locksSettings {
+            if (try? price(name, tx))?.price.isLocked == true { throw SettingDocument.lockedError }
+        }
+        let reply = try SettingDocument(.prices, model, isLocked: tx.locksSettings).put([Price.stored.set(new)], &tx)
+        return .with(reply, try price(model, tx))
+    }
+
+    private func deletePrice(of model: Name, _ tx: inout Transaction) throws -> Response<NoContent> {
+        if let document = try SettingKind.prices.document(toDelete: model, tx) {
+            return .noContent(stamp: try tx.put(document.name, [.remove]))
+        }
+        guard try clusterPrices.inForce(tx)[model] == nil else {
+            throw NodeError.forbidden("this is the cluster's price; its operator can delete it outside the tenant")
+        }
+        throw NodeError.notFound("\(model.shown) has no price; GET /api/prices lists them")
+    }
+
     private static let priceRoutes: [Route<Self>] = [
-        Route(.get, "/api/prices", "List the prices of models", tag: tag, needs: reading) { (_, page: Page<Name>, tx) in
-            try page.response(sorting: SettingDocument.subjects(of: .price, tx), tx.meter) { try price($0, tx) }
+        Route(.get, "/api/prices", "List the prices of models", tag: tag, needs: reading) {
+            (spending, page: Page<Name>, tx) -> Response<[PriceView]> in
+            let own = SettingKind.prices.keys(tx).map { SettingDocument(.prices, key: $0).subject }
+            let models = Set(try spending.clusterPrices.inForce(tx).keys).union(own)
+            return try page.response(sorting: models, tx.meter) { try spending.price($0, tx) }
         },
         Route(
             .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
             tag: tag, needs: [.write(.cluster, "prices")],
             statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."],
             audit: "price.set"
-        ) { (_, request: Setting<PricePath, Price, PriceView>, tx) -> Response<PriceView> in
-            let model = request.path.model
-            // A tenant's price at one provider would have no effect beside a locked one for all providers.
-            if let (_, general) = model.splitAtSlash { _ = try SettingDocument(toChange: .price, general, tx) }
-            let reply = try SettingDocument(toChange: .price, model, tx).put([Price.stored.set(request.value)], &tx)
-            return .with(reply, try price(model, tx))
+        ) { (spending, request: Setting<PricePath, Price, PriceView>, tx) in
+            try spending.set(request.value, of: request.path.model, &tx)
         },
         Route(
             .get, "/api/prices/{model...}", "Get the price of a model", tag: tag, needs: reading,
             statuses: [404: "The model has no price."]
-        ) { (_, path: PricePath, tx) in .ok(try price(path.model, tx)) },
+        ) { (spending, path: PricePath, tx) in .ok(try spending.price(path.model, tx)) },
         Route(
             .delete, "/api/prices/{model...}", "Delete the price of a model", tag: tag,
             needs: [.write(.cluster, "prices")], traits: .end, statuses: [404: "The model has no price."],
             audit: "price.deleted"
-        ) { (_, path: PricePath, tx) -> Response<NoContent> in
-            _ = try price(path.model, tx)
-            return .noContent(stamp: try SettingDocument(toChange: .price, path.model, tx).remove(&tx))
-        },
+        ) { (spending, path: PricePath, tx) in try spending.deletePrice(of: path.model, &tx) },
     ]
 }
 

@@ -13,10 +13,8 @@ import ModelAPI
 package struct Spending: Service {
     package static let declarations = Declarations(
         containerKinds: [.spend, .earlierSpend],
-        limits: [
-            CountLimit("budgets", 10_000, of: [.budget], remedy: "delete some"),
-            CountLimit("prices", 10_000, of: [.price], remedy: "delete some with DELETE /api/prices/{model}"),
-        ], managementKinds: [.budget, .budgetSlots, .ledger, .price])
+        limits: [SettingKind.budgets.limit, SettingKind.prices.limit],
+        managementKinds: [.budget, .lockedBudget, .budgetSlots, .ledger, .price, .lockedPrice])
 
     /// The topic on which nodes publish each model call.
     package static let topic = "hypha.model_calls"
@@ -25,6 +23,9 @@ package struct Spending: Service {
         Reconciler<Self>(\.slotChecks, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
         Reconciler<Self>(\.ledgers, decide: { (service, key, _, tx) in try service.checkLedger(key, &tx) }),
         Reconciler<Self>(\.days, decide: { (service, day, _, tx) in try service.checkDay(day, &tx) }),
+        Reconciler<Self>(
+            \.prices, index: { (service, model, tx) in .settled(try service.clusterPrices.load(model, tx)) },
+            decide: { (_, _: Void, _, _) in .onChange }),
     ]
 
     /// The pause before peers are asked again for shares of the same ledger.
@@ -34,6 +35,8 @@ package struct Spending: Service {
 
     private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
     var days = ReconcileQueue(.spend)
+    private var prices = ReconcileQueue(.price)
+    package var clusterPrices = ClusterPrices()
     private var cachedSlots: (version: UInt64?, slots: Slots)?
     /// The value of `Slots.released` for which the ledgers were last checked.
     private var checkedRelease: Set<ReplicaID> = []
@@ -69,11 +72,7 @@ package struct Spending: Service {
 
         /// Whether one of its budgets has been set to 0.
         package func isStopped(_ tx: borrowing Transaction) -> Bool {
-            for allowance in allowances {
-                guard let (_, key) = allowance.key.splitAtSlash else { continue }
-                if (try? Budget.stored.value(of: key, tx))?.isStop == true { return true }
-            }
-            return false
+            allowances.contains { (try? $0.document.read(Budget.stored, tx))?.isStop == true }
         }
     }
 
@@ -159,7 +158,7 @@ package struct Spending: Service {
             return .awaitingRefunds(
                 NodeError(
                     .rateLimited,
-                    "running calls have reserved the rest of the budget of \(allowance.scope); retry when they have ended",
+                    "running calls have reserved the rest of \(allowance); retry when they have ended",
                     retrySeconds: 5))
         }
         let lacking = limits.filter { $0.shares.free(at: me) < wanted[$0.unit] }
@@ -167,7 +166,7 @@ package struct Spending: Service {
             requestShares(lacking, for: wanted, sinceMs: sinceMs, &tx)
             return .awaitingPeers(
                 .unavailable(
-                    "the nodes that hold the rest of the budget of \(first.allowance.scope) do not respond; retry, or use another node"
+                    "the nodes that hold the rest of \(first.allowance) do not respond; retry, or use another node"
                 ))
         }
         let totals = ledgers.map { (running[$0.key] ?? Charge()) + wanted }
@@ -207,7 +206,7 @@ package struct Spending: Service {
     ) throws(NodeError) -> NodeError {
         let reserved = try Ledger.running(in: allowance.key, at: tx.cluster.presentNodes, tx)[unit]
         let remainder = try Remainder(of: allowance.budget, in: ledger(of: allowance, tx), slots(tx), tx)
-        return remainder.shortage(of: wanted, unit, reserved: reserved, in: allowance.scope)
+        return remainder.shortage(of: wanted, unit, reserved: reserved, in: allowance)
     }
 
     /// Replaces a reservation with the call's usage, which may also be higher.
@@ -295,12 +294,12 @@ package struct Spending: Service {
             queue.amount(before: ticket, wanting: request.total, at: tx.cluster.me, now: tx.now) == 0
         else { return }
         guard tx.cluster.allows(.coordinate), let (period, key) = request.ledger.splitAtSlash,
-            let scope = BudgetScope(key: key)
+            case let document = SettingDocument(.budgets, key: key), let scope = BudgetScope(key: document.subject)
         else { return }
         let execution = period.text.dropping(prefix: "execution ").map {
             ExecutionReference(id: Name($0), workflow: scope.name, createdMs: request.beganMs)
         }
-        guard let allowance = try Allowance(scope, execution: execution, tx), allowance.key == request.ledger,
+        guard let allowance = try Allowance(document, execution: execution, tx), allowance.key == request.ledger,
             let amount = allowance.budget.limit(request.unit)
         else { return }
         var ledger = try ledger(of: allowance, tx)
@@ -358,7 +357,7 @@ package struct Spending: Service {
             return .onChange
         }
         var dueMs = Allowance.interval(of: period).map { $0.upperBound + Self.ledgerKeptMs }
-        var isUnused = !tx.documents.exists(DocumentKind.budget.name(budget))
+        var isUnused = !SettingDocument(.budgets, key: budget).exists(tx)
         if let id = period.text.dropping(prefix: "execution ") {
             isUnused = isUnused || !tx.documents.exists(DocumentKind.execution.name(Name(id)))
             dueMs = tx.nowMs + 3_600_000
