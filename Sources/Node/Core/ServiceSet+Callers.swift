@@ -122,6 +122,8 @@ extension ServiceSet {
     ) throws(NodeError) {
         let isOperator = engine.currentRequest.caller.isOperator
         guard !isOperator || engine.settings.tenant != nil else { return }
+        // A busy tenant must not keep the cluster's operator from setting its cap.
+        if isOperator, case .key? = engine.currentRequest.caller.credential { return }
         try access.rates.charge(
             requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
         // Charge for parsing the body.

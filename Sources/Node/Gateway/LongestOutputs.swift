@@ -2,6 +2,9 @@ import ModelAPI
 
 /// The routes whose models have written more than their assumed maximum. Later calls reserve that much.
 struct LongestOutputs: Sendable {
+    /// No model writes this much. A higher limit means "no limit", and a higher usage is a provider's mistake.
+    static let ceiling = 2_000_000
+
     private var tokens: [ModelRoute: Int] = [:]
 
     /// The output to reserve for a request without a length limit.
@@ -10,7 +13,7 @@ struct LongestOutputs: Sendable {
     }
 
     mutating func note(_ length: Int, of route: ModelRoute) {
-        guard tokens[route] != nil || tokens.count < Announcement.maximumModels else { return }
+        guard length <= Self.ceiling, tokens[route] != nil || tokens.count < Announcement.maximumModels else { return }
         tokens[route] = max(tokens[route] ?? 0, length)
     }
 }

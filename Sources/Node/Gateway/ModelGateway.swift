@@ -34,6 +34,7 @@ package final class ModelGateway: Sendable {
     let pool: ConnectionPool
     let providers: Providers
     let longestOutputs = Mutex(LongestOutputs())
+    let responseSizes = Mutex(ResponseSizes())
     let nodes: NodeList
     let lanes = Lanes()
     let quirks = Mutex(RouteQuirks())

@@ -133,7 +133,9 @@ actor NodeLink {
             let longest = gateway.longestOutputs.withLock {
                 $0.maximum(of: offer.route, stated: stated, setting: provider.maxOutputTokens)
             }
-            return try ProviderRequest(offer, body: body, for: provider, quirks: quirks, longestOutput: longest)
+            return try ProviderRequest(offer, body: body, for: provider, quirks: quirks, longestOutput: longest) { id in
+                gateway.responseSizes.withLock { $0.tokens(of: id, at: offer.route.provider) }
+            }
         }
     }
 

@@ -28,6 +28,10 @@ struct OutputTally {
         (hidden, latest) = (hidden + max(.zero, now - latest - Self.longestPause), now)
     }
 
+    /// The output that is assumed if a provider or its proxy reports a timeout. The model may continue behind the proxy,
+    /// so the rate is higher. A quick report means that the proxy did not get through.
+    static func behindTimeout(after duration: Duration) -> Int { 1_024 + Int(duration / .seconds(1) * 2_000) }
+
     /// The most likely count. No piece of a stream is less than a token.
     var typical: Int { max(pieces, total.typical) }
 

@@ -16,7 +16,7 @@ struct PromptSize {
         case media(Medium)
         /// A prompt that may be a list of token ids.
         case tokens
-        case reference, tool, text
+        case reference, hostedTool, tool, text
     }
 
     private enum Medium { case image, audio, video, file }
@@ -25,6 +25,8 @@ struct PromptSize {
     private static let image = TextSize(upper: 5_000, typical: 1_250)
     /// The allowance for input that the request only refers to, such as a stored file or an earlier response.
     private static let reference = TextSize(upper: 20_000, typical: 5_000)
+    /// Some clients send their whole history as references, one for each message.
+    private static let furtherItem = TextSize(upper: 2_000, typical: 250)
     private static let punctuation = TextSize(upper: 1, typical: 1)
     /// The keys that a chat template replaces with a marker.
     private static let envelope: Set = ["messages", "role", "content", "type", "text", "max_tokens", "stream"]
@@ -36,21 +38,26 @@ struct PromptSize {
 
     private let endpoint: ModelEndpoint
     private var size = TextSize(upper: 10)
+    private let previousTokens: Int?
+    /// Whether the prompt has a stored item or a file, whose real size may be many times larger or smaller.
+    private(set) var isGuess = false
 
     /// The count to reserve.
     var upper: Int { min(size.upper, TokenUsage.range.upperBound) }
     /// The most likely count.
     var typical: Int { min(size.typical, upper) }
 
-    init(_ request: JSONValue, at endpoint: ModelEndpoint) {
-        self.endpoint = endpoint
+    /// `previousTokens` is the size of the response that the request continues, if that is known.
+    init(_ request: JSONValue, at endpoint: ModelEndpoint, previousTokens: Int? = nil) {
+        (self.endpoint, self.previousTokens) = (endpoint, previousTokens)
+        size += TextSize(upper: previousTokens ?? 0, typical: previousTokens ?? 0)
         add(request, at: .request)
         // Providers add their own instructions to a request with tools.
         if request["tools"]?.elements?.isEmpty == false { size += TextSize(upper: 600) }
     }
 
     init(audioBytes: Int) {
-        endpoint = .transcriptions
+        (endpoint, previousTokens) = (.transcriptions, nil)
         size += Self.recording(bytes: audioBytes)
     }
 
@@ -63,7 +70,8 @@ struct PromptSize {
             size += TextSize(upper: 1)
             for element in elements { add(element, at: place) }
         case (.null, _), (.bool, _): size += TextSize(upper: 2, typical: 1)
-        case (_, .reference):
+        case (_, .reference), (_, .hostedTool):
+            if case .reference = place { isGuess = true }
             size += Self.reference
             add(value, at: .text)
         case (.object(let fields), _): add(fields, at: place)
@@ -90,7 +98,8 @@ struct PromptSize {
         case .message:
             isEnvelope = true
             if object["id"] != nil, ["", "item_reference"].contains(type), object["role"] == nil {
-                size += Self.reference
+                size += isGuess ? Self.furtherItem : Self.reference
+                isGuess = true
             }
         case .tool:
             // A template or a translation puts a frame around each tool.
@@ -98,7 +107,7 @@ struct PromptSize {
             if let type = object["type"]?.string, !Self.clientTools.contains(where: type.hasPrefix) {
                 size += Self.reference
             }
-        case .documentSource, .media, .tokens, .reference, .text: break
+        case .documentSource, .media, .tokens, .reference, .hostedTool, .text: break
         }
         let isMislabelled = fields.contains { $0.key == "media_type" && !Self.isBinary($0.value.string ?? "") }
         for (key, value) in fields {
@@ -120,7 +129,7 @@ struct PromptSize {
     /// The position of a field in an object that has the given position and `type`.
     private func place(of key: String, in parent: Place, type: String) -> Place {
         switch parent {
-        case .text, .tokens, .reference: .text
+        case .text, .tokens, .reference, .hostedTool: .text
         case .tool: key == "tools" ? .tool : .text
         case .request:
             switch (endpoint, key) {
@@ -128,9 +137,9 @@ struct PromptSize {
                 .message
             case (.completions, "prompt"), (.embeddings, "input"): .tokens
             case (_, "tools"): .tool
-            case (.responses, "prompt"), (_, "previous_response_id"), (_, "conversation"), (_, "mcp_servers"),
-                (_, "web_search_options"):
-                .reference
+            case (.responses, "prompt"), (_, "conversation"): .reference
+            case (_, "previous_response_id") where previousTokens == nil: .reference
+            case (_, "mcp_servers"), (_, "web_search_options"): .hostedTool
             default: .text
             }
         case .message:
@@ -183,7 +192,7 @@ struct PromptSize {
 
     /// `text` is Base64, a data URL, or the address of a file.
     private mutating func add(_ text: String, as medium: Medium) {
-        if medium == .image { size += Self.image }
+        if medium == .image { size += Self.image } else { isGuess = true }
         var payload = text[...]
         if text.hasPrefix("data:"), let comma = text.utf8.prefix(128).firstIndex(of: 44) {
             payload = Substring(text.utf8[comma...].dropFirst())

@@ -43,6 +43,8 @@ struct ProviderCall {
     private var head = GatewayFrame.Head()
     /// Whether the provider may bill the request.
     private var isBillable = false
+    /// The status of the provider's latest response; 0 without one.
+    private var lastStatus = 0
     /// The output that the node has not received, and whether it has received the head.
     private var unsent: [UInt8] = [], hasBegun = false
 
@@ -83,6 +85,9 @@ struct ProviderCall {
             if meter.hasUsage, request.estimate.needsCap, length > request.estimate.outputTokens {
                 gateway.longestOutputs.withLock { $0.note(length, of: route) }
             }
+            if meter.hasUsage, request.target == .responses, let id = meter.id, case let tokens = meter.usage.total {
+                gateway.responseSizes.withLock { $0.note(tokens, of: id, at: route.provider) }
+            }
         }
         return (ending.failure == nil || hasBegun ? takeFrames() : [], ending)
     }
@@ -92,9 +97,12 @@ struct ProviderCall {
         guard request.target.generatesText else { return nil }
         let limit = hasOutgrownReservation ? meter.upperOutputTokens : reservedOutput
         guard let failure else { return meter.bound(limit: limit, isComplete: true) }
-        let mayContinue =
-            Self.timeoutStatuses.contains(failure.status) && !hasBegun
-            || request.estimate.outlivesConnection && Task.isCancelled
+        if Self.timeoutStatuses.contains(failure.status), !hasBegun {
+            guard Self.timeoutStatuses.contains(lastStatus) else { return nil }
+            let length = OutputTally.behindTimeout(after: .now - began)
+            return request.estimate.tokens(length: min(length, limit / request.estimate.choices))
+        }
+        let mayContinue = request.estimate.outlivesConnection && !request.isStream && Task.isCancelled
         return mayContinue ? nil : meter.bound(limit: limit, isComplete: false)
     }
 
@@ -152,7 +160,7 @@ struct ProviderCall {
             isBillable = true
             let response = try await post(body)
             let status = response.head.status
-            contact = .responded
+            (contact, lastStatus) = (.responded, status)
             noteHeaders(of: response, cap: cap)
             let isSuccess = (200..<300).contains(status)
             let start = isSuccess && !response.hasEvents ? try await response.next(until: deadline) ?? [] : []

@@ -37,7 +37,10 @@ struct ProviderRequest: Sendable {
     var target: ModelEndpoint { adaptation.quirks.contains(.lacks(preferredTarget)) ? .chat : preferredTarget }
     var isTranslated: Bool { target != offer.endpoint }
 
-    init(_ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>, longestOutput: Int)
+    init(
+        _ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>, longestOutput: Int,
+        sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
+    )
         throws
     {
         (self.offer, self.provider, self.body, adaptation) = (offer, provider, body, Adaptation(quirks: quirks))
@@ -55,12 +58,14 @@ struct ProviderRequest: Sendable {
                 throw AttemptFailure(.invalid, "the request has more than \(Self.maximumValues) JSON values")
             }
             json = try Self.parse(body)
-            size = PromptSize(json, at: offer.endpoint)
+            let previous = json["previous_response_id"]?.string.map { StoredResponseID($0)?.original ?? $0 }
+            size = PromptSize(json, at: offer.endpoint, previousTokens: previous.flatMap(sizeOfResponse))
             length = try RequestedLength(of: json, at: offer.endpoint)
             (estimate.choices, estimate.needsCap) = (
                 length.choices, offer.endpoint.generatesText && length.limit == nil
             )
-            estimate.outputTokens = max(length.longest, estimate.needsCap ? longestOutput : 0)
+            let requested = min(length.longest, max(longestOutput, LongestOutputs.ceiling))
+            estimate.outputTokens = max(requested, estimate.needsCap ? longestOutput : 0)
         }
         (estimate.inputTokens, estimate.typicalInputTokens) = (size.upper, size.typical)
         // Speech is priced by the character.
@@ -71,7 +76,9 @@ struct ProviderRequest: Sendable {
         }
         (isStream, includesUsage) = (json["stream"] == true, json["stream_options"]?["include_usage"] == true)
         if offer.endpoint == .responses { tagger = try ResponseTagger(offer, at: provider, request: json) }
-        estimate.outlivesConnection = offer.endpoint.generatesText && !isStream && !provider.isLocalKind
+        // Only the usage at a stream's end tells the size of a guessed prompt. Anthropic's streams begin with it.
+        let needsUsage = !isStream || size.isGuess && target != .messages
+        estimate.outlivesConnection = offer.endpoint.generatesText && needsUsage && !provider.isLocalKind
         guard json["background"] ?? false == false || json["background"] == .null else {
             throw AttemptFailure(
                 .invalid, "background: the cost of such a response cannot be counted; use stream instead")

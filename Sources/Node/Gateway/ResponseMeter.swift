@@ -24,6 +24,8 @@ struct ResponseMeter {
     /// Whether a choice has had a finish reason.
     private var hasStopped = false
     private var output: OutputTally
+    /// The provider's id for the response.
+    private(set) var id: String?
 
     var upperOutputTokens: Int { max(usage.completionTokens, output.total.upper) }
     var hasOutput: Bool { output.total.upper > 0 }
@@ -53,6 +55,7 @@ struct ResponseMeter {
 
     /// Reads a whole response. Throws if it reports an error despite its status.
     mutating func read(response: JSONValue) throws(AttemptFailure) {
+        id = response["id"]?.string
         note(response["usage"])
         try Self.checkForError(in: response)
         if !hasUsage {
@@ -67,6 +70,7 @@ struct ResponseMeter {
     mutating func read(event: JSONValue) throws(AttemptFailure) -> Event {
         let type = event["type"]?.string ?? ""
         let choices = event["choices"]?.elements
+        id = id ?? event["response"]?["id"]?.string
         let stops = choices?.contains { $0["finish_reason"]?.string != nil } ?? false
         // Some servers report the usage so far in every chunk.
         note(event["usage"] ?? event["response"]?["usage"], isFinal: choices?.isEmpty ?? true || stops || hasStopped)
@@ -120,6 +124,10 @@ struct ResponseMeter {
             ? (prompt ?? uncached) + reported.cachedTokens + reported.cacheWriteTokens : prompt ?? reported.promptTokens
         reported.promptTokens = min(total, TokenUsage.range.upperBound)
         reported.completionTokens = completion ?? reported.completionTokens
+        // Some providers count reasoning tokens only in the total.
+        if prompt != nil, let completion, let sum = count(usage["total_tokens"]) {
+            reported.completionTokens = max(completion, sum - reported.promptTokens)
+        }
         hasUsage = hasUsage || isFinal
     }
 

@@ -47,14 +47,18 @@ extension Models {
             }
             return end(number, ending, &tx)
         }
+        if case .estimate(let more) = frame, let attempt = attempts[number], case .running = attempt.phase {
+            do throws(NodeError) { try extend(number, byTokens: more.outputTokens, &tx) } catch {
+                // Even an attempt that would run on without its client has to stop.
+                send(.cancel, number, to: attempt.target.gateway, &tx)
+                if let id = attempt.call { fail(id, CallError(error), &tx) }
+            }
+            return
+        }
         guard let attempt = attempts[number], let id = attempt.call else { return }
         switch (frame, attempt.phase) {
         case (.estimate(let estimate), .offered) where calls[id]?.purpose == .estimate:
             respond(to: id, with: estimate, for: attempt.target.route, &tx)
-        case (.estimate(let more), .running):
-            do throws(NodeError) { try extend(number, byTokens: more.outputTokens, &tx) } catch {
-                fail(id, CallError(error), &tx)
-            }
         case (.estimate(let estimate), .offered):
             attempts[number]?.phase = .admitting(estimate, shortSince: nil)
             // Calls that are already waiting come first.
