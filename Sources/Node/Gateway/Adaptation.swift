@@ -6,6 +6,8 @@ enum Quirk: Hashable, Sendable {
     case refusesStreamOptions
     case needsLengthField(Provider.LengthField)
     case writesAtMost(tokens: Int)
+    /// It has exceeded `max_completion_tokens`, so it may read only `max_tokens`.
+    case ignoresCompletionLimit
 }
 
 /// The changes with which a refused request is sent again.
@@ -114,7 +116,9 @@ struct RouteQuirks: Sendable {
         for quirk in quirks {
             if expiries[route] == nil, expiries.count >= Self.maximumRoutes { expiries = [:] }
             expiries[route] = expiries[route]?.filter { now < $0.value }
-            expiries[route, default: [:]][quirk] = now + Self.lifetime
+            // Finding this again would cost money, and not just a refusal.
+            let lifetime = quirk == .ignoresCompletionLimit ? .seconds(366 * 86_400) : Self.lifetime
+            expiries[route, default: [:]][quirk] = now + lifetime
         }
     }
 }

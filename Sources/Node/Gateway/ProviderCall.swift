@@ -81,15 +81,23 @@ struct ProviderCall {
             // Speech has no usage, and is billed by its input.
             (ending.usage, ending.isEstimated) = (meter.usage, !meter.hasUsage && request.target != .speech)
             if ending.isEstimated { ending.bound = bound(after: ending.failure) }
-            let (length, route) = (meter.usage.completionTokens / request.estimate.choices, request.offer.route)
-            if meter.hasUsage, request.estimate.needsCap, length > request.estimate.outputTokens {
-                gateway.longestOutputs.withLock { $0.note(length, of: route) }
-            }
-            if meter.hasUsage, request.target == .responses, let id = meter.id, case let tokens = meter.usage.total {
-                gateway.responseSizes.withLock { $0.note(tokens, of: id, at: route.provider) }
-            }
+            if meter.hasUsage { learn(from: meter.usage) }
         }
         return (ending.failure == nil || hasBegun ? takeFrames() : [], ending)
+    }
+
+    /// Makes the reservations of later calls cover a usage like this one.
+    private func learn(from usage: TokenUsage) {
+        let (length, route) = (usage.completionTokens / request.estimate.choices, request.offer.route)
+        if request.target == .responses, let id = meter.id {
+            gateway.responseSizes.withLock { $0.note(usage.total, of: id, at: route.provider) }
+        }
+        guard length > request.estimate.outputTokens else { return }
+        if request.estimate.needsCap {
+            gateway.longestOutputs.withLock { $0.note(length, of: route) }
+        } else if request.target == .chat {
+            gateway.quirks.withLock { $0.confirm([.ignoresCompletionLimit], of: route, now: .now) }
+        }
     }
 
     /// The most that the provider may bill without having reported it; nil if it may use all that the request allows.

@@ -204,7 +204,8 @@ struct ProviderRequest: Sendable {
 
     private mutating func lengthChanges(to json: JSONValue, cap: Int?) -> [String: JSONValue] {
         let chatField = target == .chat ? adaptation.lengthField ?? provider.lengthField : nil
-        let lacksMaxTokens = target == .chat && provider.needsMaxTokens && json["max_tokens"] ?? .null == .null
+        let needsMaxTokens = provider.needsMaxTokens || adaptation.quirks.contains(.ignoresCompletionLimit)
+        let lacksMaxTokens = target == .chat && needsMaxTokens && json["max_tokens"] ?? .null == .null
         choices.length = cap ?? translatedLength
         guard let chosen = choices.length ?? (lacksMaxTokens ? length.limit : nil) else { return [:] }
         if !provider.needsMaxTokens { choices.lengthField = chatField }

@@ -23,12 +23,19 @@ struct RequestedLength: Sendable {
         let own = endpoint == .chat ? ["max_tokens", "max_completion_tokens"] : [endpoint.lengthField]
         var (hasOwn, isLifted) = (false, false)
         let fields = VendorJSON.lengthFields.map { ($0, request[$0]) }
-        for (key, value) in fields + [("options.num_predict", request["options"]?["num_predict"])] {
+        // LiteLLM lets `extra_body` override the request's own fields.
+        let extra = VendorJSON.lengthFields.map { ("extra_body.\($0)", request["extra_body"]?[$0]) }
+        for (key, value) in fields + extra + [("options.num_predict", request["options"]?["num_predict"])] {
             guard let number = try Self.number(value, key) else { continue }
             (longest, hasOwn, isLifted) = (max(longest, number), hasOwn || own.contains(key), isLifted || number == 0)
         }
+        if extra.contains(where: { $0.1 == .null }) { isLifted = true }
         limit = hasOwn && !isLifted ? longest : nil
-        for key in VendorJSON.choiceFields { choices = max(choices, try Self.number(request[key], key) ?? 1) }
+        for key in VendorJSON.choiceFields {
+            for value in [request[key], request["extra_body"]?[key]] {
+                choices = max(choices, try Self.number(value, key) ?? 1)
+            }
+        }
         // A list of prompts is completed one by one.
         if endpoint == .completions { choices *= max(1, request["prompt"]?.elements?.count { $0.double == nil } ?? 1) }
         guard choices <= GatewayFrame.Estimate.maximumChoices else {
@@ -57,6 +64,10 @@ struct RequestedLength: Sendable {
         }
         if let options = request["options"], let value = options["num_predict"] {
             changes["options"] = options.setting(["num_predict": nil, "num_predict": lowered(value)])
+        }
+        for key in VendorJSON.lengthFields {
+            guard let extra = changes["extra_body"] ?? request["extra_body"], let value = extra[key] else { continue }
+            changes["extra_body"] = extra.setting([key: nil, key: lowered(value)])
         }
         return changes
     }

@@ -103,8 +103,19 @@ struct ResponseMeter {
         }
     }
 
+    /// Anthropic bills each of a response's `iterations`, and leaves some, such as a compaction, out of the totals.
+    private static func includingIterations(_ usage: JSONValue) -> JSONValue {
+        guard let iterations = usage["iterations"]?.elements else { return usage }
+        var usage = usage
+        for key in ["input_tokens", "output_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"] {
+            let sum = iterations.compactMap { $0[key]?.double?.whole(in: 0...1 << 32) }.reduce(0, +)
+            if Double(sum) > usage[key]?.double ?? 0 { usage = usage.setting([key: .number(sum)]) }
+        }
+        return usage
+    }
+
     private mutating func note(_ usage: JSONValue?, isFinal: Bool = true) {
-        guard let usage else { return }
+        guard let usage = usage.map(Self.includingIterations) else { return }
         func count(_ value: JSONValue?) -> Int? { value?.double.map { $0.whole(in: TokenUsage.range) } }
         let details = usage["prompt_tokens_details"] ?? usage["input_tokens_details"]
         let (prompt, completion) = (
@@ -148,7 +159,7 @@ struct ResponseMeter {
 
     private static let textKeys: Set = [
         "content", "text", "refusal", "reasoning", "reasoning_content", "thinking", "arguments", "partial_json", "name",
-        "",
+        "transcript", "",
     ]
 
     private static func size(of value: JSONValue, key: String = "") -> TextSize {
