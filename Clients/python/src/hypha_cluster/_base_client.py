@@ -45,6 +45,9 @@ class BaseClient:
         retry_timeout: Duration = 60,
     ) -> None:
         gateway = os.environ.get("HYPHA_GATEWAY") if nodes is None else None
+        is_runners_agent = nodes is None and token is None and agent in (None, os.environ.get("HYPHA_AGENT"))
+        #: The task for which `hypha run` has started this process.
+        self._process_task = os.environ.get("HYPHA_TASK") if is_runners_agent else None
         nodes = (os.environ.get("HYPHA_NODES") or "http://127.0.0.1:5000") if nodes is None else nodes
         self._transport = Transport(
             Nodes(nodes.split(",") if isinstance(nodes, str) else nodes, gateway),
@@ -79,7 +82,9 @@ class BaseClient:
 
     def _for_task(self) -> dict[str, Any]:
         """The field with which new work is also charged to the starters of this client's task."""
-        return {"for_task": self._attempt.id} if self._attempt and self._attempt.has_paying_starters() else {}
+        if self._attempt is None:
+            return {"for_task": self._process_task} if self._process_task else {}
+        return {"for_task": self._attempt.id} if self._attempt.has_paying_starters() else {}
 
     async def aclose(self) -> None:
         """Ends the client's subscriptions and event streams, and closes its connections."""

@@ -559,10 +559,13 @@ export class Client {
   #transport;
   #blobs;
   #source;
+  #forTask;
 
   constructor(nodes, options = {}) {
     const { agent, token, ack = "peer", retryTimeoutMs = 60_000, maxLoadedBytes = 64 << 20, onError = (error) => console.error(error) } = options;
     const env = globalThis.process?.env ?? {};
+    // In a process that does one task for `hypha run`, that task's starters also pay for new work.
+    if (!nodes && token === undefined && (!agent || agent === env.HYPHA_AGENT)) this.#forTask = env.HYPHA_TASK || undefined;
     nodes ??= env.HYPHA_NODES || globalThis.location?.origin || "http://127.0.0.1:5000";
     const settings = { agent: agent || env.HYPHA_AGENT, token: token ?? env.HYPHA_TOKEN, ack, retryTimeoutMs, maxLoadedBytes, onError };
     this.#transport = new Transport(typeof nodes === "string" ? nodes.split(",") : nodes, settings);
@@ -700,7 +703,7 @@ export class Client {
   }
 
   async postTask(description, input, options = {}) {
-    const { id = newId(), to, capability, parts, metadata, attempts, timeoutMs, priority, strict, concurrencyKey, forTask } = options;
+    const { id = newId(), to, capability, parts, metadata, attempts, timeoutMs, priority, strict, concurrencyKey, forTask = this.#forTask } = options;
     const assignment = { created_by: this.#source, assigned_to: to, skills_required: capability && [capability] };
     const settings = { max_attempts: attempts, timeout_ms: timeoutMs, priority, strict, concurrency_key: concurrencyKey, for_task: forTask };
     const store = async (ack) => ({
@@ -776,7 +779,7 @@ export class Client {
     }
   }
 
-  async start(workflow, input, { id = newId(), labels, timeoutMs, concurrencyKey, conversationId, forTask } = {}) {
+  async start(workflow, input, { id = newId(), labels, timeoutMs, concurrencyKey, conversationId, forTask = this.#forTask } = {}) {
     const settings = { timeout_ms: timeoutMs, concurrency_key: concurrencyKey, conversation_id: conversationId, for_task: forTask };
     const body = { id, input: await this.store(input), labels, ...settings };
     return this.#transport.post(`/api/workflows/${segment(workflow)}/execute`, body, { params: { wait_ms: 0 } });

@@ -47,7 +47,7 @@ function editBudget(budget, others = []) {
     action: "Save",
     run({ usd, tokens, per, ...subject }) {
       if (!budget && (subject.scope === "cluster") === Boolean(subject.name)) throw new Error("Give a name, unless the budget covers the cluster.");
-      if (others.some(({ scope, name = "" }) => scope === subject.scope && name === subject.name)) throw new Error("This budget exists. Close this dialog, and select Change.");
+      if (others.some(({ scope, name = "", locked }) => !locked && scope === subject.scope && name === subject.name)) throw new Error("This budget exists. Close this dialog, and select Change.");
       return write("PUT", budgetPath(budget ?? subject), { per, ...(usd && { usd: Number(usd) }), ...(tokens && { tokens: Number(tokens) }) });
     },
   });
@@ -73,7 +73,7 @@ function budgetList(budgets, mayWrite) {
   return h("ul.budgets", {}, budgets.toSorted((a, b) => usedShare(b) - usedShare(a)).slice(0, 100).map((budget) => {
     const state = budgetState(budget);
     const amounts = limits(budget).map(({ amount, spent, format, unit }) => `${spent === undefined ? "" : `${format(spent)} of `}${format(amount)}${unit}`);
-    return h("li", { key: `${budget.scope} ${budget.name}` },
+    return h("li", { key: `${budget.scope} ${budget.name} ${budget.locked}` },
       h("p", {}, h("strong", {}, budgetName(budget)), " ", budget.locked && [badge("locked"), " "], state && badge(state)),
       meter(usedShare(budget), 1, state ? tone(state) : "good"),
       h("p.muted", {}, `${amounts.join(", ")} ${PERIODS.find(([name]) => name === budget.per)[1]}`),
