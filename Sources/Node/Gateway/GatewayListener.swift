@@ -38,12 +38,7 @@ final class GatewayListener: ClientHandler {
 
     private static let requestHeaders =
         ["authorization", "x-api-key", "content-type", "hypha-agent", "hypha-tenant", "hypha-clock", "cache-control"]
-        + ModelEndpoint.featureHeaders + sessionHeaders
-    /// As in the node's `CallHeaders`.
-    private static let sessionHeaders = [
-        "x-claude-code-session-id", "x-app", "session-id", "thread-id", "originator", "x-client-request-id",
-        "x-codex-beta-features",
-    ]
+        + ModelEndpoint.featureHeaders
     /// The headers of a node's response that the gateway's server writes itself.
     private static let ownHeaders: Set = [
         "content-length", "transfer-encoding", "connection", "date", "cache-control", "x-accel-buffering",

@@ -77,7 +77,7 @@ struct ProviderCall {
                 decoding: request.provider.redacting(Array(failure.message.utf8)).prefix(2_000), as: UTF8.self)
             ending.failure = failure
         }
-        if isBillable, request.target != .countTokens {
+        if isBillable, !request.target.isCount {
             // Speech has no usage, and is billed by its input.
             (ending.usage, ending.isEstimated) = (meter.usage, !meter.hasUsage && request.target != .speech)
             if ending.isEstimated { ending.bound = bound(after: ending.failure) }
@@ -131,12 +131,14 @@ struct ProviderCall {
         await send([.estimate(more)])
     }
 
-    /// Responds to `count_tokens` for a provider that cannot count.
+    /// Responds for a provider that cannot count tokens.
     private mutating func respondWithEstimate() {
         head.headers = [
             "Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name, "Hypha-Estimated": "true",
         ]
-        unsent = JSONValue.members(["input_tokens": .number(request.estimate.typicalInputTokens)]).encoded()
+        let object: JSONValue? = request.target == .inputTokens ? .string("response.input_tokens") : .none
+        unsent = JSONValue.members(["object": object, "input_tokens": .number(request.estimate.typicalInputTokens)])
+            .encoded()
     }
 
     static func failure(for error: any Error) -> AttemptFailure {
@@ -182,7 +184,7 @@ struct ProviderCall {
             isBillable = Self.timeoutStatuses.contains(status)
             let error = ProviderError(status: status, body: start + ((try? await response.body(until: deadline)) ?? []))
             try Task.checkCancellation()
-            if request.target == .countTokens, error.isUnknownPath {
+            if request.target.isCount, error.isUnknownPath {
                 respondWithEstimate()
                 return nil
             }
@@ -239,7 +241,9 @@ struct ProviderCall {
     }
 
     private mutating func relay(cap: Int?) async throws {
-        if request.target == .countTokens, !request.provider.speaks(.messages) { return respondWithEstimate() }
+        if request.target.isCount, !request.provider.speaks(request.target.isAnthropic ? .messages : .responses) {
+            return respondWithEstimate()
+        }
         guard let (response, start) = try await open(cap: cap) else { return }
         let type = response.header("content-type") ?? "application/json"
         // SDKs read the events of a stream whatever its type is.
@@ -267,7 +271,7 @@ struct ProviderCall {
             }
             return
         }
-        if request.target == .countTokens, value["input_tokens"] == nil { return respondWithEstimate() }
+        if request.target.isCount, value["input_tokens"] == nil { return respondWithEstimate() }
         checkDialect(of: value)
         try meter.read(response: value)
         guard var translator = translator.take() else {

@@ -59,13 +59,16 @@ struct ProviderRequest: Sendable {
             }
             json = try Self.parse(body)
             let previous = json["previous_response_id"]?.string.map { StoredResponseID($0)?.original ?? $0 }
-            size = PromptSize(json, at: offer.endpoint, previousTokens: previous.flatMap(sizeOfResponse))
+            let dialect = offer.endpoint.isOfResponses ? .responses : offer.endpoint
+            size = PromptSize(json, at: dialect, previousTokens: previous.flatMap(sizeOfResponse))
             length = try RequestedLength(of: json, at: offer.endpoint)
             (estimate.choices, estimate.needsCap) = (
                 length.choices, offer.endpoint.generatesText && length.limit == nil
             )
             let requested = min(length.longest, max(longestOutput, LongestOutputs.ceiling))
             estimate.outputTokens = max(requested, estimate.needsCap ? longestOutput : 0)
+            // A compaction has no length field, so it cannot be capped.
+            if offer.endpoint == .compact { (estimate.outputTokens, estimate.needsCap) = (longestOutput, false) }
         }
         (estimate.inputTokens, estimate.typicalInputTokens) = (size.upper, size.typical)
         // Speech is priced by the character.
@@ -75,7 +78,7 @@ struct ProviderRequest: Sendable {
             )
         }
         (isStream, includesUsage) = (json["stream"] == true, json["stream_options"]?["include_usage"] == true)
-        if offer.endpoint == .responses { tagger = try ResponseTagger(offer, at: provider, request: json) }
+        if offer.endpoint.isOfResponses { tagger = try ResponseTagger(offer, at: provider, request: json) }
         // Only the usage at a stream's end tells the size of a guessed prompt. Anthropic's streams begin with it.
         let needsUsage = !isStream || size.isGuess && target != .messages
         estimate.outlivesConnection = offer.endpoint.generatesText && needsUsage && !provider.isLocalKind
@@ -102,7 +105,8 @@ struct ProviderRequest: Sendable {
             case .chat: [(.chat, .chat), (.messages, .messages)]
             case .responses: [(.responses, .responses), (.chat, .chat), (.messages, .messages)]
             case .messages: [(.messages, .messages), (.chat, .chat)]
-            case .countTokens: Provider.Dialect.allCases.map { ($0, endpoint) }
+            case .compact: [(.responses, .compact)]
+            case .countTokens, .inputTokens: Provider.Dialect.allCases.map { ($0, endpoint) }
             case .completions, .embeddings, .speech, .transcriptions, .translations:
                 [(.chat, endpoint), (.responses, endpoint)]
             }
@@ -174,7 +178,7 @@ struct ProviderRequest: Sendable {
             changes["stream_options"] = options.setting(["include_usage": nil, "include_usage": true])
             choices.addsStreamOptions = true
         }
-        let history = target == .responses ? "input" : "messages"
+        let history = target.isOfResponses ? "input" : "messages"
         if !adaptation.repairs.isEmpty, let messages = json[history]?.elements {
             let repaired = adaptation.repairs.reduce(messages) { $1.apply(to: $0) }
             if repaired != messages { changes[history] = .array(repaired) }

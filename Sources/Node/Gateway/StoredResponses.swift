@@ -17,17 +17,10 @@ struct ResponseSigner: Sendable {
         case mixed
     }
 
-    /// The first one signs, and the others are from before a rotation. A cluster without a key has one empty secret.
-    private let secrets: [String]
-    private let subject: String
-    let isInTenant: Bool
+    private let secrets: [String], subject: String
 
-    /// `account` is `SECRET,SECRET/TENANT/SUBJECT`, as the node writes it.
-    init(account: String) {
-        let parts = account.utf8.split(separator: UInt8(ascii: "/"), maxSplits: 2, omittingEmptySubsequences: false)
-        let texts = parts.map { String(decoding: $0, as: UTF8.self) } + ["", ""]
-        secrets = texts[0].split(separator: ",", omittingEmptySubsequences: false).map { String($0) }
-        (isInTenant, subject) = (!texts[1].isEmpty, texts[2])
+    init(account: ResponseAccount) {
+        (secrets, subject) = (account.secrets.isEmpty ? [""] : account.secrets, account.subject)
     }
 
     /// Without a lineage, the response has no known creator.
@@ -71,7 +64,7 @@ struct ResponseTagger: Sendable {
         previous = value.string.flatMap { StoredResponseID($0) }
         lineage = previous.flatMap(signer.lineage) ?? .mixed
         // The provider's own id is no proof, because it is a part of the signed one.
-        guard previous.map(signer.isOfTenant) == true || !signer.isInTenant && !provider.servesTenants else {
+        guard previous.map(signer.isOfTenant) == true || !offer.account.isInTenant && !provider.servesTenants else {
             throw AttemptFailure(
                 .invalid,
                 "previous_response_id: this tenant has no such response; use the whole id that POST /v1/responses has "

@@ -258,6 +258,9 @@ def model_calls(walk, gateways, provider):
     assert walk("GET", "/v1/responses/{id}", stored["id"]) == stored
     assert walk("GET", "/v1/responses/{id}/input_items", stored["id"])["data"] == []
     assert walk("DELETE", "/v1/responses/{id}", stored["id"])["deleted"]
+    for path, response in ("compact", {"output": []}), ("input_tokens", {"input_tokens": 3}):
+        provider.plan = [response]
+        assert walk("POST", f"/v1/responses/{path}", body={"model": "m", "input": "hello"}) == response
     provider.plan = [{"input_tokens": 3}, {"choices": [{"text": "there"}]}, (200, b"sound", {"Content-Type": "audio/mpeg"})]
     assert walk("POST", "/v1/messages/count_tokens", body=chat) == {"input_tokens": 3}
     assert walk("POST", "/v1/completions", body={"model": "m", "prompt": "hello"})["choices"] == [{"text": "there"}]

@@ -10,7 +10,7 @@ import requests
 from pydantic import TypeAdapter
 
 from support.cluster import poll
-from support.gateways import HELLO, anthropic_provider, chat, events, post, put, spent
+from support.gateways import HELLO, anthropic_provider, chat, client, events, post, put, spent
 from support.provider import Handler, Reply, chunk, completion, messages
 from support.provider import chat as chat_response
 
@@ -96,6 +96,37 @@ def test_a_response_with_flaws_that_sdks_accept_is_counted_and_translated(three,
     provider.default = [{"type": "response.completed", "response": {"id": "resp_1", "x": json.loads(flaws[0])}}]
     [last] = events(post(gateway, {"model": "openai", "input": "x", "stream": True}, RESPONSES, stream=True))
     assert last["response"]["id"].startswith("resp_1_hypha")
+
+
+def test_a_prompt_may_have_long_runs_of_combining_marks(served):
+    gateway, provider = served
+    provider.default = completion()
+    text = "".join("a" + mark * 200 for mark in "\u0301\u20d0\u0f73\U0001d165") + "\\u0301 end"
+    for is_escaped in True, False:
+        body = json.dumps({"model": "chat", "max_tokens": 9, "messages": [{"role": "user", "content": text}]}, ensure_ascii=is_escaped).encode()
+        assert all(requests.post(gateway.url + path, data=body, timeout=20).ok for path in (CHAT, MESSAGES))
+        passed, translated = (request.body["messages"][0]["content"] for request in provider.seen[-2:])
+        assert passed == text and sum(a != b for a, b in zip(translated, text, strict=True)) == 4 * (200 // 65)
+
+
+def test_a_stored_conversation_is_compacted_under_its_budget_and_counted_for_free(three, served):
+    gateway, provider = served
+    provider.stored = {}
+    request = {"model": "openai", "previous_response_id": client(gateway).responses.create(model="openai", input="x").id}
+    sdk = client(three[0], "hypha:compactor").responses
+    put(three[0], "/api/budgets/agent/compactor", tokens=100_000)
+    with pytest.raises(openai.RateLimitError):
+        sdk.compact(**request)
+    put(three[0], "/api/budgets/agent/compactor", tokens=10_000_000)
+    provider.plan = [{"output": [], "usage": {"input_tokens": 70, "output_tokens": 7}}, {"input_tokens": 3}, UNKNOWN_PATHS["openai"]]
+    assert sdk.compact(**request).output == []
+    put(three[0], "/api/budgets/agent/compactor", tokens=0)
+    assert sdk.input_tokens.count(**request).input_tokens == 3
+    assert [found.body for found in provider.seen[1:]] == [{"model": "big", "previous_response_id": next(iter(provider.stored))}] * 2
+    for model in "openai", "claude":
+        assert 400 < client(gateway).responses.input_tokens.count(model=model, input="word " * 500).input_tokens < 800
+    assert paths(provider)[1:] == [RESPONSES + "/compact", *[RESPONSES + "/input_tokens"] * 2] and spent(three[0], "compactor")["tokens"] == 77
+    assert "it has no /v1/responses/compact" in post(gateway, {"model": "chat"}, RESPONSES + "/compact").text
 
 
 def test_no_other_field_chooses_the_model(served):

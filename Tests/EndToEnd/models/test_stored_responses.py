@@ -34,7 +34,8 @@ def test_a_conversation_stays_in_its_tenant_and_outlives_all_keys(world, gateway
     for stranger in strangers:
         forged = original + create(stranger).json()["id"][len(original):]
         for name in private, original, forged:
-            assert "this tenant has no such response" in create(stranger, name).text
+            for part in "", "/compact", "/input_tokens":
+                assert "this tenant has no such response" in post(b, {"previous_response_id": name}, PATH + part, stranger.token).text
             assert stranger.get(f"{PATH}/{name}").status_code == 404
     assert len(provider.seen) == 3 and create(colleague, private).ok and colleague.get(f"{PATH}/{private}").status_code == 404
 

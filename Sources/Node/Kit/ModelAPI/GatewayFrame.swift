@@ -119,9 +119,9 @@ extension GatewayFrame {
         package var bodyBytes = 0
         /// The name in the request.
         package var model: Name = ""
-        /// The tenant and the subject of the caller's credential. Stored responses belong to it.
-        package var account = ""
-        /// Like `account`, but it tells clients without a credential apart. Processor time is shared by it.
+        /// Empty outside the Responses API.
+        package var account = ResponseAccount()
+        /// The tenant, and the caller's owner or, without a credential, its agent. Processor time is shared by it.
         package var caller = ""
         /// If set, there is no body, estimate or `start`, and the gateway responds at once.
         package var lookup: ResponseLookup?
@@ -129,7 +129,7 @@ extension GatewayFrame {
         package static let fields: [JSONField<Self>] = [
             .required("endpoint", \.endpoint, .choice), .inline(\.route), .field("type", \.contentType, .text),
             .field("headers", \.headers, .map(of: .text)), .flag("beta", \.isBeta),
-            .required("requested", \.model, .name), .field("account", \.account, .text),
+            .required("requested", \.model, .name), .field("account", \.account, .record),
             .field("caller", \.caller, .text), .ifSet("lookup", \.lookup, .record),
             .required("bytes", \.bodyBytes, .integer(0...ModelEndpoint.maximumBodyBytes)),
         ]

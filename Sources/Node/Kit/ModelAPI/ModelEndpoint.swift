@@ -4,6 +4,8 @@ import JSON
 package enum ModelEndpoint: String, CaseIterable, Sendable {
     case chat = "/chat/completions"
     case responses = "/responses"
+    case compact = "/responses/compact"
+    case inputTokens = "/responses/input_tokens"
     case messages = "/messages"
     case countTokens = "/messages/count_tokens"
     case completions = "/completions"
@@ -16,9 +18,12 @@ package enum ModelEndpoint: String, CaseIterable, Sendable {
     package static let maximumBodyBytes = 32 << 20
     /// The path of the model list, which nodes answer themselves.
     package static let listPath = "/v1/models"
-    /// The request headers that select features of a provider's API, or name the client's program. All others are dropped.
+    /// The request headers that select features of a provider's API, or name the client's program and its session.
+    /// All others are dropped.
     package static let featureHeaders = [
         "anthropic-version", "anthropic-beta", "openai-beta", "user-agent", "http-referer", "x-title",
+        "x-claude-code-session-id", "x-app", "session-id", "thread-id", "originator", "x-client-request-id",
+        "x-codex-beta-features",
     ]
 
     package var path: String { "/v1" + rawValue }
@@ -26,7 +31,13 @@ package enum ModelEndpoint: String, CaseIterable, Sendable {
     /// Whether the request body is `multipart/form-data` instead of JSON.
     package var isMultipart: Bool { self == .transcriptions || self == .translations }
 
-    package var generatesText: Bool { [.chat, .completions, .responses, .messages].contains(self) }
+    package var generatesText: Bool { [.chat, .completions, .responses, .compact, .messages].contains(self) }
+
+    /// Whether it only counts a prompt, which providers do not bill.
+    package var isCount: Bool { self == .countTokens || self == .inputTokens }
+
+    /// Whether its request has the fields of the Responses API.
+    package var isOfResponses: Bool { [.responses, .compact, .inputTokens].contains(self) }
 
     package var isAnthropic: Bool { self == .messages || self == .countTokens }
 

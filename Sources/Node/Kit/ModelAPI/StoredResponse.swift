@@ -13,7 +13,7 @@ package struct StoredResponseID: Equatable, Sendable, CustomStringConvertible {
     package let server: Name
     /// The name that the client has requested.
     package let model: Name
-    /// Binds the id to its creator. Only gateways can compute it.
+    /// Binds the id to the `ResponseAccount` of its creator.
     package var signature: UInt64 = 0
 
     /// Returns nil unless `original` is safe as a segment of a path.
@@ -50,6 +50,23 @@ package struct StoredResponseID: Equatable, Sendable, CustomStringConvertible {
         for byte in model.text.utf8 { bytes += [JSONText.hexDigit(byte >> 4), JSONText.hexDigit(byte & 15)] }
         return String(decoding: bytes, as: UTF8.self)
     }
+}
+
+/// The caller to which a stored response belongs.
+package struct ResponseAccount: JSONRecord {
+    /// The tenant's secrets, in hexadecimal digits. The first one signs ids, and the others are from before a rotation. A
+    /// cluster without a key has none.
+    package var secrets: [String] = []
+    package var isInTenant = false
+    /// The subject of the caller's credential.
+    package var subject = ""
+
+    package static let fields: [JSONField<Self>] = [
+        .field("secrets", \.secrets, .list(of: .text)), .flag("tenant", \.isInTenant),
+        .field("subject", \.subject, .text),
+    ]
+
+    package init() {}
 }
 
 /// A request to read or delete a stored response. Providers do not bill it.

@@ -15,37 +15,67 @@ package enum VendorJSON {
         ])
     private static let maximumFields = 256
 
-    /// Calls `read` with the body and, if that fails, with a copy in which U+FFFD replaces each lone surrogate. JavaScript
-    /// writes those when it truncates a text, and many servers accept them. All offsets stay the same.
+    /// Calls `read` with the body and, if that fails for text that servers accept, with a repaired copy. All offsets stay
+    /// the same.
     package static func reading<Value>(_ body: RawSpan, _ read: (RawSpan) throws(NodeError) -> Value) throws(NodeError)
         -> Value
     {
         do { return try read(body) } catch {
-            guard error.problem.contains("surrogate") else { throw error }
+            guard error.problem.contains("surrogate") || error.problem.contains("combining marks") else { throw error }
         }
-        var (bytes, at) = (body.array, 0)
-        /// 0xD800 or 0xDC00 for the escape of a high or a low surrogate.
-        func surrogate(_ at: Int) -> Int? {
-            guard at + 6 <= bytes.count, bytes[at] == 92, bytes[at + 1] == 117, bytes[at + 2] | 32 == 100 else {
-                return nil
-            }
-            return switch bytes[at + 3] | 32 {
-            case 56, 57, 97, 98: 0xd800
-            case 99...102: 0xdc00
-            default: nil
-            }
-        }
-        while at < bytes.count {
-            switch surrogate(at) {
-            case nil: at += bytes[at] == 92 ? 2 : 1
-            case 0xd800? where surrogate(at + 6) == 0xdc00: at += 12
-            case _?:
-                for (offset, digit) in "fffd".utf8.enumerated() { bytes[at + 2 + offset] = digit }
-                at += 6
-            }
-        }
-        let repaired = bytes
+        let repaired = repairing(body)
         return try read(repaired.span.bytes)
+    }
+
+    /// Replaces each lone surrogate, which JavaScript writes when it truncates a text, with U+FFFD, and each combining mark
+    /// that makes its run too long with an invisible character.
+    private static func repairing(_ body: RawSpan) -> [UInt8] {
+        var (bytes, at, marks) = (body.array, 0, 0)
+        while at < bytes.count {
+            let (value, length) = scalar(at: at, in: bytes)
+            marks = isMark(value) ? marks + 1 : 0
+            if (0xd800...0xdfff).contains(value), length == 6 {
+                bytes.replaceSubrange(at..<at + length, with: "\\ufffd".utf8)
+            } else if marks > CombiningMarks.maximum, let separator = separators[length] {
+                bytes.replaceSubrange(at..<at + length, with: separator.utf8)
+                marks = 0
+            }
+            at += length
+        }
+        return bytes
+    }
+
+    /// By their length in bytes.
+    private static let separators = [2: "\u{34f}", 3: "\u{2060}", 4: "\u{e0100}", 6: "\\u034f", 12: "\\udb40\\udd00"]
+
+    /// As in `CombiningMarks`.
+    private static func isMark(_ value: UInt32) -> Bool {
+        guard value >= 0x300, let scalar = Unicode.Scalar(value) else { return false }
+        return value == 0xf73 || value == 0xf75 || value == 0xf81
+            || scalar.properties.canonicalCombiningClass != .notReordered
+    }
+
+    /// The character or escape at an offset. Its value is 0 unless it is a sequence of several bytes or a `\u`.
+    private static func scalar(at start: Int, in bytes: [UInt8]) -> (value: UInt32, length: Int) {
+        func unit(_ at: Int) -> UInt32? {
+            guard at + 6 <= bytes.count, bytes[at] == 92, bytes[at + 1] == 117 else { return nil }
+            return bytes[at + 2..<at + 6].reduce(0) { sum, byte in
+                JSONScanner.digit(byte).flatMap { digit in sum.map { $0 << 4 | UInt32(digit) } }
+            }
+        }
+        if bytes[start] == 92 {
+            guard let high = unit(start) else { return (0, 2) }
+            guard high >> 10 == 0x36, let low = unit(start + 6), low >> 10 == 0x37 else { return (high, 6) }
+            return (0x10000 + ((high & 0x3ff) << 10 | low & 0x3ff), 12)
+        }
+        let length = (~bytes[start]).leadingZeroBitCount
+        guard (2...4).contains(length), start + length <= bytes.count else { return (0, 1) }
+        var value = UInt32(bytes[start] & (0x7f >> length))
+        for at in start + 1..<start + length {
+            guard bytes[at] >> 6 == 2 else { return (0, 1) }
+            value = value << 6 | UInt32(bytes[at] & 0x3f)
+        }
+        return (value, length)
     }
 
     /// The top-level fields. Throws if the body is not an object, or repeats a field.

@@ -66,7 +66,7 @@ struct ModelCall: Sendable {
     /// The names that tell this caller from others, also from those of the same prompt agent.
     var parties: [Name] { [caller.owner.key] + payers.names }
     /// Whether budgets and limits apply.
-    var isCharged: Bool { purpose == .response && endpoint != .countTokens && offer.lookup == nil }
+    var isCharged: Bool { purpose == .response && !endpoint.isCount && offer.lookup == nil }
     var byteCount: Int { body.count + response.count }
 
     var attempt: UInt64? {

@@ -102,7 +102,7 @@ extension Models {
     private func limitKeys(of call: ModelCall, _ route: ModelRoute, _ tx: borrowing Transaction) -> [Name] {
         let models = ([call.model] + route.model.modelSpellings).map { LimitScope(.model, $0) }
         let scopes = [LimitScope(.cluster, ""), LimitScope(.provider, route.provider)] + models
-        return call.endpoint == .countTokens
+        return call.endpoint.isCount
             ? [] : Limits.applying(to: scopes + call.payers.names.map { LimitScope(.agent, $0) }, tx)
     }
 

@@ -24,7 +24,8 @@ extension Models {
         }
         let task = tx.call.attachment as? ModelKey.TaskReference
         var offer = offer
-        (offer.model, offer.account) = (model, offer.endpoint == .responses ? Self.responseAccount(tx) : "")
+        offer.model = model
+        if offer.endpoint.isOfResponses { offer.account = Self.responseAccount(tx) }
         offer.caller =
             "\(tx.settings.tenant ?? "")/\(tx.caller.isAuthenticated ? tx.caller.owner.key : tx.caller.agent ?? "")"
         lastNumber += 1

@@ -42,14 +42,8 @@ extension Models {
     private struct CallHeaders: JSONRecord {
         var features: [Name: String] = [:], contentType = "", isBeta = false
 
-        /// Claude Code and Codex name themselves and their sessions in these. `GatewayListener` lists them too.
-        private static let sessionHeaders = [
-            "x-claude-code-session-id", "x-app", "session-id", "thread-id", "originator", "x-client-request-id",
-            "x-codex-beta-features",
-        ]
-
         static let fields: [JSONField<Self>] =
-            (ModelEndpoint.featureHeaders + sessionHeaders).map { name in
+            ModelEndpoint.featureHeaders.map { name in
                 .field(name, \.features[Name(name)], .optional(.text), "Passed on to the provider.").inHeader
             } + [
                 .field("Content-Type", \.contentType, .text, "The type of the body.").inHeader,
@@ -71,6 +65,8 @@ extension Models {
         switch endpoint {
         case .chat: "Call a model with OpenAI's Chat Completions API"
         case .responses: "Call a model with OpenAI's Responses API"
+        case .compact: "Compact a conversation with OpenAI's Responses API"
+        case .inputTokens: "Count the tokens of a request to OpenAI's Responses API"
         case .messages: "Call a model with Anthropic's Messages API"
         case .countTokens: "Count the tokens of a request to Anthropic's Messages API"
         case .completions: "Call a model with OpenAI's legacy Completions API"
@@ -85,7 +81,7 @@ extension Models {
         let stream = Operation.Status.alternative("text/event-stream", "With `stream`, its events.")
         return switch endpoint {
         case .chat, .responses, .messages, .completions: [stream]
-        case .countTokens, .embeddings: []
+        case .compact, .inputTokens, .countTokens, .embeddings: []
         case .speech: [.alternative("audio/*", "The audio.")]
         case .transcriptions, .translations:
             [stream, .alternative("text/plain", "Text, if `response_format` selects it.")]
@@ -111,7 +107,7 @@ extension Models {
             (offer.endpoint, offer.contentType, offer.headers) = (endpoint, input.contentType, input.features)
             offer.isBeta = input.isBeta
             try models.begin(id, offer, model: model, body: body, &tx)
-            models.update(id) { ($0.turn, $0.server) = (turn, endpoint == .responses ? turn?.previous?.server : nil) }
+            models.update(id) { ($0.turn, $0.server) = (turn, endpoint.isOfResponses ? turn?.previous?.server : nil) }
             return .sent
         }.with {
             $0.maximumBodyBytes = ModelEndpoint.maximumBodyBytes

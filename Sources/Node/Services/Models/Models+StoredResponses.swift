@@ -90,17 +90,15 @@ extension Models {
         }
     }
 
-    /// The caller as `SECRET,SECRET/TENANT/SUBJECT`, with which a gateway signs and checks the ids of stored responses.
-    ///
-    /// The secrets derive from the tenant's content keys, which all nodes have, and which outlive a rotation. That of the
-    /// key in use comes first.
-    static func responseAccount(_ tx: borrowing Transaction) -> String {
-        let secrets = tx.settings.secrets.map { secrets in
-            let keys = secrets.ring.keys.filter { !$0.content.isEmpty }
-            return (keys.filter { $0.id == secrets.sealing } + keys.filter { $0.id != secrets.sealing })
-                .map { secrets.cipher.mac($0.content, Array("hypha stored responses 1".utf8)).hex }
-        }
-        return "\(secrets?.joined(separator: ",") ?? "")/\(tx.settings.tenant ?? "")/\(tx.caller.rights.account)"
+    /// The secrets derive from the tenant's content keys, which all nodes have, and which outlive a rotation.
+    static func responseAccount(_ tx: borrowing Transaction) -> ResponseAccount {
+        var account = ResponseAccount()
+        (account.isInTenant, account.subject) = (tx.settings.tenant != nil, tx.caller.rights.account)
+        guard let secrets = tx.settings.secrets else { return account }
+        let keys = secrets.ring.keys.filter { !$0.content.isEmpty }
+        account.secrets = (keys.filter { $0.id == secrets.sealing } + keys.filter { $0.id != secrets.sealing })
+            .map { secrets.cipher.mac($0.content, Array("hypha stored responses 1".utf8)).hex }
+        return account
     }
 
     /// The error for a call that has no route to the server of its stored response.
