@@ -1,4 +1,7 @@
-"""Writes HuggingFaceTB/SmolLM2-135M-Instruct in llama.cpp's format: `python small_gguf.py FILE`."""
+"""Writes HuggingFaceTB/SmolLM2-135M-Instruct in llama.cpp's format: `python small_gguf.py FILE TEMPLATE`.
+
+An empty TEMPLATE selects the model's own chat template.
+"""
 
 import json
 import sys
@@ -44,7 +47,7 @@ writer.add_token_merges([merge if isinstance(merge, str) else " ".join(merge) fo
 writer.add_bos_token_id(config["bos_token_id"])
 writer.add_eos_token_id(config["eos_token_id"])
 writer.add_add_bos_token(False)
-writer.add_chat_template(settings["chat_template"])
+writer.add_chat_template(sys.argv[2] or settings["chat_template"])
 names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
 for name, tensor in tensors(fetch("model.safetensors")):
     # llama.cpp interleaves the two halves of each head for its rotary embedding.

@@ -1,8 +1,8 @@
 """A real model for soak tests: SmolLM2-135M-Instruct in llama.cpp."""
 
 import contextlib
-import shutil
 import subprocess
+import zlib
 from pathlib import Path
 
 import pytest
@@ -26,19 +26,25 @@ TEMPLATE_WITH_TOOLS = """
 FORCE_TOOL_CALL = {"tool_choice": "required", "parallel_tool_calls": False, "logit_bias": {"@": 100, "{": 50, "}": 50, ";": 50, "2": 200}}
 
 
+def llama_server() -> str:
+    return str(environments.require_conda("llama.cpp", "llama.cpp=9222=cpu*") / "llama-server")
+
+
+def smol_weights(template: str = "") -> Path:
+    """The model's file, with its own chat template unless another is given."""
+    python, program = environments.require("large/gguf"), PROGRAMS / "small_gguf.py"
+
+    def convert(home: Path):
+        home.mkdir()
+        subprocess.run([python, program, home / "m.gguf", template], check=True, timeout=900)
+
+    return environments.cached(f"smol-{zlib.crc32(template.encode()):x}", program.read_text(), convert) / "m.gguf"
+
+
 @pytest.fixture(scope="session")
-def llama_command(tmp_path_factory) -> list[str]:
-    """Without `llama-server` on the PATH, it is installed from conda-forge."""
-    directory, server = tmp_path_factory.mktemp("model"), shutil.which("llama-server")
-    if not server:
-        if not shutil.which("micromamba"):
-            pytest.skip("neither llama-server nor micromamba is on the PATH")
-        subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", directory / "conda", "--channel", "conda-forge", "llama.cpp=*=cpu*"],
-                       check=True, timeout=900)
-        server = str(directory / "conda/bin/llama-server")
-    subprocess.run([environments.require("large/gguf"), PROGRAMS / "small_gguf.py", directory / "m.gguf"], check=True, timeout=900)
+def llama_command() -> list[str]:
     # The bias toward the end token keeps so small a model from repeating itself until its context is full.
-    return [server, "-m", str(directory / "m.gguf"), "--alias", "smol", "--threads", "1", "--temp", "0", "--logit-bias", "2+3", "--repeat-penalty", "1.3"]
+    return [llama_server(), "-m", str(smol_weights()), "--alias", "smol", "--threads", "1", "--temp", "0", "--logit-bias", "2+3", "--repeat-penalty", "1.3"]
 
 
 @contextlib.contextmanager
