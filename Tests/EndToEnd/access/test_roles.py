@@ -188,6 +188,13 @@ def test_a_denial_of_the_providers_model_holds_under_every_name(cluster, gateway
     assert [request.body["model"] for request in provider.seen] == ["small"]
 
 
+def test_denials_and_limits_hold_for_a_name_with_ollamas_default_tag(cluster, gateways, providers):
+    gateways(cluster, providers={"local": {"kind": "ollama", "url": providers(models=["tagged:latest"]).url}}, models={})
+    node, eve, ada = cluster[0], key(cluster, "eve", "--role", "agent", "--can", "not use model tagged"), key(cluster, "tagger")
+    assert node.request("PUT", "/api/model-limits/model/tagged", json={"requests_per_minute": 1}).ok
+    assert [post(node, {"model": "tagged:latest"}, key=caller).status_code for caller in (eve, ada, ada)] == [403, 200, 429]
+
+
 def test_a_gateway_serves_only_its_tenants_and_each_has_its_own_budgets(cluster, gateways, provider):
     node, tenants = cluster[0], ("acme", "globex", "initech")
     for tenant in tenants:
