@@ -64,7 +64,7 @@ def machine(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp(server)
     path = clients.agents_path(environments.require("large/coding-agents"))
     # The time that llama-cpp-python takes grows with the square of a response's length.
-    long_limit = 60 if model == "smol" else 1500 if server == "llama-cpp-python" else None
+    long_limit = 30 if model == "smol" else 1500 if server == "llama-cpp-python" else None
     with model_servers.serve(server, model, directory) as url, contextlib.ExitStack() as stack:
         target = Target(url, model, "embedder" if server == "ollama" else model, long_limit, path)
         node = Node("n1", LOOPBACK, 5000, 7000, [], "lan", directory).start()

@@ -28,6 +28,8 @@ SCRIPT = {
         for tool, arguments in TOOL_ARGUMENTS.items()},
 }
 
+# After this example, the replies of `smol` are short.
+EXAMPLE = "<|im_start|>user\nWhat is the capital of Italy?<|im_end|>\n<|im_start|>assistant\nIt is Rome.<|im_end|>\n"
 # The servers derive their parsers of tool calls from the templates. A prompt for `scripted` must end with the user's text.
 JINJA_CALLS = """{% for call in message.tool_calls or [] %}<tool_call>{"name": "{{ call.function.name }}", \
 "arguments": {{ call.function.arguments | tojson }}}</tool_call>{% endfor %}"""
@@ -35,7 +37,7 @@ JINJA = {
     "scripted": """{% for tool in tools or [] %}{{ tool.function.name }} {% endfor %}\
 {% for message in messages %}{% if message.role not in ['system', 'developer'] %}{{ (message.content or '') | trim }}"""
     + JINJA_CALLS + "{% endif %}{% endfor %}",
-    "smol": """{% set text = messages[-1].content or '' %}<|im_start|>user
+    "smol": EXAMPLE + """{% set text = messages[-1].content or '' %}<|im_start|>user
 {{ text if text == '""" + STORY + "' else '" + QUESTION + """' }}<|im_end|>
 {% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}""",
 }
@@ -44,7 +46,7 @@ GO_CALLS = """{{ if .ToolCalls }}<tool_call>{{ range .ToolCalls }}{"name": "{{ .
 GO = {
     "scripted": """{{ range .Tools }}{{ .Function.Name }} {{ end }}\
 {{ range .Messages }}{{ if not (eq .Role "system" "developer") }}{{ .Content }}""" + GO_CALLS + "{{ end }}{{ end }}",
-    "smol": """{{ if .Tools }}{{ end }}{{ $text := "" }}{{ range .Messages }}{{ $text = .Content }}{{ end }}<|im_start|>user
+    "smol": EXAMPLE + """{{ if .Tools }}{{ end }}{{ $text := "" }}{{ range .Messages }}{{ $text = .Content }}{{ end }}<|im_start|>user
 {{ if eq $text `""" + STORY + "` }}{{ $text }}{{ else }}" + QUESTION + """{{ end }}<|im_end|>
 <|im_start|>assistant
 """,
