@@ -189,7 +189,8 @@ def test_a_denial_of_the_providers_model_holds_under_every_name(cluster, gateway
 
 
 def test_denials_and_limits_hold_for_a_name_with_ollamas_default_tag(cluster, gateways, providers):
-    gateways(cluster, providers={"local": {"kind": "ollama", "url": providers(models=["tagged:latest"]).url}}, models={})
+    gateways(cluster, providers={"local": {"kind": "ollama", "url": providers(models=["tagged:latest"]).url}}, models={},
+             environment={"HYPHA_TOKEN": key(cluster, "llm", "--role", "gateway")})
     node, eve, ada = cluster[0], key(cluster, "eve", "--role", "agent", "--can", "not use model tagged"), key(cluster, "tagger")
     assert node.request("PUT", "/api/model-limits/model/tagged", json={"requests_per_minute": 1}).ok
     assert [post(node, {"model": "tagged:latest"}, key=caller).status_code for caller in (eve, ada, ada)] == [403, 200, 429]

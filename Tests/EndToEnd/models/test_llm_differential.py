@@ -25,8 +25,7 @@ STREAMABLE = {
     "chat": clients.chat,
     "chat-cut": partial(clients.chat, max_tokens=3),
     "chat-long": clients.long_chat,
-    "chat-tools": partial(clients.chat, history=CALL, tools=[{"type": "function", "function": WEATHER}],
-                          tool_choice={"type": "function", "function": {"name": "weather"}}),
+    "chat-tools": partial(clients.chat, history=CALL, tools=[{"type": "function", "function": WEATHER}]),
     "completions": partial(clients.completions, max_tokens=5),
     "responses": clients.responses,
     "responses-cut": partial(clients.responses, max_output_tokens=3),
@@ -51,6 +50,12 @@ UNSUPPORTED = {
     "ollama": ("count-tokens",),
     "llama.cpp": (),
     "llama-cpp-python": ("responses", "messages", "count-tokens", "claude-code", "codex"),
+}
+# llama-cpp-python calls only a tool that the request chooses.
+TOOL_CHOICES = {
+    "chat-tools": {"type": "function", "function": {"name": "weather"}},
+    "responses-tools": {"type": "function", "name": "weather"},
+    "messages-tools": {"type": "tool", "name": "weather"},
 }
 SETUPS = [pytest.param((server, model), id=f"{server}-{model}", marks=() if (server, model) == ("ollama", "scripted") else pytest.mark.soak)
           for model in ("scripted", "smol") for server in UNSUPPORTED]
@@ -78,7 +83,7 @@ def machine(request, tmp_path_factory):
 
 
 def counted_tokens(node: Node, agent: str, outcome: Outcome) -> int:
-    """Checks an agent's costs against the client's view, and returns their tokens."""
+    """Waits until the costs have the agent's calls, and returns their tokens."""
     def entry():
         found = node.get("/api/costs/summary").json()["by_agent"].get(agent, {"count": 0, "tokens": 0, "cost": 0})
         assert found["count"] == outcome.billed_calls
@@ -86,8 +91,6 @@ def counted_tokens(node: Node, agent: str, outcome: Outcome) -> int:
 
     found = poll(entry, 10, f"the calls of {agent} are counted")
     assert (found["tokens"] > 0) == (found["cost"] > 0) == (outcome.billed_calls > 0)
-    if outcome.tokens:
-        assert found["tokens"] == outcome.tokens
     return found["tokens"]
 
 
@@ -96,6 +99,8 @@ def counted_tokens(node: Node, agent: str, outcome: Outcome) -> int:
 def test_a_client_gets_the_same_through_hypha_and_is_counted(machine, name):
     server, target, node = machine
     use, direct = USES[name], None
+    if choice := server == "llama-cpp-python" and TOOL_CHOICES.get(name.removesuffix("-stream")):
+        use = partial(use, tool_choice=choice)
     if name.startswith(UNSUPPORTED[server]):
         with pytest.raises((openai.APIStatusError, anthropic.APIStatusError, clients.AgentFailed)):
             use(target)
@@ -113,5 +118,12 @@ def test_a_client_gets_the_same_through_hypha_and_is_counted(machine, name):
         assert outcome.content, agent
         if direct:
             assert outcome == direct, agent
+        if choice:
+            assert outcome.tool_calls == [("weather", {"city": "Paris"})], agent
         tokens = counted_tokens(node, agent, outcome)
+        if server == "llama-cpp-python" and agent != name and name not in STREAMABLE and not direct:
+            # Its streams have no usage. A translation reports the likely number, and a budget is charged the upper estimate.
+            assert tokens >= outcome.tokens
+        elif outcome.tokens:
+            assert tokens == outcome.tokens, agent
     assert node.get(budget).json()["tokens_spent"] == tokens

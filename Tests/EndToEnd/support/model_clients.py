@@ -91,7 +91,7 @@ def responses(target: Target, stream: bool, history: list | None = None, **optio
     if not calls or len(history) > 1:
         return outcome
     turn = [calls[0], {"type": "function_call_output", "call_id": calls[0].call_id, "output": "sunny"}]
-    return outcome.then(responses(target, stream, history + turn, **options))
+    return outcome.then(responses(target, stream, history + turn, tools=options["tools"]))
 
 
 def anthropic_tokens(usage: dict) -> int:
@@ -114,7 +114,7 @@ def messages(target: Target, stream: bool, history: list | None = None, **option
         return outcome
     turn = [{"role": "assistant", "content": reply.content},
             {"role": "user", "content": [{"type": "tool_result", "tool_use_id": calls[0].id, "content": "sunny"}]}]
-    return outcome.then(messages(target, stream, history + turn, **options))
+    return outcome.then(messages(target, stream, history + turn, tools=options["tools"]))
 
 
 def completions(target: Target, stream: bool, **options) -> Outcome:

@@ -8,6 +8,7 @@ Ollama and llama.cpp sample greedily, because those agents set no temperature.
 
 import contextlib
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -24,7 +25,8 @@ TOOL_ARGUMENTS = {"weather": {"city": "Paris"}, "Bash": {"command": "pwd"}, "exe
 SCRIPT = {
     "default": ["It", " is", " in", " Paris", ", café", " 🐜."],
     "replies": {STORY: [f" {number}," for number in range(LONG_TOKENS)]} | {
-        f"Call {tool}.": [f'<tool_call>{{"name": "{tool}",', f' "arguments": {json.dumps(arguments)}}}</tool_call>']
+        # llama-cpp-python drops tokens of more than 32 bytes.
+        f"Call {tool}.": re.findall(".{1,30}", f"<tool_call>{json.dumps({'name': tool, 'arguments': arguments})}</tool_call>")
         for tool, arguments in TOOL_ARGUMENTS.items()},
 }
 
@@ -63,7 +65,7 @@ def command(server: str, model: str, weights: Path) -> list:
                 "--embeddings", "--pooling", "last", "--flash-attn", "off", "--cache-type-k", "f32", "--cache-type-v", "f32"]
     python = environments.require_conda(server, "llama-cpp-python=0.3.16", "llama.cpp=*=cpu*", "jinja2") / "python"
     return [python, "-m", "llama_cpp.server", "--model", weights, "--model_alias", model, "--n_threads", 1, "--n_threads_batch", 1,
-            "--embedding", "true", "--logits_all", "false", "--seed", 1]
+            "--embedding", "true", "--logits_all", "false", "--seed", 1, "--n_ctx", 16384]
 
 
 @contextlib.contextmanager
