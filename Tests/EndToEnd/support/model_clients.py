@@ -119,7 +119,7 @@ def messages(target: Target, stream: bool, history: list | None = None, **option
 
 def completions(target: Target, stream: bool, **options) -> Outcome:
     with target.openai() as sdk:
-        reply = sdk.completions.create(model=target.model, prompt=STORY, temperature=0, stream=stream, **options)
+        reply = sdk.completions.create(model=target.model, prompt="Once upon a", temperature=0, stream=stream, **options)
         chunks = list(reply) if stream else [reply]
     choices = [choice for chunk in chunks for choice in chunk.choices]
     return Outcome("".join(choice.text for choice in choices), choices[-1].finish_reason, openai_tokens(chunks[-1]))
