@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 from support import environments
 from support.cluster import PROGRAMS, clean_environment
 from support.gateways import HELLO, anthropic_provider, events, post
-from support.provider import chunk, completion
+from support.provider import chunk
 
 CLIENTS = ["openai_chat", "openai_responses", "anthropic_messages", "openai_agents", "pydantic_ai"]
 REQUESTS = {"/v1/messages": TypeAdapter(MessageCreateParams), "/v1/chat/completions": TypeAdapter(CompletionCreateParams)}
