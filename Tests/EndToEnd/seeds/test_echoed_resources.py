@@ -92,6 +92,7 @@ RESOURCES = [
     Resource("PUT /api/budgets/cluster", "/api/budgets/cluster", BUDGET, {"usd": 6}, None),
     Resource("PUT /api/budgets/{scope}/{name}", "/api/budgets/agent/ID", BUDGET, {"usd": 6}, "name"),
     Resource("PUT /api/prices/{model}", "/api/prices/ID", {"input": 1.5, "output": 3}, {"input": 2}, "model"),
+    Resource("PUT /api/prompt-agents/{agent_id}", "/api/prompt-agents/ID", {"model": "m", "system_prompt": "Be brief."}, {"model": "n"}, "agent_id"),
     Resource("PUT /api/model-limits/cluster", "/api/model-limits/cluster", {"concurrency": 4}, {"concurrency": 5}, None),
     Resource("PUT /api/model-limits/{scope}/{name}", "/api/model-limits/model/ID", {"concurrency": 4}, {"concurrency": 5}, "name"),
     Resource("PUT /api/retention/{topic}", "/api/retention/ID", {"max_age_ms": 60_000}, {"max_age_ms": 90_000}, "topic"),
