@@ -5,7 +5,7 @@ from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.gateways import post
 
-PATH = "/v1/responses"
+PATH, TENANTS = "/v1/responses", ("acme", "globex")
 
 
 def test_a_conversation_stays_in_its_tenant_and_outlives_all_keys(world, gateways, providers, tmp_path):
@@ -18,14 +18,15 @@ def test_a_conversation_stays_in_its_tenant_and_outlives_all_keys(world, gateway
         return Client(a, made["token"]).at(b)
 
     def start(provider_key: str):
-        return gateways(nodes, providers={"p": {"url": provider.url, "key_env": "KEY"}}, tenants={"acme": {}, "globex": {}}, links=6,
-                        environment={"HYPHA_TOKEN": operator.token, "KEY": provider_key})
+        tokens = {name: client("llm", name, "gateway").token for name in TENANTS}
+        return gateways(nodes, providers={"p": {"url": provider.url, "key_env": "KEY"}}, tenants={name: {"token_env": name} for name in TENANTS},
+                        links=6, environment={"HYPHA_TOKEN": operator.token, "KEY": provider_key} | tokens)
 
     def create(caller: Client, previous: str | None = None, node=b):
         return post(node, {"input": "Hi", "previous_response_id": previous}, PATH, caller.token)
 
     operator = client("root", role="operator")
-    for tenant in "acme", "globex":
+    for tenant in TENANTS:
         operator.ok("PUT", f"/api/access/tenants/{tenant}")
     ada, colleague, strangers = client("ada", "acme"), client("bob", "acme"), [client("ada", "globex"), client("ada")]
     gateway = start("first-key")
@@ -35,7 +36,7 @@ def test_a_conversation_stays_in_its_tenant_and_outlives_all_keys(world, gateway
         forged = original + create(stranger).json()["id"][len(original):]
         for name in private, original, forged:
             for part in "", "/compact", "/input_tokens":
-                assert "this tenant has no such response" in post(b, {"previous_response_id": name}, PATH + part, stranger.token).text
+                assert "this tenant has no such response" in post(b, {"input": "Hi", "previous_response_id": name}, PATH + part, stranger.token).text
             assert stranger.get(f"{PATH}/{name}").status_code == 404
     assert len(provider.seen) == 3 and create(colleague, private).ok and colleague.get(f"{PATH}/{private}").status_code == 404
 
