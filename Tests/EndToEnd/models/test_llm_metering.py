@@ -250,7 +250,7 @@ def test_only_real_media_is_exempt_from_the_reservation(one, gateways, providers
 
 def test_tokens_can_be_counted_for_any_provider(one, gateways, providers):
     plain, local, exact = providers(), providers(default=(404, b"404 page not found", {})), providers(default={"input_tokens": 3})
-    gateways([one], providers={"a": plain, "b": {"kind": "ollama", "url": local.url, "discover": False}, "c": anthropic_provider(exact)},
+    gateways([one], providers={"a": {"url": plain.url, "dialects": ["chat"]}, "b": local, "c": anthropic_provider(exact)},
              models={name: f"{name}/big" for name in "abc"})
     with anthropic.Anthropic(base_url=one.url, api_key=f"hypha:{agent_with(one, tokens=0)}", max_retries=0) as sdk:
         found = [sdk.messages.with_raw_response.count_tokens(model=name, messages=[{"role": "user", "content": "hello there " * 500}])

@@ -88,7 +88,7 @@ def model_request_shape(t):
 @probe("requests that a gateway sends in one attempt; names in `Hypha-Dropped`")
 def adapted_requests(t):
     provider = start_provider(t)
-    start_gateway(t, provider)
+    start_gateway(t, provider, dialects=["chat"])
     hints = [f"{number:098}" for number in range(9)] + ["x" * 100]
     for extra, end in (([], ""), (["y"], ", ...")):
         response = post(t.node, prompt(max_tokens=9) | dict.fromkeys(hints + extra, 1), "/v1/messages")
@@ -110,7 +110,7 @@ def model_response(t):
 @probe("a model's stream: one event; all events, if the gateway translates them", slow=True)
 def model_stream(t):
     provider = start_provider(t)
-    start_gateway(t, provider)
+    start_gateway(t, provider, dialects=["chat"])
     ending = [chunk({}, "stop"), "[DONE]"]
     for size, status in ((31 * MIB, 200), (33 * MIB, 502)):
         provider.plan = [[chunk({"content": "x" * size}), *ending]]
