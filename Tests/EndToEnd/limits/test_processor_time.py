@@ -67,12 +67,14 @@ def test_a_suspension_is_not_charged(secured):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("callers, tenant, says", [(1, None, "m0 has reached"), (8, "acme", "the tenant of")], ids=["caller", "tenant"])
-def test_expensive_log_lines_end_in_429_and_others_are_served(secured, callers, tenant, says):
+@pytest.mark.parametrize("callers, tenant, role, says", [
+    (1, None, "agent", "m0 has reached"), (8, "acme", "agent", "the tenant of"), (8, "acme", "operator", "the tenant of"),
+], ids=["caller", "tenant", "tenant's operators"])
+def test_expensive_log_lines_end_in_429_and_others_are_served(secured, callers, tenant, role, says):
     """The node needs a core of its own. With less, nobody can use more than the limit."""
     cluster = secured(flags=["--log-bytes", "16MiB"])
     admin = cluster.tenant(tenant) if tenant else cluster.operator
-    clients = [cluster.client(f"m{number}", tenant=tenant) for number in range(callers)] * (8 // callers)
+    clients = [cluster.client(f"m{number}", role=role, tenant=tenant) for number in range(callers)] * (8 // callers)
     with contextlib.ExitStack() as stack:
         wires = [stack.enter_context(Wire(cluster[0].host, cluster[0].http, 60)) for _ in clients]
 

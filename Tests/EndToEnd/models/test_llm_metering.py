@@ -18,10 +18,10 @@ from hypha_cluster import Client
 
 from support.cluster import poll
 from support.gateways import HELLO, anthropic_provider, events, post, put, spent
-from support.provider import chunk, completion
+from support.provider import chunk, completion, message, responses
 from support.world import settle
 
-CHAT = "/v1/chat/completions"
+CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
 
 
 def agent_with(node, ack: int = 1, **amounts) -> str:
@@ -168,12 +168,70 @@ def test_a_call_that_cannot_be_stopped_is_charged_its_real_usage(one, gateways, 
     assert charged(one, agent) > 128_000
 
 
+def test_stored_input_is_charged_its_real_size(one, gateways, providers):
+    provider = providers()
+    gateways([one], providers={"p": {"url": provider.url, "dialects": ["responses"]}})
+    question, usage = {"input": "Why?", "max_output_tokens": 100}, {"input_tokens": 400_000, "output_tokens": 5}
+
+    def stop(**body) -> int:
+        def respond(request):
+            *first, last = responses(request.body, id="resp_2", usage=usage)
+            yield from first
+            has_left.wait(30)
+            if not request.is_closed(0.3):
+                yield last
+
+        provider.plan, agent, has_left = [respond], agent_with(one, tokens=10**6), threading.Event()
+        with post(one, question | body | {"stream": True}, RESPONSES, f"hypha:{agent}", stream=True) as response:
+            assert response.ok
+        poll(lambda: one.metric("hypha_model_calls_open") == 0, 10, "the client has left")
+        has_left.set()
+        return charged(one, agent)
+
+    provider.plan = [lambda request: responses(request.body, usage=usage)]
+    known = {"previous_response_id": post(one, question, RESPONSES).json()["id"]}
+    assert post(one, question | known, RESPONSES, f"hypha:{agent_with(one, tokens=100_000)}").status_code == 429
+    assert 400_005 <= stop(**known) < 401_000
+    pdf = {"type": "input_file", "file_data": "data:application/pdf;base64,JVBERi0x"}
+    for guessed in {"previous_response_id": "other"}, {"input": [{"type": "item_reference", "id": "m"}] * 60}, said(pdf, key="input"):
+        assert stop(**guessed) == 400_005
+
+
+def test_all_of_a_reported_usage_counts(one, gateways, providers):
+    provider = providers()
+    gateways([one], providers={"p": {"url": provider.url, "dialects": ["chat", "messages"]}})
+    iterations = [{"type": "compaction", "input_tokens": 4_000, "output_tokens": 1_000}, {"input_tokens": 10, "output_tokens": 5}]
+    for path, response in (CHAT, completion(total_tokens=5_015)), ("/v1/messages", message([], iterations=iterations)):
+        provider.plan, agent = [response], agent_with(one, tokens=10**6)
+        assert post(one, {"messages": HELLO}, path, f"hypha:{agent}").ok and charged(one, agent) == 5_015
+
+
+def test_absurd_lengths_and_quick_timeouts_do_not_use_up_a_budget(one, gateways, providers):
+    provider = providers()
+    gateways([one], providers={"p": provider})
+    provider.plan, agent = [completion(output=10**9), 504], agent_with(one, tokens=10**7)
+    assert post(one, key=f"hypha:{uuid.uuid4()}").ok
+    began = time.monotonic()
+    assert post(one, key=f"hypha:{agent}").ok and "max_tokens" not in provider.seen[-1].body
+    assert 1_024 < charged(one, agent) < 2_500 + 2_000 * (time.monotonic() - began)
+    assert post(one, {"max_tokens": 2**31 - 1}, key=f"hypha:{agent}").ok and provider.seen[-1].body["max_tokens"] == 2**31 - 1
+
+
+def test_a_length_limit_reaches_the_field_that_the_server_reads(one, gateways, providers):
+    provider = providers(default=lambda request: completion(output=(request.body | request.body.get("extra_body", {})).get("max_tokens") or 50_000))
+    gateways([one], providers={"p": provider})
+    assert post(one, {"max_completion_tokens": 1}).ok
+    for body in {"max_completion_tokens": 1}, *({"max_tokens": 1, "extra_body": {"max_tokens": length}} for length in (50_000, 0, None)):
+        status = post(one, body, key=f"hypha:{(agent := agent_with(one, tokens=10_000))}").status_code
+        assert status == 429 if body.get("extra_body", {}).get("max_tokens") else charged(one, agent) <= 10_000
+
+
 def test_costs_and_budgets_agree_however_a_call_ends(one, gateways, providers):
     provider = providers()
     gateway = gateways([one], providers={"p": provider}, models={"m": "p/ending"})
     put(one, "/api/prices/ending", input=0.15, output=0.6, cache_write_input=0.2)
     for plan, stream, lowest, highest in [
-        ([500, "ok"], False, 15, 15), ([504, "ok"], False, 5_015, 5_100), ([completion() | {"usage": None}], False, 10, 60),
+        ([500, "ok"], False, 15, 15), ([504, "ok"], False, 1_039, 5_100), ([completion() | {"usage": None}], False, 10, 60),
         (["break"], True, 256, 5_100), ([[chunk({"content": "Hi"}, "stop"), "[DONE]"]], True, 10, 60),
     ]:
         provider.plan, agent = list(plan), agent_with(one, tokens=10**6, usd=1)

@@ -1,12 +1,15 @@
 """A model call is charged to its caller, and to all who have started its work."""
 
+import shutil
+import sys
 import uuid
 from types import SimpleNamespace
 
 import pytest
 from hypha_cluster import Task, agent
 
-from support.cluster import poll
+from support.cluster import ROOT, poll
+from support.folders import Folder
 from support.gateways import Gateway, post, put
 from support.journal import Holder, begin
 from support.mcp_calls import mcp, rpc
@@ -200,6 +203,33 @@ def test_a_former_worker_does_not_spend_a_starters_budget_forever(world, gateway
     world.jump(40 * DAY)
     poll(lambda: world.elapse(DAY) or not node.get("/api/costs/summary").json()["by_day"], 30, "the day is added to the earlier ones")
     assert node.get("/api/costs/summary").json() == costs | {"by_day": {}}
+
+
+def test_a_program_under_hypha_run_passes_its_starters_on(shared, agents, tmp_path):
+    starter, worker = agents(2)
+    name, library = worker.name, ROOT / "Sources/Node/CLISupport/Libraries/hypha.mjs"
+    worker.ok("PUT", f"/api/agents/{name}", {"capabilities": [name]})
+    shared.operator.ok("PUT", f"/api/workflows/{name}", {"steps": worker.steps})
+    commands = [
+        f"hypha tasks --post d --skill {name}",
+        f"hypha workflow {name} --run 1",
+        f"hypha execution fork {failed_execution(shared.operator, worker).rpartition('/')[2]} --from run",
+        f"""{sys.executable} -c 'import hypha_cluster; hypha_cluster.Client().post_task("d", to="{name}")'""",
+    ]
+    if shutil.which("node"):
+        commands.append(f"""node -e 'import("{library}").then((hypha) => new hypha.Client().start("{name}", 1))'""")
+    script = "\n".join(["#!/bin/sh -e", *commands])
+    folder = Folder(tmp_path / "agents", shared, "--role", "agent", files={"script": script}, HYPHA_TOKEN=shared.operator.token)
+    try:
+        poll(lambda: starter.client.request("POST", "/api/tasks", {"description": "d", "assigned_to": "script"}).ok, 20, "it has started")
+        for count, command in enumerate(commands, 1):
+            [worker.task] = poll(lambda: worker.ok("POST", "/api/tasks/claim", {"wait_ms": 1_000}), 30, command)
+            assert worker.chat().ok and starter.paid() == count * CALL, command
+            worker.report("complete")
+    finally:
+        folder.process.kill()
+        folder.process.wait()
+        print(folder.log.read_text())
 
 
 def test_the_client_of_a_python_task_passes_its_starters_on(hypha_node, tmp_path, providers):

@@ -21,12 +21,72 @@ def test_a_tenant_reads_a_locked_setting_and_cannot_change_it(shared, path, fiel
     assert "locked" not in admin.ok("PUT", path, {field: 9})
     locked = operator.ok("PUT", path, {field: 1})
     admin.denied("PUT", path, {field: 9}, {"Hypha-Tenant": "acme"})
+    admin.ok("DELETE", path)  # Its own setting.
     admin.denied("DELETE", path)
     assert locked["locked"] and admin.ok("GET", "/".join(path.split("/")[:3])) == [admin.ok("GET", path)] == [locked]
     assert operator.ok("PUT", path, locked | {field: 2})[field] == 2
     operator.ok("DELETE", path)
     assert admin.get(path).status_code == 404 and "locked" not in admin.ok("PUT", path, locked)
     operator.ok("DELETE", path)
+
+
+def test_a_tenant_cannot_use_up_the_count_of_locked_settings(secured):
+    cluster = secured(flags=[word for name in ("budgets", "prices", "model_limits") for word in ("--limit", f"{name}=16")])
+    operator, admin = cluster.tenant("acme"), cluster.client("admin", role="operator", tenant="acme")
+    for path, field in ("budgets/agent", "tokens"), ("prices", "input"), ("model-limits/agent", "concurrency"):
+        for client in admin, operator:
+            assert [client.request("PUT", f"/api/{path}/n{number}", {field: 1}).status_code for number in range(17)] == [201] * 16 + [507]
+        operator.ok("DELETE", f"/api/{path}/n0")
+        assert operator.ok("PUT", f"/api/{path}/n16", {field: 1})["locked"]
+
+
+def test_a_tenants_own_budget_and_limit_hold_beside_the_locked_ones(shared, gateways, providers):
+    operator, admin = shared.tenant("initech"), shared.client("admin", role="operator", tenant="initech")
+    provider, limit = providers(default=completion(prompt=10, output=90)), "/api/model-limits/cluster"
+    gateways(shared, providers={"p": provider}, tenants={"initech": {}}, links=2, environment={"HYPHA_TOKEN": operator.token})
+
+    def chat():
+        return post(shared[0], {"max_tokens": 90}, key=admin.token)
+
+    admin.ok("PUT", CAP, {"tokens": 250})
+    assert chat().ok
+    operator.ok("PUT", CAP, {"tokens": 350})
+    assert chat().ok and "the budget of the cluster has 50 tokens left" in chat().text
+    assert [(budget.get("locked"), budget["tokens_spent"]) for budget in admin.ok("GET", "/api/budgets")] == [(True, 100), (None, 200)]
+    admin.ok("DELETE", CAP)
+    assert "locked" not in admin.ok("PUT", CAP, {"tokens": 350})
+    assert chat().ok and chat().ok and "the tenant's cap has 50 tokens left" in chat().text
+    operator.ok("DELETE", CAP)
+    assert admin.ok("GET", CAP)["tokens_spent"] == 200
+
+    operator.ok("PUT", limit, {"requests_per_minute": 100})
+    admin.ok("PUT", limit, {"requests_per_minute": 1})
+    assert chat().ok and "1 requests per minute" in chat().text
+
+
+def test_a_cap_follows_the_clusters_prices(secured):
+    cluster, price = secured(2, durable=True), "/api/prices/m"
+    cluster.operator.ok("PUT", price, {"input": 1})
+    operator = cluster.tenant("acme")
+    admin = cluster.client("admin", role="operator", tenant="acme")
+
+    def expect(dollars: int, **fields):
+        for node in cluster:
+            poll(lambda node=node: admin.at(node).get("/api/prices").json() == [{"model": "m", "input": dollars, **fields}], 20, f"it is {dollars}")
+
+    assert admin.ok("GET", "/api/prices") == []
+    admin.ok("PUT", price, {"input": 0})
+    operator.ok("PUT", CAP, {"usd": 1})
+    expect(1, locked=True)
+    operator.ok("PUT", price, {"input": 3})
+    cluster.operator.ok("PUT", price, {"input": 2})
+    expect(3, locked=True)
+    operator.ok("DELETE", price)
+    expect(2, locked=True)
+    cluster.restart()
+    expect(2, locked=True)
+    cluster.operator.ok("DELETE", price)
+    expect(0)
 
 
 def test_a_cap_in_dollars_counts_only_the_operators_prices(shared, gateways, providers):
@@ -53,6 +113,9 @@ def test_a_cap_in_dollars_counts_only_the_operators_prices(shared, gateways, pro
 
     raised = json.loads(succeeded(cap("--usd", "2", "--json")))
     assert (raised["per"], raised["usd_spent"], admin.ok("GET", "/api/costs/summary")["total"]) == ("month", 0.8, 0.8) and chat().ok
+    shared.operator.ok("PUT", "/api/prices/other", {"input": 0, "output": 500})
+    poll(lambda: chat("other").ok, 10, "the new price applies")
+    assert admin.ok("GET", CAP)["usd_spent"] == 1.4
     succeeded(cap("--remove"))
     operator.ok("PUT", "/api/model-limits/cluster", {"requests_per_minute": 1})
     assert [chat("other").status_code for _ in range(2)] == [200, 429]
@@ -87,6 +150,6 @@ def test_a_cap_holds_in_partitions_and_in_safe_mode(world, gateways, providers, 
     c.end()
     c.command.append("--safe-mode")
     c.start()
-    document = {"document": "budget/*cluster/"}
+    document = {"document": "locked_budget/*cluster/"}
     assert admin.at(c).request("POST", "/api/quarantine/delete", document).status_code == 404
     poll(lambda: operator.at(c).request("POST", "/api/quarantine/delete", document).ok, 20, "the cluster's operator deletes it")
