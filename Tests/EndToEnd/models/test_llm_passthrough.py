@@ -104,7 +104,9 @@ def test_a_prompt_may_have_long_runs_of_combining_marks(served):
     text = "".join("a" + mark * 200 for mark in "\u0301\u20d0\u0f73\U0001d165") + "\\u0301 end"
     for is_escaped in True, False:
         body = json.dumps({"model": "chat", "max_tokens": 9, "messages": [{"role": "user", "content": text}]}, ensure_ascii=is_escaped).encode()
-        assert all(requests.post(gateway.url + path, data=body, timeout=20).ok for path in (CHAT, MESSAGES))
+        for path in CHAT, MESSAGES:
+            response = requests.post(gateway.url + path, data=body, headers={"Content-Type": "application/json"}, timeout=20)
+            assert response.ok, response.text
         passed, translated = (request.body["messages"][0]["content"] for request in provider.seen[-2:])
         assert passed == text and sum(a != b for a, b in zip(translated, text, strict=True)) == 4 * (200 // 65)
 
@@ -204,7 +206,7 @@ def test_no_added_field_makes_a_call_fail(three, served):
         return "ok"
 
     gateway, provider = served
-    provider.default = strict
+    provider.default = lambda request: strict(request) if request.path == CHAT else UNKNOWN_PATHS["openai"]
     assert chat(gateway, "hypha:plain", True, "openai") == chat(gateway, "hypha:plain", True, "openai") and len(paths(provider)) == 3
     assert spent(three[0], "plain")["tokens"] > 0
     body = {"model": "openai", "messages": HELLO, "max_tokens": 32_000, "temperature": 0, "output_config": {"effort": "high"}}
@@ -231,9 +233,10 @@ def test_claude_codes_request_is_translated(served):
         "messages": [{"role": "system", "content": "a\n\nb"}, {"role": "user", "content": "hello there\n\nc"}]}
     changes = [{"type": "tool_removal", "tool": {"type": "tool_reference", "name": "a"}},
                {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": {"name": "c", "input_schema": SCHEMA}}}]
+    provider.plan = [UNKNOWN_PATHS["openai"]]
     assert post(gateway, {"model": "openai", "max_tokens": 9, "tools": [{"name": name, "input_schema": SCHEMA} for name in "ab"],
                           "messages": [*HELLO, {"role": "system", "content": changes}]}, MESSAGES).ok
-    assert [tool["function"]["name"] for tool in provider.seen[1].body["tools"]] == ["b", "c"] and provider.seen[1].body["messages"] == HELLO
+    assert [tool["function"]["name"] for tool in provider.seen[2].body["tools"]] == ["b", "c"] and provider.seen[2].body["messages"] == HELLO
 
 
 def test_codexs_tools_are_called_through_a_translation(served):

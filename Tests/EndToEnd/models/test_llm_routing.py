@@ -75,14 +75,14 @@ def test_a_model_that_is_added_to_a_busy_server_does_not_go_to_a_wildcard(one, g
     with ThreadPoolExecutor() as pool:
         running = pool.submit(post, one)
         poll(lambda: server.active, 10, "the server is busy")
-        before, server.models = server.polls, ["m", "new"]
-        refusal = post(one, {"model": "new"}).text
+        before, server.models = server.polls, ["m", "pulled"]
+        refusal = post(one, {"model": "pulled"}).text
         gateways([one], providers={"paid": paid}, models={"*": "paid/*"})
-        waiting = [pool.submit(post, one, {"model": name}) for name in ("new", "alias")]
+        waiting = [pool.submit(post, one, {"model": name}) for name in ("pulled", "alias")]
         time.sleep(0.5)
         assert post(one, {"model": "gpt"}).ok and server.polls == before
         released.set()
-        assert [call.result().headers["Hypha-Route"] for call in (running, *waiting)] == ["local/m", "local/new", "paid/alias"]
+        assert [call.result().headers["Hypha-Route"] for call in (running, *waiting)] == ["local/m", "local/pulled", "paid/alias"]
     assert "local once that is idle" in refusal
 
 

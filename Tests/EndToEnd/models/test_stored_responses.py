@@ -42,9 +42,10 @@ def test_a_conversation_stays_in_its_tenant_and_outlives_all_keys(world, gateway
 
     gateway.stop()
     start("second-key")
+    flags = "--key-file", str(tmp_path / "key"), "--node", a.url
     [old] = operator.ok("GET", "/api/cluster/keys")
-    succeeded(hypha("key", "rotate", "--node", a.url))
-    poll(lambda: not a.get("/api/cluster/keys").json()[0]["missing"], 10, "both nodes have the new key")
-    succeeded(hypha("key", "drop", old["id"], "--node", a.url))
+    succeeded(hypha("key", "rotate", *flags))
+    poll(lambda: not operator.ok("GET", "/api/cluster/keys")[0]["missing"], 10, "both nodes have the new key")
+    succeeded(hypha("key", "drop", old["id"], *flags))
     assert ada.ok("GET", f"{PATH}/{private}")["id"] == private
     assert create(ada, create(ada, private, a).json()["id"]).ok
