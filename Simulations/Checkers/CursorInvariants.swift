@@ -155,7 +155,9 @@ extension Cluster {
             gap.to == .max
                 && client.unknownAtConnect.contains { gap.covers(EntryName(replica: $0, sequence: gap.from)) }
         }
-        for gap in gaps where gap.to == .max && !isNew(gap) {
+        for gap in gaps where gap.to == .max {
+            if let session = client.session { noteUnknownHolder(of: gap, at: nodes[session.node]) }
+            if isNew(gap) { continue }
             if let broken = client.session.flatMap({ lostLogViolation(gap, at: nodes[$0.node]) }) { return broken }
             guard let node = nodeHolding(of: gap, seenBy: client.session?.node) else { continue }
             return Violation(

@@ -19,14 +19,17 @@ extension Cluster {
         }
     }
 
+    /// Records whether the log of a gap without an end is on a machine of which the reporting node cannot know.
+    func noteUnknownHolder(of gap: Client.Gap, at node: Node) {
+        let discoverable = discoverableMachines(from: node)
+        if nodes.contains(where: { gap.isReached(by: $0.read) && !discoverable.contains($0.index) }) {
+            hadUnknownHolder = true
+        }
+    }
+
     /// Checks a gap without an end. It begins after the last entry that the client's cursor names.
     func lostLogViolation(_ gap: Client.Gap, at node: Node) -> Violation? {
-        func hasLog(_ read: VersionVector) -> Bool {
-            read.entries.contains { gap.covers(EntryName(replica: $0.replica.rawValue, sequence: $0.sequence + 1)) }
-        }
-        let discoverable = discoverableMachines(from: node)
-        if nodes.contains(where: { hasLog($0.read) && !discoverable.contains($0.index) }) { hadUnknownHolder = true }
-        return holder(awaitedBy: node, where: hasLog).map {
+        holder(awaitedBy: node, where: gap.isReached).map {
             Violation(
                 "a log is reported as lost only if every copy is destroyed",
                 "\(gap) at node \(node.index); node \($0.index) has it")
@@ -39,5 +42,12 @@ extension Cluster {
         if nodes.contains(where: { hasCopy($0.read) && wasOffRosterAtPoll($0, by: node) }) { return nil }
         let discoverable = discoverableMachines(from: node)
         return nodes.first { hasCopy($0.read) && !isOffRoster($0) && discoverable.contains($0.index) }
+    }
+}
+
+extension Client.Gap {
+    /// Whether the next entry that `read` lacks of this log lies in the gap.
+    fileprivate func isReached(by read: VersionVector) -> Bool {
+        read.entries.contains { covers(EntryName(replica: $0.replica.rawValue, sequence: $0.sequence + 1)) }
     }
 }
