@@ -137,7 +137,6 @@ let package = Package(
             name: "Server",
             dependencies: kit + [
                 "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "Blobs", "ModelAPI",
-                "Spending",
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(

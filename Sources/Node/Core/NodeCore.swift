@@ -92,6 +92,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     package var prices: ClusterPrices { services.directory[Spending.self].service.clusterPrices }
+    package var pricesVersion: Int { prices.version }
 
     /// The NATS client addresses of the cluster's nodes, this one first.
     package var natsAddresses: [String] {

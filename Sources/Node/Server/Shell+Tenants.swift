@@ -4,7 +4,6 @@ import CLISupport
 import Engine
 import Gossip
 import NodeCore
-import Spending
 import Transport
 
 /// Starts and stops the tenants' cores, which share the node's sockets.
@@ -86,10 +85,10 @@ extension Shell {
     /// Passes the cluster's prices to the tenants' cores that do not have them yet.
     func announcePrices() {
         guard !tenants.isEmpty else { return }
-        let prices = own.core.prices
-        for tenant in tenants.instances.values where tenant.pricesVersion != prices.version {
-            tenant.pricesVersion = prices.version
-            feed(.prices(prices), to: tenant)
+        let version = own.core.pricesVersion
+        for tenant in tenants.instances.values where tenant.pricesVersion != version {
+            tenant.pricesVersion = version
+            feed(.prices(own.core.prices), to: tenant)
         }
     }
 

@@ -86,8 +86,8 @@ struct InvocationTests {
         #expect(refusal("emitt --type x")?.message == "'emitt' is not a command; did you mean emit?")
         #expect(
             refusal("xyzzy")?.message.hasSuffix(
-                "serve, init, cluster, members, health, usage, demo, emit, events, watch, signals, groups, retention, agents, messages, chats, context, "
-                    + "tasks, approvals, workflow, execution, logs, costs, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, blob, data, bench, completions, man"
+                "serve, init, cluster, members, health, usage, demo, emit, events, watch, signals, groups, retention, agents, prompt-agents, messages, chats, context, "
+                    + "tasks, approvals, workflow, execution, logs, costs, budgets, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, blob, data, bench, completions, man"
             )
                 == true)
         #expect(refusal("")?.message.hasPrefix("a command is missing") == true)

@@ -11,7 +11,7 @@ package enum VendorJSON {
     static let guardedFields = Set(
         lengthFields + choiceFields + [
             "model", "stream", "stream_options", "background", "options", "messages", "input", "prompt", "tools",
-            "previous_response_id", "conversation", "mcp_servers", "web_search_options",
+            "previous_response_id", "conversation", "web_search_options",
         ])
     private static let maximumFields = 256
 
