@@ -132,6 +132,8 @@ struct Provider: JSONRecord {
     var status = ProviderStatus()
     /// The most that a model is assumed to write if the provider states no limit for it.
     private(set) var maxOutputTokens = 128_000
+    /// The context size of a model for which the provider states none.
+    private(set) var contextTokens = 1_050_000
 
     fileprivate(set) var name: Name = "", key = "", servesTenants = false
     /// The credentials, in each form in which the provider may repeat them.
@@ -152,6 +154,7 @@ struct Provider: JSONRecord {
         .ifSet("concurrency", \.status.concurrency, .integer(1...100_000)),
         .field("priority", \.status.priority, .integer(-1_000...1_000)),
         .field("max_output_tokens", \.maxOutputTokens, .integer(16...10_000_000)),
+        .field("context_tokens", \.contextTokens, .integer(16...100_000_000)),
         .ifSet("length_field", \.declaredLengthField, .choice),
     ]
 

@@ -133,7 +133,10 @@ actor NodeLink {
             let longest = gateway.longestOutputs.withLock {
                 $0.maximum(of: offer.route, stated: stated, setting: provider.maxOutputTokens)
             }
-            return try ProviderRequest(offer, body: body, for: provider, quirks: quirks, longestOutput: longest) { id in
+            return try ProviderRequest(
+                offer, body: body, for: provider, quirks: quirks, longestOutput: longest,
+                contextTokens: stated.contextTokens ?? provider.contextTokens
+            ) { id in
                 gateway.responseSizes.withLock { $0.tokens(of: id, at: offer.route.provider) }
             }
         }
@@ -149,7 +152,7 @@ actor NodeLink {
         switch prepared {
         case .success(let request):
             attempts[number] = .prepared(request)
-            enqueue([.estimate(request.estimate)], number)
+            enqueue([.estimate(request.reservation)], number)
         case .failure(let error): end(number, ProviderCall.failure(for: error))
         }
     }

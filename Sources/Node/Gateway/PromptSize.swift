@@ -16,7 +16,7 @@ struct PromptSize {
         case media(Medium)
         /// A prompt that may be a list of token ids.
         case tokens
-        case reference, hostedTool, tool, text
+        case reference, storedImage, hostedTool, tool, text
     }
 
     private enum Medium { case image, audio, video, file }
@@ -41,6 +41,8 @@ struct PromptSize {
     private let previousTokens: Int?
     /// Whether the prompt has a stored item or a file, whose real size may be many times larger or smaller.
     private(set) var isGuess = false
+    /// Whether the request refers to input that only the model's context size limits. `upper` is then no bound.
+    private(set) var hasReference = false
 
     /// The count to reserve.
     var upper: Int { min(size.upper, TokenUsage.range.upperBound) }
@@ -70,8 +72,11 @@ struct PromptSize {
             size += TextSize(upper: 1)
             for element in elements { add(element, at: place) }
         case (.null, _), (.bool, _): size += TextSize(upper: 2, typical: 1)
+        case (_, .storedImage):
+            size += Self.image
+            add(value, at: .text)
         case (_, .reference), (_, .hostedTool):
-            if case .reference = place { isGuess = true }
+            if case .reference = place { (isGuess, hasReference) = (true, true) }
             size += Self.reference
             add(value, at: .text)
         case (.object(let fields), _): add(fields, at: place)
@@ -99,7 +104,7 @@ struct PromptSize {
             isEnvelope = true
             if object["id"] != nil, ["", "item_reference"].contains(type), object["role"] == nil {
                 size += isGuess ? Self.furtherItem : Self.reference
-                isGuess = true
+                (isGuess, hasReference) = (true, true)
             }
         case .tool:
             // A template or a translation puts a frame around each tool.
@@ -107,7 +112,7 @@ struct PromptSize {
             if let type = object["type"]?.string, !Self.clientTools.contains(where: type.hasPrefix) {
                 size += Self.reference
             }
-        case .documentSource, .media, .tokens, .reference, .hostedTool, .text: break
+        case .documentSource, .media, .tokens, .reference, .storedImage, .hostedTool, .text: break
         }
         let isMislabelled = fields.contains { $0.key == "media_type" && !Self.isBinary($0.value.string ?? "") }
         for (key, value) in fields {
@@ -129,7 +134,7 @@ struct PromptSize {
     /// The position of a field in an object that has the given position and `type`.
     private func place(of key: String, in parent: Place, type: String) -> Place {
         switch parent {
-        case .text, .tokens, .reference, .hostedTool: .text
+        case .text, .tokens, .reference, .storedImage, .hostedTool: .text
         case .tool: key == "tools" ? .tool : .text
         case .request:
             switch (endpoint, key) {
@@ -157,6 +162,7 @@ struct PromptSize {
             case (_, "url"), (_, "file_id"): .reference
             default: .text
             }
+        case .media(.image) where key == "file_id": .storedImage
         case .media:
             ["url", "data", "file_data"].contains(key) && type != "text"
                 ? parent : key == "file_id" ? .reference : .text
@@ -177,8 +183,9 @@ struct PromptSize {
         case (.messages, "tool_result", "content"), (.messages, "web_fetch_tool_result", "content"),
             (.messages, "web_fetch_result", "content"):
             .part
+        case (.responses, "input_image", "file_id"), (_, _, "image_url"): .storedImage
         // Some servers load these without regard to the part's type.
-        case (_, _, "file_id"), (_, _, "file_url"), (_, _, "image_url"): .reference
+        case (_, _, "file_id"), (_, _, "file_url"): .reference
         default: .text
         }
     }
@@ -202,7 +209,7 @@ struct PromptSize {
             guard Self.isBinary(label) || isUnlabelled else { return addEncodedText(payload) }
         }
         guard payload.withUTF8({ $0.allSatisfy(Self.isInBase64) }) else {
-            if medium != .image { size += Self.reference }
+            if medium != .image { return add(.string(text), at: .reference) }
             return size += TextSize(text)
         }
         let bytes = payload.utf8.count

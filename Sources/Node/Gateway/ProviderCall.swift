@@ -18,6 +18,8 @@ struct ProviderCall {
     private static let patience = Duration.seconds(2)
     /// The step in which a stream's reservation grows beyond the model's assumed maximum.
     private static let extensionTokens = 4_096
+    /// The step in which the node learns of a stream's output.
+    private static let progressTokens = 64
     /// The statuses with which a provider, or a proxy before it, reports a timeout. The model may have worked until then.
     private static let timeoutStatuses = [408, 504, 524]
     /// A server may refuse a larger body without reading it, as Go's does for an unknown path.
@@ -37,6 +39,8 @@ struct ProviderCall {
     private var meter: ResponseMeter
     /// The output of all choices that the node has reserved, if a budget covers the call.
     private var reservedOutput = 0
+    /// The stream's usage so far, as the node knows it.
+    private var progress = GatewayFrame.Estimate()
     private var translator: ResponseTranslator?
     private var streamEnd = StreamEnd()
     private(set) var contact = ServerState.Contact.unknown
@@ -129,6 +133,17 @@ struct ProviderCall {
             meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
         reservedOutput += more.outputTokens
         await send([.estimate(more)])
+    }
+
+    /// Tells the node the amount to charge if it loses this gateway, which stops the stream. Unlike a request for more
+    /// output, this estimate has a prompt.
+    private mutating func takeProgress() -> [GatewayFrame] {
+        guard request.isStream, request.target.generatesText, !request.estimate.outlivesConnection else { return [] }
+        let bound = meter.bound(limit: reservedOutput, isComplete: false)
+        guard bound.completionTokens > progress.outputTokens else { return [] }
+        progress.inputTokens = bound.promptTokens
+        progress.outputTokens = min(bound.completionTokens + Self.progressTokens, TokenUsage.range.upperBound)
+        return [.estimate(progress)]
     }
 
     /// Responds for a provider that cannot count tokens.
@@ -319,10 +334,14 @@ struct ProviderCall {
             }
             if !isComplete, !meter.hasUsage { await extendReservation() }
             guard isWanted, !isComplete else { continue }
+            let report = takeProgress()
             if hasOutput, !unsent.isEmpty {
-                await send(takeFrames())
+                await send(report + takeFrames())
                 quietSince = .now
-            } else if isAlive || .now - quietSince > Self.patience {
+                continue
+            }
+            if !report.isEmpty { await send(report) }
+            if isAlive || .now - quietSince > Self.patience {
                 await send([
                     .keepAlive(headers: hasBegun ? [:] : head.headers.filter { Self.earlyHeaders.contains($0.key) })
                 ])

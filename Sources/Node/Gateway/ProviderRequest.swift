@@ -16,6 +16,8 @@ struct ProviderRequest: Sendable {
     let offer: GatewayFrame.Offer
     let provider: Provider
     private(set) var estimate = GatewayFrame.Estimate()
+    /// The model's context size if the request refers to input of unknown size, and otherwise 0.
+    private var referredTokens = 0
     private(set) var isStream = false, includesUsage = false
     private(set) var adaptation: Adaptation
     private(set) var dropped = DroppedHints()
@@ -37,9 +39,16 @@ struct ProviderRequest: Sendable {
     var target: ModelEndpoint { adaptation.quirks.contains(.lacks(preferredTarget)) ? .chat : preferredTarget }
     var isTranslated: Bool { target != offer.endpoint }
 
+    /// The amount for the node to reserve. A call without a reported usage is charged by `estimate` instead.
+    var reservation: GatewayFrame.Estimate {
+        var reservation = estimate
+        reservation.inputTokens = max(estimate.inputTokens, referredTokens)
+        return reservation
+    }
+
     init(
         _ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>, longestOutput: Int,
-        sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
+        contextTokens: Int, sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
     )
         throws
     {
@@ -61,6 +70,7 @@ struct ProviderRequest: Sendable {
             let previous = json["previous_response_id"]?.string.map { StoredResponseID($0)?.original ?? $0 }
             let dialect = offer.endpoint.isOfResponses ? .responses : offer.endpoint
             size = PromptSize(json, at: dialect, previousTokens: previous.flatMap(sizeOfResponse))
+            if size.hasReference { referredTokens = contextTokens }
             length = try RequestedLength(of: json, at: offer.endpoint)
             (estimate.choices, estimate.needsCap) = (
                 length.choices, offer.endpoint.generatesText && length.limit == nil
@@ -128,8 +138,9 @@ struct ProviderRequest: Sendable {
 
     private func translation(of json: JSONValue, length: Int?) throws -> Translation? {
         guard isTranslated else { return nil }
+        let requested = min(self.length.limit ?? .max, estimate.outputTokens)
         return try Translation(
-            json, of: offer, to: target, at: provider, length: length ?? estimate.outputTokens,
+            json, of: offer, to: target, at: provider, length: length ?? requested,
             omitting: adaptation.omittedHints)
     }
 
@@ -195,6 +206,10 @@ struct ProviderRequest: Sendable {
         where json[name]?.elements?.isEmpty == false && !provider.isAnthropic {
             changes[name] = name == "models" ? [model] : []
             dropped.add(name)
+        }
+        if case .object(let fields)? = json["context_window_fallback_dict"], !fields.isEmpty {
+            changes["context_window_fallback_dict"] = .object([])
+            dropped.add("context_window_fallback_dict")
         }
         if let extra = changes["extra_body"] ?? json["extra_body"], extra["model"] ?? extra["models"] != nil {
             changes["extra_body"] = extra.setting(["model": nil, "models": nil])

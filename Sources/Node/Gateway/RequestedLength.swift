@@ -12,7 +12,7 @@ struct RequestedLength: Sendable {
 
     /// The limit for each choice; nil if some server would see none.
     private(set) var limit: Int?
-    /// The highest number in any length field.
+    /// The highest number in any length field, plus a budget for thinking that does not fit into it.
     private(set) var longest = 0
     private(set) var choices = 1
 
@@ -31,6 +31,12 @@ struct RequestedLength: Sendable {
         }
         if extra.contains(where: { $0.1 == .null }) { isLifted = true }
         limit = hasOwn && !isLifted ? longest : nil
+        // A proxy may raise the limit to make room. Anthropic allows such a budget for interleaved thinking.
+        if let thinking = try Self.number(request["thinking"]?["budget_tokens"], "thinking.budget_tokens"),
+            thinking >= longest
+        {
+            longest += thinking
+        }
         for key in VendorJSON.choiceFields {
             for value in [request[key], request["extra_body"]?[key]] {
                 choices = max(choices, try Self.number(value, key) ?? 1)

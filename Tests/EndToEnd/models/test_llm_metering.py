@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import json
 import random
+import signal
 import string
 import threading
 import time
@@ -170,7 +171,7 @@ def test_a_call_that_cannot_be_stopped_is_charged_its_real_usage(one, gateways, 
 
 def test_stored_input_is_charged_its_real_size(one, gateways, providers):
     provider = providers()
-    gateways([one], providers={"p": {"url": provider.url, "dialects": ["responses"]}})
+    gateways([one], providers={"p": {"url": provider.url, "dialects": ["responses"], "context_tokens": 500_000}})
     question, usage = {"input": "Why?", "max_output_tokens": 100}, {"input_tokens": 400_000, "output_tokens": 5}
 
     def stop(**body) -> int:
@@ -304,6 +305,45 @@ def test_only_real_media_is_exempt_from_the_reservation(one, gateways, providers
         ("/v1/embeddings", {"input": [[100_000] * 25_000]}),
     ]
     assert [status(*call) for call in accepted] == [200] * len(accepted)
+
+
+def test_input_that_is_only_referred_to_reserves_the_context_once(one, gateways, providers):
+    provider = providers()
+    gateways([one], providers={"p": {"url": provider.url, "context_tokens": 400_000}})
+    key = f"hypha:{agent_with(one, tokens=100_000)}"
+
+    def reserved(body: dict) -> int:
+        return one.post("/api/costs/estimate?dialect=responses", {"model": "m"} | body).json()["max_prompt_tokens"]
+
+    for field, body in {
+        "item_reference": {"input": [{"type": "item_reference", "id": "i"}] * 3}, "conversation": {"conversation": "c"},
+        "prompt": {"prompt": {"id": "p"}}, "previous_response_id": {"previous_response_id": "r"},
+        **{name: said({"type": "input_file", name: "f"}, key="input") for name in ("file_id", "file_url")},
+    }.items():
+        assert reserved(body) == 400_000
+        refusal = post(one, body, "/v1/responses", key)
+        assert refusal.status_code == 429 and field in refusal.text and "context_tokens" in refusal.text
+    assert reserved(said({"type": "input_image", "file_id": "f"}, key="input")) < 6_000
+    assert "max_output_tokens" in post(one, {"input": "x"}, "/v1/responses/compact", key).text
+    thinking = {"max_tokens": 16, "thinking": {"type": "enabled", "budget_tokens": 100_000}}
+    assert post(one, thinking, "/v1/messages", key).status_code == 429 and not provider.seen
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_stream_of_a_killed_gateway_costs_its_output_and_a_margin(one, gateways, providers, is_silent):
+    def respond(request):
+        yield chunk({"content": "1," * 2_000})
+        request.is_closed(30)
+
+    gateway = gateways([one], providers={"p": providers(default=respond)})
+    agent, began = agent_with(one, tokens=10**6), time.monotonic()
+    with post(one, {"stream": True}, key=f"hypha:{agent}", stream=True):
+        if is_silent:
+            gateway.process.send_signal(signal.SIGSTOP)
+            time.sleep(3.5)
+        gateway.process.kill()
+        tokens = charged(one, agent)
+    assert tokens > 128_000 if is_silent else 4_256 < tokens < 4_400 + 300 * (time.monotonic() - began)
 
 
 def test_tokens_can_be_counted_for_any_provider(one, gateways, providers):

@@ -133,8 +133,9 @@ def test_a_stored_conversation_is_compacted_under_its_budget_and_counted_for_fre
 
 def test_no_other_field_chooses_the_model(served):
     gateway, provider = served
-    others = {"models": ["dear"], "fallbacks": ["dear"], "extra_body": {"model": "dear", "top_k": 1}}
-    assert dropped(post(gateway, {"model": "openai"} | others)) == {"models", "fallbacks", "extra_body.model"}
+    others = {"models": ["dear"], "fallbacks": ["dear"], "extra_body": {"model": "dear", "top_k": 1},
+              "context_window_fallback_dict": {"big": "dear"}}
+    assert dropped(post(gateway, {"model": "openai"} | others)) == {"models", "fallbacks", "extra_body.model", "context_window_fallback_dict"}
     assert "dear" not in str(provider.seen[0].body) and provider.seen[0].body["extra_body"] == {"top_k": 1}
 
 

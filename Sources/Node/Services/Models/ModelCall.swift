@@ -106,6 +106,8 @@ struct Attempt: Sendable {
     var charge: Name?
     /// The price when the provider was called.
     var price: Price?
+    /// The gateway's latest bound on the usage of a stream that stops with its connection.
+    var progress: (usage: TokenUsage, at: Instant)?
 }
 
 /// An error for the client of a model call. Its status may be one that no `ErrorCode` has.

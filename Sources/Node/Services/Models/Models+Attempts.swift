@@ -11,6 +11,10 @@ import Tasks
 extension Models {
     /// How long a call waits for peers to transfer shares of a budget.
     private static let transferMs: UInt64 = 2_000
+    /// The output that each choice of a stream is assumed to gain after its gateway's last report.
+    private static let unseenTokensPerSecond = 300
+    /// A prompt with this many more tokens than bytes is mostly outside its request.
+    private static let referredTokens = 10_000
 
     mutating func offer(_ id: RequestID, to target: Pool.Target, _ tx: inout Transaction) {
         guard let call = calls[id] else { return }
@@ -48,6 +52,10 @@ extension Models {
             return end(number, ending, &tx)
         }
         if case .estimate(let more) = frame, let attempt = attempts[number], case .running = attempt.phase {
+            guard more.inputTokens == 0 else {
+                attempts[number]?.progress = (more.tokens(length: more.outputTokens), tx.now)
+                return
+            }
             do throws(NodeError) { try extend(number, byTokens: more.outputTokens, &tx) } catch {
                 // Even an attempt that would run on without its client has to stop.
                 send(.cancel, number, to: attempt.target.gateway, &tx)
@@ -165,7 +173,7 @@ extension Models {
             switch try reserve(.waiting(sinceMs: queuedMs)) {
             case .reserved(let reservation, let length):
                 (attempt.reservation, allowed.outputTokens) = (reservation, length)
-            case .refused(let error): throw error
+            case .refused(let error): throw Self.explaining(error, of: call, estimate)
             case .awaitingPeers where tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs:
                 attempts[number]?.phase = .admitting(estimate, shortSince: shortSince ?? tx.now)
                 blocked.insert(payer)
@@ -175,7 +183,9 @@ extension Models {
                 blocked.insert(payer)
                 return false
             case .awaitingPeers(let error), .awaitingRefunds(let error):
-                guard case .reserved(let reservation, let length) = try reserve(.immediate) else { throw error }
+                guard case .reserved(let reservation, let length) = try reserve(.immediate) else {
+                    throw Self.explaining(error, of: call, estimate)
+                }
                 (attempt.reservation, allowed.outputTokens) = (reservation, length)
             }
         }
@@ -188,6 +198,25 @@ extension Models {
             .start(outputTokens: cap), number, to: attempt.target.gateway, waitsForDisk: attempt.reservation != nil, &tx
         )
         return true
+    }
+
+    /// Replaces a budget's advice where a lower length limit would not help.
+    private static func explaining(_ error: NodeError, of call: ModelCall, _ estimate: GatewayFrame.Estimate)
+        -> NodeError
+    {
+        let advice: String
+        if estimate.inputTokens > call.body.count + referredTokens {
+            advice =
+                "\(estimate.inputTokens) tokens are for its prompt. With item_reference, conversation, prompt, file_id, "
+                + "file_url or an unknown previous_response_id, that is the model's context size. Send the input "
+                + "itself, set the provider's context_tokens"
+        } else if call.endpoint == .compact {
+            advice = "a compaction reserves the model's maximum output, so set the provider's max_output_tokens"
+        } else {
+            return error
+        }
+        let message = error.message.replacing("lower the call's length limit", with: advice)
+        return NodeError(error.code, message, field: error.field, retrySeconds: error.retrySeconds)
     }
 
     /// Reserves more output for a stream that has outgrown the model's assumed maximum.
@@ -220,14 +249,22 @@ extension Models {
         end(number, GatewayFrame.Ending(), &tx)
     }
 
-    /// Ends an attempt whose gateway will not report on it. If the provider was called, it may have billed anything.
-    mutating func giveUp(_ number: UInt64, _ reason: String, _ tx: inout Transaction) {
+    /// Ends an attempt whose gateway will not report on it. If the provider was called, it may have billed anything,
+    /// unless a stream `isStopped` by now.
+    mutating func giveUp(_ number: UInt64, _ reason: String, isStopped: Bool = false, _ tx: inout Transaction) {
         var ending = GatewayFrame.Ending()
         ending.failure = AttemptFailure(.transient, reason, status: 503)
         if case .running(let estimate)? = attempts[number]?.phase {
             (ending.usage, ending.isEstimated) = (
                 TokenUsage(promptTokens: estimate.typicalInputTokens, completionTokens: 0), true
             )
+            if isStopped, let (seen, at) = attempts[number]?.progress, let reserved = attempts[number]?.reservation {
+                let unseen = Int(tx.now.milliseconds(since: at)) * Self.unseenTokensPerSecond / 1_000 * estimate.choices
+                let length = min(seen.completionTokens + unseen, reserved.tokens.completionTokens)
+                ending.bound = TokenUsage(promptTokens: seen.promptTokens, completionTokens: length)
+                // The prompt may have been written to the provider's cache.
+                attempts[number]?.price = reserved.price
+            }
         }
         end(number, ending, &tx)
     }

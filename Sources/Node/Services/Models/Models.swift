@@ -161,9 +161,11 @@ package struct Models: Service {
 
     private mutating func lose(_ session: SessionID, _ tx: inout Transaction) {
         guard let name = pool.gateways[session]?.announcement.name else { return }
+        // A gateway stops the calls of a closed connection, but a silent one may not learn that it is closed.
+        let isStopped = pool.silenceMs(of: session, tx) < Pool.asleepMs
         pool.remove(session, now: tx.now)
         for number in attempts.keys.sorted() where attempts[number]?.target.gateway == session {
-            giveUp(number, "the gateway \(name.shown) has disconnected", &tx)
+            giveUp(number, "the gateway \(name.shown) has disconnected", isStopped: isStopped, &tx)
         }
         tx.wake(Self.listKey)
         isDirty = true
