@@ -56,7 +56,7 @@ extension Models {
                 attempts[number]?.progress = (more.tokens(length: more.outputTokens), tx.now)
                 return
             }
-            do throws(NodeError) { try extend(number, byTokens: more.outputTokens, &tx) } catch {
+            do throws(NodeError) { try tx.atomically { try extend(number, byTokens: more.outputTokens, &$0) } } catch {
                 // Even an attempt that would run on without its client has to stop.
                 send(.cancel, number, to: attempt.target.gateway, &tx)
                 if let id = attempt.call { fail(id, CallError(error), &tx) }
@@ -148,7 +148,7 @@ extension Models {
     private mutating func reserveAndStart(
         _ number: UInt64, _ id: RequestID, _ blocked: inout Set<[Name]>, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
-        guard var attempt = attempts[number], let call = calls[id],
+        guard let attempt = attempts[number], let call = calls[id],
             case .admitting(let estimate, let shortSince) = attempt.phase
         else { return false }
         let (route, payer) = (
@@ -161,18 +161,25 @@ extension Models {
         if estimate.needsCap, case .granted(let tokens)? = attempt.permit.map(limits.decision) {
             allowed.outputTokens = (tokens - estimate.inputTokens) / estimate.choices
         }
-        attempt.price = try Price.of(route.model, at: route.provider, tx)
+        let price = try Price.of(route.model, at: route.provider, tx)
+        attempts[number]?.price = price
         if !allowances.isEmpty {
             let (usable, problem) = try routes(of: call, allowances, &tx)
             if let problem, !usable.contains(where: { $0.candidate.target == attempt.target }) { throw problem }
-            let (ceiling, queuedMs) = (attempt.price?.ceiling, attempt.queuedMs ?? tx.nowMs)
+            let (ceiling, queuedMs) = (price?.ceiling, attempt.queuedMs ?? tx.nowMs)
             attempts[number]?.queuedMs = queuedMs
             func reserve(_ urgency: Spending.Urgency) throws(NodeError) -> Spending.Verdict {
-                try tx.with(Spending.self) { try $0.reserve(allowed, at: ceiling, from: allowances, urgency, &$1) }
+                try tx.atomically { tx in
+                    let verdict = try tx.with(Spending.self) {
+                        try $0.reserve(allowed, at: ceiling, from: allowances, urgency, &$1)
+                    }
+                    if case .reserved(let reservation, _) = verdict { try record(reservation, of: number, &tx) }
+                    return verdict
+                }
             }
             switch try reserve(.waiting(sinceMs: queuedMs)) {
-            case .reserved(let reservation, let length):
-                (attempt.reservation, allowed.outputTokens) = (reservation, length)
+            case .reserved(_, let length):
+                allowed.outputTokens = length
             case .refused(let error): throw Self.explaining(error, of: call, estimate)
             case .awaitingPeers where tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs:
                 attempts[number]?.phase = .admitting(estimate, shortSince: shortSince ?? tx.now)
@@ -183,19 +190,17 @@ extension Models {
                 blocked.insert(payer)
                 return false
             case .awaitingPeers(let error), .awaitingRefunds(let error):
-                guard case .reserved(let reservation, let length) = try reserve(.immediate) else {
+                guard case .reserved(_, let length) = try reserve(.immediate) else {
                     throw Self.explaining(error, of: call, estimate)
                 }
-                (attempt.reservation, allowed.outputTokens) = (reservation, length)
+                allowed.outputTokens = length
             }
         }
-        attempts[number] = attempt
-        try recordCharge(of: number, &tx)
         attempts[number]?.phase = .running(estimate)
         let cap = allowed.outputTokens < estimate.outputTokens ? allowed.outputTokens : nil
         // A reservation must survive a crash of this node before the provider can bill it.
         send(
-            .start(outputTokens: cap), number, to: attempt.target.gateway, waitsForDisk: attempt.reservation != nil, &tx
+            .start(outputTokens: cap), number, to: attempt.target.gateway, waitsForDisk: !allowances.isEmpty, &tx
         )
         return true
     }
@@ -228,8 +233,7 @@ extension Models {
                 "the response has exceeded \(reservation.tokens.completionTokens) tokens, and its budget cannot pay for "
                     + "more; set a length limit, or raise the budget")
         }
-        attempts[number]?.reservation = extended
-        try recordCharge(of: number, &tx)
+        try record(extended, of: number, &tx)
     }
 
     // MARK: - Ending

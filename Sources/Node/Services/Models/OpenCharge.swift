@@ -31,9 +31,13 @@ struct OpenCharge: JSONRecord {
 }
 
 extension Models {
-    /// Writes or updates the `OpenCharge` of an attempt that has a reservation.
-    mutating func recordCharge(of number: UInt64, _ tx: inout Transaction) throws(NodeError) {
-        guard let attempt = attempts[number], let reservation = attempt.reservation else { return }
+    /// Gives an attempt a reservation, and writes or updates its `OpenCharge`. Call it in one atomic group with the write to
+    /// the ledgers, or a crash can leave the peers with spending that no cost matches.
+    mutating func record(_ reservation: Spending.Reservation, of number: UInt64, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        guard let attempt = attempts[number] else { return }
+        attempts[number]?.reservation = reservation
         let id = attempt.charge ?? Name("\(tx.cluster.uniqueStamp())")
         let charge = OpenCharge(
             node: tx.cluster.me,
