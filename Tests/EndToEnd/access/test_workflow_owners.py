@@ -338,6 +338,7 @@ def test_every_change_of_a_definition_or_setting_is_audited(secured):
         ("POST", "/api/schedules/s/resume", None, "schedule.resumed", {"name": "s"}),
         ("DELETE", "/api/schedules/s", None, "schedule.deleted", {"name": "s"}),
         ("DELETE", "/api/workflows/w", None, "workflow.deleted", {"name": "w"}),
+        ("POST", "/api/budgets/release", None, "budget.released", {}),
         ("POST", "/api/purges", {"topic": "t"}, "topic.purged", {"topic": "t"}),
         ("DELETE", f"/api/events/{erased}", None, "event.erased", {"id": erased}),
     ]
