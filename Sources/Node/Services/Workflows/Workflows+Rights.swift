@@ -3,6 +3,7 @@ import CRDT
 import Engine
 import JSON
 import Kit
+import Tasks
 
 /// The rights with which the steps of an execution run.
 ///
