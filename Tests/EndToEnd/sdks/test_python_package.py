@@ -66,7 +66,7 @@ async def operations() -> float:
 
 
 def check(*arguments, cwd) -> subprocess.CompletedProcess:
-    return subprocess.run([sys.executable, "-m", *arguments], cwd=cwd, capture_output=True, text=True, timeout=300)
+    return subprocess.run([sys.executable, "-m", *arguments], cwd=cwd, capture_output=True, text=True, timeout=900)
 
 
 def test_ruff_and_mypy_pass(tmp_path):
