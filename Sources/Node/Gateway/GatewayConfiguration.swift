@@ -186,7 +186,7 @@ struct Provider: JSONRecord {
         }
     }
 
-    /// The usual names of loopback all stand for the gateway's machine, so they mean another server on each machine.
+    /// A server on loopback is identified by the name of the gateway's machine, because each machine has its own.
     static func identify(_ address: HostPort, from machine: String) -> Name {
         let isOwn = ["localhost", "127.0.0.1", "::1", "0.0.0.0"].contains(address.host.lowercased())
         let text = Array("\(isOwn ? machine : address.host):\(address.port)".lowercased().utf8)

@@ -23,7 +23,7 @@ struct RouteHealth: Sendable {
     }
 
     func isFailing(for caller: [Name], now: Instant) -> Bool {
-        // The oldest failure counts, so that one owner cannot prolong the rest.
+        // Measured from the oldest failure, so that one owner cannot keep the route failing for all.
         if owners.count == Self.patience, now.milliseconds(since: owners[0].latest) < Self.restMs { return true }
         guard let (failures, latest) = callers[caller] else { return false }
         return failures >= Self.patience && now.milliseconds(since: latest) < Self.restMs
