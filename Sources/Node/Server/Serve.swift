@@ -17,8 +17,8 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     var log = log
     log.sink = { writer.write($0) }
     defer { writer.close() }
-    let shell = try Shell(options, descriptors: descriptors, log: log)
     var given = try ServeCommand.reader(serveArguments, .current)
+    let shell = try Shell(options, descriptors: descriptors, log: log)
     shell.onHangUp = { [unowned shell, log] in
         do {
             let now = try ServeCommand.reader(serveArguments, .current)
@@ -39,6 +39,18 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
         }
     }
     return shell.run()
+}
+
+/// Handles signals until the event loop takes over, which can be long after the start if there is much data to read.
+/// SIGTERM ends the process at once, because it has accepted no write yet. A request to reload stays pending.
+func handleSignalsDuringStart() {
+    if !Shell.hasTerminal {
+        var reload = sigset_t()
+        sigemptyset(&reload)
+        sigaddset(&reload, SIGHUP)
+        pthread_sigmask(SIG_BLOCK, &reload, nil)
+    }
+    signal(SIGTERM) { _ in _exit(0) }
 }
 
 /// The arguments after `hypha serve`.

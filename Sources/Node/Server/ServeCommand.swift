@@ -339,6 +339,7 @@ struct ServeCommand: Command, Equatable {
     }
 
     func run() throws {
+        handleSignalsDuringStart()
         let log = Log(
             name: obeysStdin && logFormat == .text ? nil : name, format: logFormat, minimum: logLevel)
         if let exposureWarning { log(.warning, exposureWarning) }

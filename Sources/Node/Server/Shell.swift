@@ -24,7 +24,7 @@ final class Shell {
     /// Reloads the settings. Called on SIGHUP, unless the node was started in a terminal: then the signal means that
     /// the terminal was closed, and the node leaves.
     var onHangUp: (() -> Void)?
-    private let hasTerminal = isatty(STDIN_FILENO) == 1 || isatty(STDERR_FILENO) == 1
+    static let hasTerminal = isatty(STDIN_FILENO) == 1 || isatty(STDERR_FILENO) == 1
     let log: Log
     private(set) var traces: TraceExporter?
     private let seeds: SeedResolver
@@ -176,7 +176,7 @@ final class Shell {
         try loop.onSignals([SIGTERM, SIGINT, SIGHUP]) { [unowned self] number in
             switch number {
             case SIGTERM: leave("SIGTERM")
-            case SIGHUP where !hasTerminal:
+            case SIGHUP where !Self.hasTerminal:
                 manager?.reloading()
                 onHangUp?()
                 manager?.ready("serving")

@@ -1,5 +1,6 @@
 """A node as a system service: notifications to the service manager, SIGHUP, and resource limits."""
 
+import contextlib
 import os
 import pty
 import resource
@@ -73,6 +74,34 @@ def test_sighup_reloads_the_settings_and_reopens_the_log(tmp_path):
         service.child.send_signal(signal.SIGHUP)
         poll(lambda: "the settings were not reloaded" in log.read_text(), 10, "the invalid settings are reported")
     assert "leaving the cluster" in log.read_text()
+
+
+def starting_service(folder):
+    """A node that is held in its start, and the pipe from which it waits for its key."""
+    os.mkfifo(path := folder / "key")
+    service = Service(folder, "--key-file", str(path))
+
+    def writer():
+        with contextlib.suppress(OSError):
+            return os.open(path, os.O_WRONLY | os.O_NONBLOCK)
+
+    return service, os.fdopen(poll(writer, 20, "the node opens its key file"), "wb")
+
+
+def test_sigterm_during_the_start_is_a_clean_stop(tmp_path):
+    service, pipe = starting_service(tmp_path)
+    with pipe:
+        service.child.terminate()
+        assert service.child.wait(10) == 0, service.output()
+
+
+def test_sighup_during_the_start_reloads_afterwards(tmp_path):
+    service, pipe = starting_service(tmp_path)
+    with pipe:
+        service.child.send_signal(signal.SIGHUP)
+        pipe.write(subprocess.check_output([hypha_binary(), "key", "new"]))
+    with service:
+        poll(lambda: "reloaded the settings" in service.output(), 10, "the reload")
 
 
 def test_a_closed_terminal_makes_the_node_leave_gracefully(one, tmp_path):

@@ -194,7 +194,14 @@ class Node(Process):
 
     def end(self):
         close_sessions([self])
+        # No program can handle a signal before the system has loaded it.
+        poll(lambda: not self.running or self.catches(signal.SIGTERM), 20, f"{self.name} is loaded")
         super().end()
+
+    def catches(self, number: int) -> bool:
+        """Whether the process handles or blocks a signal (proc_pid_status(5))."""
+        lines = Path(f"/proc/{self.pid}/status").read_text().splitlines()
+        return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in lines if line.startswith(("SigCgt", "SigBlk")))
 
     def join(self, nodes) -> "Node":
         """Sets `--join` to the other nodes in `nodes`, for the next start. Without any, it removes the flag."""
