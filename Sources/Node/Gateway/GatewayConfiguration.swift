@@ -12,8 +12,12 @@ package struct GatewayConfiguration: JSONRecord {
         /// The environment variable with a token of that tenant; nil to use the operator's token.
         var tokenVariable: String?
         var token: String?
+        /// The ids of the files, conversations and other objects at the providers that the tenant may use.
+        var objects: [String] = []
 
-        static let fields: [JSONField<Self>] = [.ifSet("token_env", \.tokenVariable, .shortText)]
+        static let fields: [JSONField<Self>] = [
+            .ifSet("token_env", \.tokenVariable, .shortText), .field("objects", \.objects, .list(of: .shortText)),
+        ]
     }
 
     private var declaredProviders: [(key: Name, value: Provider)] = []
@@ -59,8 +63,9 @@ package struct GatewayConfiguration: JSONRecord {
             }
             return value
         }
+        let objects = tenants.mapValues { Set($0.objects) }
         for (name, var provider) in declaredProviders {
-            (provider.name, provider.servesTenants) = (name, !tenants.isEmpty)
+            (provider.name, provider.tenantObjects) = (name, objects)
             if let key = provider.keyVariable { provider.key = try secret(key, for: "providers.\(name).key_env") }
             provider.secrets = provider.findSecrets()
             providers[name] = provider
@@ -135,7 +140,9 @@ struct Provider: JSONRecord {
     /// The context size of a model for which the provider states none.
     private(set) var contextTokens = 1_050_000
 
-    fileprivate(set) var name: Name = "", key = "", servesTenants = false
+    fileprivate(set) var name: Name = "", key = ""
+    /// The `objects` of each tenant that the gateway serves.
+    fileprivate(set) var tenantObjects: [Name: Set<String>] = [:]
     /// The credentials, in each form in which the provider may repeat them.
     fileprivate var secrets: [String] = []
     /// The declared dialects, or else those that are tried.
@@ -197,6 +204,8 @@ struct Provider: JSONRecord {
 
     /// Whether the gateway announces the models that this provider lists, and watches its health.
     var isDiscovered: Bool { discovers ?? isLocalKind }
+
+    var servesTenants: Bool { !tenantObjects.isEmpty }
 
     var isLocalKind: Bool { kind != .openai && kind != .anthropic }
 

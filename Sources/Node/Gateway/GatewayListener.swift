@@ -102,6 +102,7 @@ final class GatewayListener: ClientHandler {
         if gateway.isServing, !isIdle {
             printError("running calls have \(Shutdown.drainSeconds) seconds to finish; a second signal stops them")
         }
+        gateway.providers.stop()
         gateway.shutdown.withLock { $0.signal(now: .now) }
         loop.deadline = 0
         loop.onDeadline = { [unowned self] now in

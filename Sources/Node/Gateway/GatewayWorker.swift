@@ -29,6 +29,7 @@ final class GatewayWorker: Sendable {
     }
 
     func run() async throws {
+        try await gateway.providers.awaitFirstLists()
         var (backoff, name) = (Backoff(), gateway.name)
         while true {
             // A tenant's token may name a different agent than the cluster's token.

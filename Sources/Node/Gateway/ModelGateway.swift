@@ -69,7 +69,7 @@ package final class ModelGateway: Sendable {
     }
 
     private func run(_ options: GatewayOptions, fallbackName: String, url: String) async {
-        await providers.start()
+        providers.startPolling()
         let agent = await Self.awaitAccess(.forUser(options.nodes, retryTimeout: .seconds(1)))
         identity.withLock { if $0.isEmpty { $0 = agent ?? fallbackName } }
         printError("serving models through all nodes, and at \(url)/v1")
@@ -112,7 +112,7 @@ package final class ModelGateway: Sendable {
             let isAccepted = Atomic(false)
             do {
                 let socket = await WebSocket(upgrading: try await client.upgrade("/ws", at: node))
-                try await NodeLink(socket, self).run {
+                try await NodeLink(socket, self, seesAllGateways: credentials.tenant == nil).run {
                     isAccepted.store(true, ordering: .relaxed)
                     nodes.countLink(to: node, change: 1)
                     lastError.clear()

@@ -9,17 +9,8 @@ struct ModelLimits: Equatable, Sendable {
 
 /// A provider's response to `GET /models`.
 struct ModelList: Equatable, Sendable {
-    /// The effect of a request on the server's running calls, as far as the field `owned_by` reveals the software.
-    enum Tolerance: Sendable {
-        case unknown
-        /// Ollama, llama.cpp, vLLM and SGLang. A server without models has no calls either.
-        case concurrent
-        /// By default, llama-cpp-python ends a stream as soon as another request arrives.
-        case interrupting
-    }
-
     private(set) var models: [Name: ModelLimits] = [:]
-    let tolerance: Tolerance
+    let tolerance: ServerTolerance
 
     init?(_ json: JSONValue) {
         guard let entries = json["data"]?.elements ?? (json["data"] == .null ? [] : nil) else { return nil }

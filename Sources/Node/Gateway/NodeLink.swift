@@ -27,11 +27,15 @@ actor NodeLink {
     private let id = lastID.add(1, ordering: .relaxed).newValue
     private let socket: WebSocket
     private let gateway: ModelGateway
+    /// A tenant's side of a node knows only the gateways that serve this tenant.
+    private let seesAllGateways: Bool
     private var attempts: [UInt64: Attempt] = [:]
     private var queue: [[UInt8]] = []
     private var isFlushing = false, isClosed = false
 
-    init(_ socket: WebSocket, _ gateway: ModelGateway) { (self.socket, self.gateway) = (socket, gateway) }
+    init(_ socket: WebSocket, _ gateway: ModelGateway, seesAllGateways: Bool) {
+        (self.socket, self.gateway, self.seesAllGateways) = (socket, gateway, seesAllGateways)
+    }
 
     /// Serves the node until the connection fails. `onAccepted` is called when the node has accepted the gateway.
     func run(onAccepted: @Sendable () -> Void) async throws {
@@ -53,7 +57,11 @@ actor NodeLink {
 
     private func reportStatus() async throws {
         var (version, status, sentAt) = (-1, [Name: ProviderStatus](), ContinuousClock.now)
+        requestPermission()
+        await flush()
+        try await gateway.providers.awaitFirstLists()
         while true {
+            requestPermission()
             if exchange(&version, with: gateway.providers.version) != version { announce() }
             if case .reporting = gateway.shutdown.withLock({ $0 }) {
                 for case .running(let task) in attempts.values { task.cancel() }
@@ -68,13 +76,10 @@ actor NodeLink {
         }
     }
 
-    /// A gateway that is stopping has no free slots, so calls go to other gateways or wait for its successor.
-    private var currentStatus: [Name: ProviderStatus] {
-        gateway.providers.status(for: id).mapValues { status in
-            var status = status
-            if !gateway.isServing { (status.concurrency, status.otherCalls) = (1, max(status.otherCalls, 1)) }
-            return status
-        }
+    private var currentStatus: [Name: ProviderStatus] { gateway.providers.status(for: id) }
+
+    private func requestPermission() {
+        if seesAllGateways, gateway.providers.needsPermission { enqueue([.listServers], 0) }
     }
 
     private func announce(listsWildcards: Bool = false) {
@@ -112,6 +117,7 @@ actor NodeLink {
         case (.cancel, let attempt?):
             if case .preparing(let task) = attempt { task.cancel() }
             end(number, AttemptFailure(.transient, "the node has cancelled the attempt"))
+        case (.serversInUse(let servers), _): gateway.providers.learn(serversInUse: servers)
         case (.listModels(let busy), _):
             Task {
                 await gateway.providers.refresh(except: busy)

@@ -40,7 +40,7 @@ struct ProviderCall {
     /// The output of all choices that the node has reserved, if a budget covers the call.
     private var reservedOutput = 0
     /// The stream's usage so far, as the node knows it.
-    private var progress = GatewayFrame.Estimate()
+    private var progress = TokenUsage()
     private var translator: ResponseTranslator?
     private var streamEnd = StreamEnd()
     private(set) var contact = ServerState.Contact.unknown
@@ -128,22 +128,19 @@ struct ProviderCall {
     /// Requests more output for a stream that has no length limit. The node ends the call if its budget has none.
     private mutating func extendReservation() async {
         guard hasOutgrownReservation else { return }
-        var more = GatewayFrame.Estimate()
-        more.outputTokens = min(
-            meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
-        reservedOutput += more.outputTokens
-        await send([.estimate(more)])
+        let more = min(meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
+        reservedOutput += more
+        await send([.extend(tokens: more)])
     }
 
-    /// Tells the node the amount to charge if it loses this gateway, which stops the stream. Unlike a request for more
-    /// output, this estimate has a prompt.
+    /// Tells the node the amount to charge if it loses this gateway, which stops the stream.
     private mutating func takeProgress() -> [GatewayFrame] {
         guard request.isStream, request.target.generatesText, !request.estimate.outlivesConnection else { return [] }
         let bound = meter.bound(limit: reservedOutput, isComplete: false)
-        guard bound.completionTokens > progress.outputTokens else { return [] }
-        progress.inputTokens = bound.promptTokens
-        progress.outputTokens = min(bound.completionTokens + Self.progressTokens, TokenUsage.range.upperBound)
-        return [.estimate(progress)]
+        guard bound.completionTokens > progress.completionTokens else { return [] }
+        progress.promptTokens = bound.promptTokens
+        progress.completionTokens = min(bound.completionTokens + Self.progressTokens, TokenUsage.range.upperBound)
+        return [.progress(progress)]
     }
 
     /// Responds for a provider that cannot count tokens.
@@ -290,6 +287,7 @@ struct ProviderCall {
         checkDialect(of: value)
         try meter.read(response: value)
         guard var translator = translator.take() else {
+            unsent = request.objects?.sign(value)?.encoded() ?? unsent
             unsent = request.tagger?.tag(unsent, value) ?? unsent
             return
         }
@@ -379,8 +377,9 @@ struct ProviderCall {
             // Azure begins with a chunk that has only the results of its content filter.
             if let value, role != .keepAlive, value["id"] != "" { unsent += try translator?.translate(value) ?? [] }
         } else if role != .usageOnly || request.includesUsage, role != .keepAlive || hasBegun || !event.data.isEmpty {
-            let tagged = request.tagger?.tag(event, value ?? .null)
-            unsent += tagged ?? event.raw
+            let signed = request.objects?.sign(value ?? .null)?.encoded()
+            let tagged = request.tagger?.tag(event: signed ?? event.data, value ?? .null)
+            unsent += (tagged ?? signed).map(event.replacingData) ?? event.raw
         }
         return role
     }

@@ -25,6 +25,8 @@ struct ProviderRequest: Sendable {
     private(set) var loweredLength: Int?
     /// Nil unless the client uses the Responses API.
     var tagger: ResponseTagger?
+    /// Nil unless the caller's tenant shares the provider's account.
+    let objects: StoredObjects?
     /// The client's body, until the provider has accepted the request.
     private var body: [UInt8]
     /// Saves `encode` the work of the initializer. These trees are large, so they are not kept while the provider works.
@@ -53,6 +55,7 @@ struct ProviderRequest: Sendable {
         throws
     {
         (self.offer, self.provider, self.body, adaptation) = (offer, provider, body, Adaptation(quirks: quirks))
+        objects = StoredObjects(offer, at: provider)
         preferredTarget = try Self.target(of: offer.endpoint, at: provider)
         var json = JSONValue.null
         let size: PromptSize
@@ -67,6 +70,10 @@ struct ProviderRequest: Sendable {
                 throw AttemptFailure(.invalid, "the request has more than \(Self.maximumValues) JSON values")
             }
             json = try Self.parse(body)
+            try Self.checkSettings(of: json)
+            if let resolved = try objects?.resolve(json), resolved != json {
+                (json, self.body) = (resolved, resolved.encoded())
+            }
             let previous = json["previous_response_id"]?.string.map { StoredResponseID($0)?.original ?? $0 }
             let dialect = offer.endpoint.isOfResponses ? .responses : offer.endpoint
             size = PromptSize(json, at: dialect, previousTokens: previous.flatMap(sizeOfResponse))
@@ -92,10 +99,6 @@ struct ProviderRequest: Sendable {
         // Only the usage at a stream's end tells the size of a guessed prompt. Anthropic's streams begin with it.
         let needsUsage = !isStream || size.isGuess && target != .messages
         estimate.outlivesConnection = offer.endpoint.generatesText && needsUsage && !provider.isLocalKind
-        guard json["background"] ?? false == false || json["background"] == .null else {
-            throw AttemptFailure(
-                .invalid, "background: the cost of such a response cannot be counted; use stream instead")
-        }
         // A request without a translation is refused before anything is reserved for it.
         do { parsed = (json, try translation(of: json, length: nil)) } catch _ where target != preferredTarget {
             // The server may have gained the endpoint.
@@ -105,6 +108,30 @@ struct ProviderRequest: Sendable {
 
     private static func parse(_ body: [UInt8]) throws(NodeError) -> JSONValue {
         try VendorJSON.reading(body.span.bytes) { (bytes) throws(NodeError) in try JSONValue(request: bytes) }
+    }
+
+    /// Refuses the settings with which a call would evade its accounting or its tenant.
+    private static func checkSettings(of json: JSONValue, prefix: String = "") throws(NodeError) {
+        guard [nil, .null, .bool(false)].contains(json["background"]) else {
+            throw .invalid(
+                field: prefix + "background",
+                "such a response runs on after its request, so its cost cannot be counted; leave it out, and set "
+                    + "stream for a long call")
+        }
+        guard prefix.isEmpty || json["previous_response_id"] == nil else {
+            throw .invalid(field: prefix + "previous_response_id", "send it as a top-level field")
+        }
+        for name in VendorJSON.settingFields {
+            guard case .object(let fields)? = json[name] else { continue }
+            var seen: Set<String> = []
+            for (key, _) in fields {
+                try VendorJSON.checkCase(of: key, prefix: "\(prefix)\(name).")
+                guard seen.insert(key).inserted else {
+                    throw .invalid(field: "\(prefix)\(name).\(key.shown)", "appears twice; send it once")
+                }
+            }
+            try checkSettings(of: .object(fields), prefix: "\(prefix)\(name).")
+        }
     }
 
     private static func target(of endpoint: ModelEndpoint, at provider: Provider) throws(AttemptFailure)
@@ -202,7 +229,7 @@ struct ProviderRequest: Sendable {
     private mutating func setModel(of json: JSONValue, in changes: inout [String: JSONValue]) {
         let model = JSONValue.name(offer.route.model)
         changes["model"] = model
-        for name in ["models", "fallbacks", "context_window_fallbacks", "content_policy_fallbacks"]
+        for name in VendorJSON.fallbackFields
         where json[name]?.elements?.isEmpty == false && !provider.isAnthropic {
             changes[name] = name == "models" ? [model] : []
             dropped.add(name)

@@ -20,6 +20,8 @@ final class Providers: Sendable {
         var lastNumber = 0
         /// The providers whose last poll has failed, which is logged once.
         var reported: Set<Name> = []
+        /// When a node has first named the servers that other gateways use.
+        var firstPermission: ContinuousClock.Instant?
     }
 
     private static let tick = Duration.milliseconds(250), pollTimeout = Duration.seconds(5)
@@ -33,6 +35,8 @@ final class Providers: Sendable {
     private let state: Mutex<State>
     /// Increases whenever `announcement` changes.
     private let changes = Atomic(0)
+    private let startedMs = Int(WallClock.milliseconds())
+    private let isStopping = Atomic(false)
 
     init(_ configuration: GatewayConfiguration, _ pool: ConnectionPool) {
         (self.configuration, self.pool) = (configuration, pool)
@@ -41,9 +45,9 @@ final class Providers: Sendable {
             var server = state.servers[provider.serverID] ?? ServerState()
             let wildcard = ModelRoute(provider: name, model: ModelRoute.wildcard)
             if provider.isDiscovered || configuration.models[ModelRoute.wildcard]?.contains(wildcard) == true {
-                server.add(name, isDiscovered: provider.isDiscovered)
+                server.add(name, isDiscovered: provider.isDiscovered, now: .now)
                 // A hosted provider may never be idle again.
-                if provider.server.isSecure { server.requestLists(now: .now) }
+                if provider.server.isSecure, !provider.isLocalKind { server.requestLists(now: .now) }
             }
             state.servers[provider.serverID] = server
         }
@@ -60,7 +64,11 @@ final class Providers: Sendable {
 
     /// Takes one of a provider's slots. Returns nil if all are taken.
     func begin(at provider: Provider, link: Int) -> Slot? {
-        state.withLock { state in
+        // A node sends a call to such a server only if no other gateway uses it, and there may be no later pause.
+        if withServer(provider.serverID, { $0.tolerance == .interrupting && $0.needsPermission(now: .now) }) {
+            learn(otherUse: nil, of: provider.serverID)
+        }
+        return state.withLock { state in
             guard state.calls[provider.name]?.values.reduce(0, +) ?? 0 < provider.status.concurrency ?? .max else {
                 return nil
             }
@@ -99,7 +107,8 @@ final class Providers: Sendable {
             configuration.providers.mapValues { provider in
                 var status = provider.status
                 status.otherCalls = state.calls[provider.name]?.reduce(0) { $0 + ($1.key == link ? 0 : $1.value) } ?? 0
-                status.isFailing = state.servers[provider.serverID]?.isFailing(now: .now) == true
+                status.isStopping = isStopping.load(ordering: .relaxed)
+                state.servers[provider.serverID]?.describe(provider.name, in: &status, now: .now)
                 return status
             }
         }
@@ -124,7 +133,7 @@ final class Providers: Sendable {
         (announcement.name, announcement.models, announcement.retry) = (
             Name(name), configuration.models, configuration.retry
         )
-        announcement.servers = configuration.providers.mapValues(\.serverID)
+        (announcement.servers, announcement.startedMs) = (configuration.providers.mapValues(\.serverID), startedMs)
         var listed: [Name] = []
         for provider in configuration.providers.values.sorted(by: { $0.name < $1.name }) {
             let models = models(of: provider)?.keys.sorted() ?? []
@@ -149,15 +158,41 @@ final class Providers: Sendable {
 
     private var servers: [Name] { state.withLock { Array($0.servers.keys) } }
 
-    /// Starts the polls, and waits for the first lists.
-    func start() async {
+    func startPolling() {
         Task {
             while true {
                 servers.forEach(pollIfDue)
                 try await Task.sleep(for: Self.tick)
             }
         }
-        await awaitLists(for: Self.pollTimeout)
+    }
+
+    /// Leaves the servers to the gateway's successor, whose first call a poll could interrupt.
+    func stop() { isStopping.store(true, ordering: .relaxed) }
+
+    /// Whether the gateway needs to know the servers that other gateways use.
+    var needsPermission: Bool {
+        state.withLock { $0.firstPermission == nil || $0.servers.values.contains { $0.needsPermission(now: .now) } }
+    }
+
+    func learn(serversInUse: [Name: ServerTolerance]) {
+        for server in servers { learn(otherUse: serversInUse[server], of: server) }
+        state.withLock { $0.firstPermission = $0.firstPermission ?? .now }
+    }
+
+    private func learn(otherUse: ServerTolerance?, of server: Name) {
+        withServer(server) { $0.learn(otherUse: otherUse, now: .now) }
+        pollIfDue(server)
+    }
+
+    /// Waits until the gateway has polled the servers that were free when it started.
+    func awaitFirstLists() async throws {
+        while true {
+            if let start = state.withLock({ $0.firstPermission }) {
+                return await awaitLists(for: start + Self.pollTimeout - .now)
+            }
+            try await Task.sleep(for: .milliseconds(10))
+        }
     }
 
     /// Reads the lists of all idle servers again. `busy` are the servers at which other gateways have calls.
@@ -175,13 +210,16 @@ final class Providers: Sendable {
         func isAwaited(_ server: ServerState) -> Bool {
             server.isListing && .now - start < (server.isFailing(now: .now) ? Self.tick : patience)
         }
-        while state.withLock({ $0.servers.values.contains(where: isAwaited) }) {
+        while !Task.isCancelled, !isStopping.load(ordering: .relaxed),
+            state.withLock({ $0.servers.values.contains(where: isAwaited) })
+        {
             try? await Task.sleep(for: .milliseconds(5))
         }
     }
 
     private func pollIfDue(_ server: Name) {
-        guard let name = withServer(server, { $0.beginPoll(now: .now) }), let provider = configuration.providers[name]
+        guard !isStopping.load(ordering: .relaxed), let name = withServer(server, { $0.beginPoll(now: .now) }),
+            let provider = configuration.providers[name]
         else { return }
         Task {
             let (before, result) = (models(of: provider), await poll(provider))

@@ -1,10 +1,12 @@
 import JSON
+import ModelAPI
 
 /// Decides when a gateway may send requests to one server, which several providers may share.
 ///
 /// A *poll* is a request for a provider's model list. Polls and calls exclude each other: no poll begins while a call
 /// runs or waits, and no call starts during a poll. The gateway cannot see the server's other clients, so it repeats
 /// polls only where they are harmless, and otherwise waits until a client needs the list. No poll ends a call.
+/// Unless the server is known to be concurrent, a poll also needs a node's word that no other gateway is using it.
 struct ServerState: Sendable {
     typealias Instant = ContinuousClock.Instant
 
@@ -29,6 +31,9 @@ struct ServerState: Sendable {
         var list: ModelList?
         /// Requests before this time are ignored.
         var freshUntil: Instant?
+        var responses = 0
+
+        func isDue(now: Instant) -> Bool { if case .at(let time) = schedule { time <= now } else { false } }
     }
 
     /// After this many failed connections in a row, the server comes last for `rest`.
@@ -39,7 +44,8 @@ struct ServerState: Sendable {
     /// The calls that run or wait, in the order of their arrival.
     private var calls: [Int] = []
     private var polled: Name?
-    private var tolerance = ModelList.Tolerance.unknown
+    private(set) var tolerance = ServerTolerance.unknown
+    private var lastCallEnded: Instant?
     private var failedConnections = 0
     private var restingUntil: Instant?
 
@@ -50,9 +56,16 @@ struct ServerState: Sendable {
     func isFailing(now: Instant) -> Bool { restingUntil.map { now < $0 } ?? false }
     func list(of provider: Name) -> ModelList? { catalogs[provider]?.list }
 
+    /// Adds the server's part to the status of one of its providers.
+    func describe(_ provider: Name, in status: inout ProviderStatus, now: Instant) {
+        (status.isFailing, status.tolerance) = (isFailing(now: now), tolerance)
+        status.wasJustUsed = lastCallEnded.map { now < $0 + Self.pollInterval } ?? false
+        status.polls = catalogs[provider].flatMap { $0.isDiscovered ? $0.responses : nil }
+    }
+
     /// Adds a provider whose model list is used.
-    mutating func add(_ provider: Name, isDiscovered: Bool) {
-        catalogs[provider] = Catalog(isDiscovered: isDiscovered, schedule: isDiscovered ? .requested : .onDemand)
+    mutating func add(_ provider: Name, isDiscovered: Bool, now: Instant) {
+        catalogs[provider] = Catalog(isDiscovered: isDiscovered, schedule: isDiscovered ? .at(now) : .onDemand)
     }
 
     // MARK: - Calls
@@ -67,7 +80,7 @@ struct ServerState: Sendable {
     mutating func leave(_ call: Int, _ contact: Contact, now: Instant) {
         if let at = calls.firstIndex(of: call) { calls.remove(at: at) }
         switch contact {
-        case .responded: (failedConnections, restingUntil) = (0, nil)
+        case .responded: (failedConnections, restingUntil, lastCallEnded) = (0, nil, now)
         case .unreachable:
             failedConnections += 1
             if failedConnections >= Self.patience { restingUntil = now + Self.rest }
@@ -84,6 +97,18 @@ struct ServerState: Sendable {
         for (name, catalog) in catalogs where catalog.freshUntil ?? now <= now { catalogs[name]?.schedule = .requested }
     }
 
+    /// Whether a poll waits only for `learn`.
+    func needsPermission(now: Instant) -> Bool {
+        !isBusy && polled == nil && tolerance != .concurrent && catalogs.values.contains { $0.isDue(now: now) }
+    }
+
+    /// Takes a node's word on other gateways: their knowledge of the server, or nil if none is using it.
+    mutating func learn(otherUse: ServerTolerance?, now: Instant) {
+        if otherUse == .interrupting { tolerance = .interrupting }
+        guard otherUse ?? .concurrent == .concurrent, needsPermission(now: now) else { return }
+        for (name, catalog) in catalogs where catalog.isDue(now: now) { catalogs[name]?.schedule = .requested }
+    }
+
     /// Returns the provider to poll now, if any. The caller then owes an `endPoll`.
     mutating func beginPoll(now: Instant) -> Name? {
         guard !isBusy, polled == nil else { return nil }
@@ -91,7 +116,7 @@ struct ServerState: Sendable {
             switch catalog.schedule {
             case .onDemand: nil
             case .requested: (now, name)
-            case .at(let time): time <= now ? (time, name) : nil
+            case .at(let time): time <= now && tolerance == .concurrent ? (time, name) : nil
             }
         }
         polled = due.min { $0 < $1 }?.1
@@ -105,7 +130,10 @@ struct ServerState: Sendable {
         case .list(let list):
             (catalog.list, tolerance, failedConnections, restingUntil) = (list, list.tolerance, 0, nil)
             if tolerance != .concurrent { pause = nil }
-        case .noList: (failedConnections, restingUntil) = (0, nil)
+            catalog.responses += 1
+        case .noList:
+            (failedConnections, restingUntil) = (0, nil)
+            catalog.responses += 1
         case .unreachable,
             .silent where tolerance == .concurrent:
             if catalog.isDiscovered { restingUntil = now + Self.rest }

@@ -64,7 +64,7 @@ struct ResponseTagger: Sendable {
         previous = value.string.flatMap { StoredResponseID($0) }
         lineage = previous.flatMap(signer.lineage) ?? .mixed
         // The provider's own id is no proof, because it is a part of the signed one.
-        guard previous.map(signer.isOfTenant) == true || !offer.account.isInTenant && !provider.servesTenants else {
+        guard previous.map(signer.isOfTenant) == true || offer.account.tenant == nil && !provider.servesTenants else {
             throw AttemptFailure(
                 .invalid,
                 "previous_response_id: this tenant has no such response; use the whole id that POST /v1/responses has "
@@ -101,25 +101,29 @@ struct ResponseTagger: Sendable {
             ?? (try? VendorJSON.setting(changes, in: response.encoded())) ?? bytes
     }
 
-    /// Returns an event as it is sent to the client. `value` is its parsed data.
-    mutating func tag(_ event: ServerEvents.Event, _ value: JSONValue) -> [UInt8] {
-        guard let response = value["response"] else { return event.raw }
-        let original = event.data
+    /// Returns the data of an event if it changes. `value` is its parsed form.
+    mutating func tag(event original: [UInt8], _ value: JSONValue) -> [UInt8]? {
+        guard let response = value["response"] else { return nil }
         // Only strict JSON can be edited in place.
         let data = (try? VendorJSON.fields(of: original.span.bytes)) == nil ? value.encoded() : original
         guard
             let range = try? VendorJSON.fields(of: data.span.bytes).first(where: { $0.name == "response" })?.value
                 .range,
             case let tagged = tag(Array(data[range]), response), tagged.count != range.count
-        else { return event.raw }
+        else { return nil }
+        return Array(data[..<range.lowerBound]) + tagged + data[range.upperBound...]
+    }
+}
+
+extension ServerEvents.Event {
+    /// The bytes of this event with other JSON as its data.
+    func replacingData(with data: [UInt8]) -> [UInt8] {
         var result: [UInt8] = []
-        for line in event.raw.split(whereSeparator: { $0 == 10 || $0 == 13 }) where !line.starts(with: "data:".utf8) {
+        for line in raw.split(whereSeparator: { $0 == 10 || $0 == 13 }) where !line.starts(with: "data:".utf8) {
             result += line + [10]
         }
         result += "data: ".utf8
-        for part in [data[..<range.lowerBound], tagged[...], data[range.upperBound...]] {
-            result += part.filter { $0 != 10 }
-        }
+        result += data.filter { $0 != 10 }
         return result + [10, 10]
     }
 }
@@ -133,6 +137,11 @@ extension ResponseLookup {
             throw AttemptFailure(
                 .refused, "it has no such response of this caller; use a token of the response's creator", status: 404)
         }
+        let objects = StoredObjects(offer, at: provider)
+        let parameters = parameters.map { parameter in
+            parameter.dropping(prefix: "after=").flatMap { objects?.original(of: $0) }.map { "after=\($0)" }
+                ?? parameter
+        }
         let deadline = ContinuousClock.now + .milliseconds(gateway.configuration.timeoutMs)
         let response = try await gateway.pool.send(
             provider.request(action.method.rawValue, action.path(of: id.original), parameters: parameters),
@@ -143,8 +152,9 @@ extension ResponseLookup {
             head.status = response.head.status
             body = try ProviderError(status: head.status, body: body)
                 .response(from: provider, at: .responses, for: .responses, retryAfterMs: nil)
-        } else if action != .listInput, let value = JSONValue(response: body) {
-            body = tagger.tag(body, value)
+        } else if let value = JSONValue(response: body) {
+            body = objects?.sign(value)?.encoded() ?? body
+            if action != .listInput { body = tagger.tag(body, value) }
         }
         return [.head(head)] + GatewayFrame.pieces(of: body)
     }

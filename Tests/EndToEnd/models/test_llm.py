@@ -110,6 +110,11 @@ def test_a_request_in_the_providers_dialect_passes_unchanged(three, pair):
     ('{"model":"m","model":"one/other"}', "duplicate"), ('{"model":"m","Model":"x"}', "lower case"), ("[]", "object"),
     ('{"model":"m","max_tokens":"9_0"}', "max_tokens"), ('{"model":"m","max_tokens":-4294000000}', "max_tokens"),
     ('{"model":"m","n":1e300}', "n: expected"), (r'{"model":"m","max_to\u212aen\u017f":5}', "lower case"), ('{"model":"m","background":true}', "background"),
+    ('{"model":"m","Models":["x"]}', "lower case"), ('{"model":"m","Extra_Body":{}}', "lower case"),
+    ('{"model":"m","options":{"Num_Predict":-1}}', "options.Num_Predict"), ('{"model":"m","extra_body":{"n":9,"n":1}}', "twice"),
+    ('{"model":"m","stream_options":{"include_usage":true,"Include_Usage":false}}', "lower case"),
+    ('{"model":"m","extra_body":{"background":true}}', "extra_body.background"),
+    ('{"model":"m","extra_body":{"previous_response_id":"r"}}', "top-level"),
 ])
 def test_a_request_that_a_provider_could_read_differently_is_refused(three, pair, body, text):
     response = requests.post(three[0].url + "/v1/chat/completions", data=body, headers={"Content-Type": "application/json"}, timeout=20)

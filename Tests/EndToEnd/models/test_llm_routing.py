@@ -86,6 +86,53 @@ def test_a_model_that_is_added_to_a_busy_server_does_not_go_to_a_wildcard(one, g
     assert "local once that is idle" in refusal
 
 
+@pytest.mark.soak
+def test_an_unlisted_name_is_refused_if_a_server_that_may_have_it_stays_busy(one, gateways, providers):
+    released = threading.Event()
+    server, paid = providers(models=["m"], default=lambda _: released.wait(200) and "ok"), providers(models=["gpt"])
+    gateways([one], providers={"local": local(server), "paid": paid}, models={"*": "paid/*"})
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(post, one, timeout=200)
+        poll(lambda: server.active, 10, "the server is busy")
+        server.models = ["m", "pulled"]
+        refusal, named = post(one, {"model": "pulled"}, timeout=200), post(one, {"model": "paid/alias"})
+        released.set()
+        assert refusal.status_code == 503 and "paid/pulled" in refusal.text and named.ok and len(paid.seen) == 1
+        assert running.result().ok and post(one, {"model": "pulled"}).headers["Hypha-Route"] == "local/pulled"
+
+
+def test_the_pause_between_two_calls_is_enough_to_route_an_unlisted_name(one, gateways, providers):
+    server, paid = providers(models=["m"], default=lambda _: time.sleep(0.2) or "ok"), providers(models=["gpt"])
+    gateways([one], providers={"local": local(server) | {"concurrency": 1}, "paid": paid}, models={"*": "paid/*"})
+    with ThreadPoolExecutor(3) as pool:
+        calls = [pool.submit(post, one) for _ in range(100)]
+        poll(lambda: server.active, 10, "the server is busy")
+        assert post(one, {"model": "alias"}).headers["Hypha-Route"] == "paid/alias" and calls[-1].cancel()
+        pool.shutdown(cancel_futures=True)
+
+
+def test_a_rolling_deployment_of_gateways_interrupts_no_call(three, gateways, providers):
+    released, overlaps = threading.Event(), []
+    server = providers(models=["m"], default=lambda _: released.wait(30) and (time.sleep(0.05) or "ok"))
+    server.about, server.on_poll = {"owned_by": "me", "permissions": []}, lambda _: overlaps.append(not released.is_set() and server.active)
+    settings = {"providers": {"local": local(server)}, "models": {"alias": "local/m"}}
+    old = gateways(three, **settings)
+    with ThreadPoolExecutor(8) as pool:
+        calls = [pool.submit(post, three[0])]
+        poll(lambda: server.active, 10, "the server is busy")
+        time.sleep(0.3)
+        gateways(three, **settings)
+        calls.append(pool.submit(post, three[1], {"model": "alias"}))
+        time.sleep(0.3)
+        old.process.terminate()
+        poll(lambda: "the gateway is stopping" in post(old, {"model": "none"}).text, 10, "it refuses new calls")
+        calls += [pool.submit(post, node, {"model": name}) for node in three for name in ("alias", "m")]
+        time.sleep(0.3)
+        released.set()
+        assert [call.result().status_code for call in calls] == [200] * 8
+    assert not any(overlaps) and server.peak == 1 and old.process.wait(20) == 0 and post(three[2]).ok
+
+
 def test_calls_take_turns_at_a_server_that_would_interrupt_one_for_the_next(one, gateways, providers):
     server, paid = providers(models=["m"], default=lambda _: time.sleep(0.1) or "ok"), providers()
     server.about = {"owned_by": "me", "permissions": []}

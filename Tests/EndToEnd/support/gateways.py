@@ -60,7 +60,7 @@ def post(server, body: dict | None = None, path: str = "/v1/chat/completions", k
     with requests.Session() as session:
         session.trust_env = False
         headers = ({"Authorization": f"Bearer {key}"} if key else {}) | options.pop("headers", {})
-        return session.post(server.url + path, json=body, headers=headers, timeout=60, **options)
+        return session.post(server.url + path, json=body, headers=headers, timeout=options.pop("timeout", 60), **options)
 
 
 def events(response: requests.Response) -> list:

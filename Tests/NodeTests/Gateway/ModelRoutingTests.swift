@@ -18,7 +18,8 @@ struct ModelRoutingTests {
     /// A server after its first poll.
     private func polledServer(ownedBy owner: String) throws -> ServerState {
         var server = ServerState()
-        server.add("p", isDiscovered: true)
+        server.add("p", isDiscovered: true, now: start)
+        server.learn(otherUse: nil, now: start)
         _ = server.beginPoll(now: start)
         let text = #"{"data":[{"id":"m","permissions":[],"max_model_len":512,"owned_by":"\#(owner)"}]}"#
         let list = ModelList(try JSONValue(Array(text.utf8)))
@@ -39,6 +40,18 @@ struct ModelRoutingTests {
         #expect(whileBusy == nil && afterwards == "p" && server.requests(before: 2) == 1)
         server.endPoll(.abandoned, now: at(7))
         #expect(server.requests(before: 2) == 0 && !server.isFailing(now: at(7)))
+    }
+
+    @Test("A first poll waits while another gateway uses the server", arguments: ServerTolerance.allCases)
+    func permission(tolerance: ServerTolerance) {
+        var server = ServerState()
+        server.add("p", isDiscovered: true, now: start)
+        let unasked = server.beginPoll(now: start)
+        server.learn(otherUse: tolerance, now: start)
+        let isPolled = server.beginPoll(now: start) != nil
+        #expect(unasked == nil)
+        #expect(isPolled == (tolerance == .concurrent))
+        #expect(server.needsPermission(now: start) != isPolled)
     }
 
     @Test("Only a concurrent server is polled by the clock, and fails by silence", arguments: ["vllm", "me", "other"])

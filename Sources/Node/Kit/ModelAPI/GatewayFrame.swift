@@ -23,13 +23,20 @@ package enum GatewayFrame: Sendable {
     case cancel
     /// Requests an announcement with the models that providers list. Other gateways have calls at the `busy` servers.
     case listModels(busy: [Name])
+    /// The response to `listServers`: the servers that other gateways are using.
+    case serversInUse([Name: ServerTolerance])
 
     // From the gateway.
+    /// Precedes a poll that no node has requested. It may also precede the first announcement.
+    case listServers
     case announce(Announcement)
     /// The heartbeat, with the state of each provider by name.
     case status([Name: ProviderStatus])
-    /// After `start`, it requests more output for a stream that has outgrown the model's assumed maximum.
     case estimate(Estimate)
+    /// Requests more output for a stream that has outgrown the model's assumed maximum.
+    case extend(tokens: Int)
+    /// The most that a stream has used so far. The node charges it if it loses the gateway.
+    case progress(TokenUsage)
     /// The headers are for the client if this frame begins its response.
     case keepAlive(headers: [Name: String])
     case head(Head)
@@ -63,6 +70,10 @@ package enum GatewayFrame: Sendable {
             case .head(let head): (10, head.encoded())
             case .data(let bytes): (11, bytes)
             case .end(let ending): (12, ending.encoded())
+            case .extend(let tokens): (13, tokens.encoded())
+            case .progress(let usage): (14, usage.encoded())
+            case .listServers: (15, [])
+            case .serversInUse(let servers): (16, ServerTolerance.byServer.encoded(servers))
             }
         out.append(type)
         out.append(varint: attempt)
@@ -99,6 +110,10 @@ package enum GatewayFrame: Sendable {
         case 10: self = .head(try read(.record))
         case 11: self = .data(payload)
         case 12: self = .end(try read(.record))
+        case 13: self = .extend(tokens: try read(TokenUsage.count))
+        case 14: self = .progress(try read(.record))
+        case 15: self = .listServers
+        case 16: self = .serversInUse(try read(ServerTolerance.byServer))
         default: throw .invalid("unknown frame type \(type)")
         }
     }
@@ -119,7 +134,7 @@ extension GatewayFrame {
         package var bodyBytes = 0
         /// The name in the request.
         package var model: Name = ""
-        /// Empty outside the Responses API.
+        /// Empty unless the caller is in a tenant, or uses the Responses API.
         package var account = ResponseAccount()
         /// The tenant, and the caller's owner or, without a credential, its agent. Processor time is shared by it.
         package var caller = ""
@@ -315,6 +330,8 @@ package struct Announcement: JSONRecord {
     package var servers: [Name: Name] = [:]
     /// Whether `listModels` may add to `pooled`.
     package var discovers = false
+    /// When the gateway has started, by its own clock.
+    package var startedMs = 0
 
     private static let routes = JSONType<[Name: [ModelRoute]]>.map(
         of: .list(of: .record, count: 0...128), atMost: maximumModels)
@@ -323,9 +340,24 @@ package struct Announcement: JSONRecord {
         .required("name", \.name, .name), .field("models", \.models, routes), .field("pooled", \.pooled, routes),
         .ifSet("listed", \.listed, .list(of: .name, count: 0...maximumModels)), .field("retry", \.retry, .record),
         .field("servers", \.servers, .map(of: .name(bytes: 16...16), atMost: 64)), .flag("discovers", \.discovers),
+        .field("started_ms", \.startedMs, .integer(0...1 << 52)),
     ]
 
     package init() {}
+}
+
+/// The effect of a request on a server's running calls, as far as its list of models reveals the software.
+package enum ServerTolerance: String, CaseIterable, Comparable, Sendable {
+    case unknown
+    /// Ollama, llama.cpp, vLLM and SGLang. A server without models has no calls either.
+    case concurrent
+    /// By default, llama-cpp-python ends a stream as soon as another request arrives.
+    case interrupting
+
+    static let byServer = JSONType<[Name: ServerTolerance]>.map(of: .choice)
+
+    /// If gateways disagree, the later case holds.
+    package static func < (a: Self, b: Self) -> Bool { a != b && (a == .unknown || b == .interrupting) }
 }
 
 package struct ProviderStatus: Equatable, JSONRecord {
@@ -337,12 +369,21 @@ package struct ProviderStatus: Equatable, JSONRecord {
     package var otherCalls = 0
     /// Whether the provider's server cannot be reached. It is then tried last.
     package var isFailing = false
+    /// Whether the gateway takes no new calls. They go to other gateways, or wait for its successor.
+    package var isStopping = false
+    package var tolerance = ServerTolerance.unknown
+    /// Whether a call at the server has just ended, so that the next may begin before the next status.
+    package var wasJustUsed = false
+    /// The number of polls to which the provider has responded; nil without discovery.
+    package var polls: Int?
 
     static let byName = JSONType<[Name: ProviderStatus]>.map(of: .record)
     package static let fields: [JSONField<Self>] = [
         .field("priority", \.priority, .integer(-1_000...1_000)),
         .ifSet("concurrency", \.concurrency, .integer(1...100_000)),
         .field("calls", \.otherCalls, .integer(0...1 << 30)), .flag("failing", \.isFailing),
+        .flag("stopping", \.isStopping), .field("tolerance", \.tolerance, .choice), .flag("used", \.wasJustUsed),
+        .ifSet("polls", \.polls, .count),
     ]
 
     package init() {}

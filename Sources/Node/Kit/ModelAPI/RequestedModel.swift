@@ -29,12 +29,7 @@ package struct RequestedModel: Sendable {
         let fields = try VendorJSON.fields(of: body)
         var found: (String, Range<Int>)?
         for (name, value) in fields {
-            // Go's decoder, which Ollama uses, matches field names without regard to case, also outside ASCII.
-            if name.utf8.contains(where: { $0 >= 128 || (65...90).contains($0) }),
-                VendorJSON.guardedFields.contains(name.uppercased().lowercased())
-            {
-                throw .invalid(field: name.shown, "this field's name must be in lower case")
-            }
+            try VendorJSON.checkCase(of: name)
             if name == "model", value.kind == .string, value.range.count <= 2_048 {
                 found = (JSONText.text(value, body), value.range)
             }

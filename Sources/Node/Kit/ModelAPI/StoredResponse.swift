@@ -57,12 +57,12 @@ package struct ResponseAccount: JSONRecord {
     /// The tenant's secrets, in hexadecimal digits. The first one signs ids, and the others are from before a rotation. A
     /// cluster without a key has none.
     package var secrets: [String] = []
-    package var isInTenant = false
+    package var tenant: Name?
     /// The subject of the caller's credential.
     package var subject = ""
 
     package static let fields: [JSONField<Self>] = [
-        .field("secrets", \.secrets, .list(of: .text)), .flag("tenant", \.isInTenant),
+        .field("secrets", \.secrets, .list(of: .text)), .ifSet("tenant", \.tenant, .name),
         .field("subject", \.subject, .text),
     ]
 

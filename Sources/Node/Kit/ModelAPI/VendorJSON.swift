@@ -7,13 +7,30 @@ package enum VendorJSON {
         "max_tokens", "max_completion_tokens", "max_output_tokens", "max_new_tokens", "n_predict", "num_predict",
     ]
     package static let choiceFields = ["n", "best_of", "n_cmpl"]
+    /// The lists of further models that OpenRouter or LiteLLM would use.
+    package static let fallbackFields = ["models", "fallbacks", "context_window_fallbacks", "content_policy_fallbacks"]
+    /// The objects that have guarded fields of their own.
+    package static let settingFields = ["extra_body", "options", "stream_options", "thinking"]
     /// The fields on which routes and reservations depend.
-    static let guardedFields = Set(
-        lengthFields + choiceFields + [
-            "model", "stream", "stream_options", "background", "options", "messages", "input", "prompt", "tools",
-            "previous_response_id", "conversation", "web_search_options",
-        ])
+    private static let guardedFields = Set(
+        [lengthFields, choiceFields, fallbackFields, settingFields].joined()
+    ).union([
+        "model", "stream", "background", "messages", "input", "prompt", "tools", "previous_response_id", "conversation",
+        "web_search_options", "mcp_servers", "max_tool_calls", "context_window_fallback_dict", "store", "include_usage",
+        "budget_tokens",
+    ])
     private static let maximumFields = 256
+
+    /// Go's decoder, which Ollama uses, matches field names without regard to case, also outside ASCII.
+    package static func folded(_ name: String) -> String {
+        name.utf8.contains { $0 >= 128 || (65...90).contains($0) } ? name.uppercased().lowercased() : name
+    }
+
+    /// Throws if only some servers would take a name for that of a guarded field.
+    package static func checkCase(of name: String, prefix: String = "") throws(NodeError) {
+        guard case let lower = folded(name), lower != name, guardedFields.contains(lower) else { return }
+        throw .invalid(field: prefix + name.shown, "this field's name must be in lower case")
+    }
 
     /// Calls `read` with the body and, if that fails for text that servers accept, with a repaired copy. All offsets stay
     /// the same.

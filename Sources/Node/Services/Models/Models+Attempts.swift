@@ -51,12 +51,12 @@ extension Models {
             }
             return end(number, ending, &tx)
         }
-        if case .estimate(let more) = frame, let attempt = attempts[number], case .running = attempt.phase {
-            guard more.inputTokens == 0 else {
-                attempts[number]?.progress = (more.tokens(length: more.outputTokens), tx.now)
-                return
-            }
-            do throws(NodeError) { try tx.atomically { try extend(number, byTokens: more.outputTokens, &$0) } } catch {
+        if case .progress(let usage) = frame {
+            attempts[number]?.progress = (usage, tx.now)
+            return
+        }
+        if case .extend(let tokens) = frame, let attempt = attempts[number], case .running = attempt.phase {
+            do throws(NodeError) { try tx.atomically { try extend(number, byTokens: tokens, &$0) } } catch {
                 // Even an attempt that would run on without its client has to stop.
                 send(.cancel, number, to: attempt.target.gateway, &tx)
                 if let id = attempt.call { fail(id, CallError(error), &tx) }

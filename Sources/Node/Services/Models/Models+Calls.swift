@@ -11,8 +11,6 @@ import Workflows
 extension Models {
     /// How long a call waits for this node to learn of its task, or for a gateway to connect.
     private static let lagMs: UInt64 = 2_000
-    /// How long a call that would take a wildcard route waits for the list of a busy server.
-    private static let busyListMs: UInt64 = 30_000
     private static let ordinaryResponseBytes = 16 << 10
 
     mutating func begin(
@@ -25,7 +23,7 @@ extension Models {
         let task = tx.call.attachment as? ModelKey.TaskReference
         var offer = offer
         offer.model = model
-        if offer.endpoint.isOfResponses { offer.account = Self.responseAccount(tx) }
+        if offer.endpoint.isOfResponses || tx.settings.tenant != nil { offer.account = Self.responseAccount(tx) }
         offer.caller =
             "\(tx.settings.tenant ?? "")/\(tx.caller.isAuthenticated ? tx.caller.owner.key : tx.caller.agent ?? "")"
         lastNumber += 1
@@ -130,7 +128,7 @@ extension Models {
             throw CallError(error)
         }
         let waitedMs = tx.now.milliseconds(since: call.since)
-        if awaitsDiscovery(id, candidates, &tx) { return }
+        if try awaitsDiscovery(id, candidates, &tx) { return }
         guard !candidates.isEmpty else {
             if let problem { throw CallError(problem) }
             if let failure = call.failure { throw failure }
@@ -144,7 +142,7 @@ extension Models {
         if call.purpose == .estimate, let best = untried.first { return offer(id, to: best.target, &tx) }
         let hasHealthy = untried.contains(where: \.isHealthy)
         let free = untried.filter { !$0.isFull && ($0.isHealthy || !hasHealthy) }
-        if let target = pool.choose(from: free, for: call) { return offer(id, to: target, &tx) }
+        if let target = pool.chooseWithoutInterrupting(from: free, for: call, tx) { return offer(id, to: target, &tx) }
         if !untried.isEmpty || candidates.allSatisfy(\.isAsleep) {
             guard waitedMs >= Self.queueMs else { return }
             throw CallError(
@@ -163,22 +161,34 @@ extension Models {
     /// Whether a call for a name without a route of its own waits for model lists. A local server may have gained the
     /// model, and a wildcard route may lead out of the network.
     private mutating func awaitsDiscovery(_ id: RequestID, _ candidates: [Pool.Candidate], _ tx: inout Transaction)
-        -> Bool
+        throws(CallError) -> Bool
     {
         guard let call = calls[id], call.attempts == 0, call.server == nil, candidates.allSatisfy(\.isWildcard),
             candidates.isEmpty || !pool.hasServed(call.model)
         else { return false }
-        let (now, isBusy) = (tx.now, pool.busyDiscoveredProvider != nil)
-        if isBusy, call.purpose == .response, now.milliseconds(since: call.since) < Self.busyListMs,
+        let (now, busy) = (tx.now, pool.unpolledProvider(since: call.since))
+        if let busy, call.purpose == .response, let route = candidates.first?.target.route,
             pool.isUnlisted(call.model, at: candidates)
         {
+            guard now.milliseconds(since: call.since) < Self.queueMs else {
+                throw CallError(
+                    .unavailable(
+                        "no provider lists \(call.model.shown), and \(busy.shown), which may have gained it, stayed too "
+                            + "busy to list its models; give the name a route in the gateway's file, or request "
+                            + "\(route.description.shown) to use that provider"))
+            }
+            // The gateways then poll in the first pause between two calls.
+            if call.sawBusyServerAt == nil {
+                _ = awaitsLists(since: now.advanced(milliseconds: Self.listFreshMs), from: \.discovers, &tx)
+            }
             update(id) { $0.sawBusyServerAt = now }
             return true
         }
         // No list from the time when the server was busy counts as new.
         let start = call.sawBusyServerAt?.advanced(milliseconds: Self.listFreshMs) ?? call.since
         return now < start.advanced(milliseconds: Self.listWaitMs)
-            && awaitsLists(since: start, from: { $0.discovers || isBusy && $0.models[ModelRoute.wildcard] != nil }, &tx)
+            && awaitsLists(
+                since: start, from: { $0.discovers || busy != nil && $0.models[ModelRoute.wildcard] != nil }, &tx)
     }
 
     private func missingRoute(for model: Name, _ tx: borrowing Transaction) -> NodeError {
@@ -189,7 +199,9 @@ extension Models {
         guard !pool.gateways.isEmpty else {
             return .unavailable("no model gateway is connected to this node; start one with `hypha llm`")
         }
-        let note = pool.busyDiscoveredProvider.map { ", and gains the new ones of \($0.shown) once that is idle" } ?? ""
+        let note =
+            pool.unpolledProvider(since: tx.now).map { ", and gains the new ones of \($0.shown) once that is idle" }
+            ?? ""
         return NodeError(
             .notFound, "there is no model \(model.shown); GET /v1/models lists the models\(note)", field: "model")
     }

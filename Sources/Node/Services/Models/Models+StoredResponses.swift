@@ -93,7 +93,7 @@ extension Models {
     /// The secrets derive from the tenant's content keys, which all nodes have, and which outlive a rotation.
     static func responseAccount(_ tx: borrowing Transaction) -> ResponseAccount {
         var account = ResponseAccount()
-        (account.isInTenant, account.subject) = (tx.settings.tenant != nil, tx.caller.rights.account)
+        (account.tenant, account.subject) = (tx.settings.tenant.map { Name($0) }, tx.caller.rights.account)
         guard let secrets = tx.settings.secrets else { return account }
         let keys = secrets.ring.keys.filter { !$0.content.isEmpty }
         account.secrets = (keys.filter { $0.id == secrets.sealing } + keys.filter { $0.id != secrets.sealing })

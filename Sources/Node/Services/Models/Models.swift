@@ -124,12 +124,13 @@ package struct Models: Service {
             isDirty = true
         case .status(let providers):
             guard pool.gateways[session]?.providers != providers else { return }
-            pool.update(providers, of: session)
+            pool.update(providers, of: session, now: tx.now)
             isDirty = true
-        case .estimate, .keepAlive, .head, .data, .end:
+        case .listServers: send(.serversInUse(pool.serversInUse(besides: session)), 0, to: session, &tx)
+        case .estimate, .extend, .progress, .keepAlive, .head, .data, .end:
             // The attempt is unknown if the node has given up on it.
             if attempts[number]?.target.gateway == session { handle(frame, of: number, &tx) }
-        case .offer, .body, .start, .cancel, .listModels: throw .invalid("only a node sends this frame")
+        case .offer, .body, .start, .cancel, .listModels, .serversInUse: throw .invalid("only a node sends this frame")
         }
     }
 

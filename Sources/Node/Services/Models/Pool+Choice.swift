@@ -41,10 +41,13 @@ extension Pool {
     func hasServed(_ model: Name) -> Bool { history.servedNames[model] != nil }
 
     /// Takes a gateway's status. The failures at a server are forgotten when it can be reached again.
-    mutating func update(_ providers: [Name: ProviderStatus], of session: SessionID) {
+    mutating func update(_ providers: [Name: ProviderStatus], of session: SessionID, now: Instant) {
         let before = gateways[session]?.providers ?? [:]
         let recovered = Set(providers.filter { !$1.isFailing && before[$0]?.isFailing == true }.keys)
+        var polledAt = gateways[session]?.polledAt.filter { providers[$0.key] != nil } ?? [:]
+        for (name, status) in providers where status.polls ?? 0 > before[name]?.polls ?? .max { polledAt[name] = now }
         gateways[session]?.providers = providers
+        gateways[session]?.polledAt = polledAt
         guard !recovered.isEmpty else { return }
         history.health.removeAll { $0.target.gateway == session && recovered.contains($0.target.route.provider) }
     }

@@ -18,6 +18,8 @@ struct Pool: Sendable {
         var providers: [Name: ProviderStatus] = [:]
         var heardAt: Instant
         var listing = Listing.never
+        /// When the count of each provider's polls has last grown.
+        var polledAt: [Name: Instant] = [:]
         /// The attempts whose request bodies are not fully sent, with the rest of each.
         var uploads: [(attempt: UInt64, rest: ArraySlice<UInt8>)] = []
         /// The body bytes sent since the connection's buffer was last known to be empty.
@@ -42,7 +44,7 @@ struct Pool: Sendable {
         /// Whether the name has no route of its own.
         let isWildcard: Bool
 
-        var isFull: Bool { calls >= status.concurrency ?? .max }
+        var isFull: Bool { status.isStopping || calls >= status.concurrency ?? .max }
         var isHealthy: Bool { !isAsleep && !isFailing }
         /// Providers without a limit count as having one slot, so that equal ones share the calls equally.
         var load: Double { load(without: 0) }
@@ -104,26 +106,8 @@ struct Pool: Sendable {
         gateways.values.flatMap { $0.announcement.servers.filter { $0.value == server }.keys }.min()
     }
 
-    /// For each server with running calls, the gateways that make them.
-    var busyServers: [Name: Set<SessionID>] {
-        var busy: [Name: Set<SessionID>] = [:]
-        for (session, gateway) in gateways {
-            for (name, server) in gateway.announcement.servers {
-                let own = ownCalls[Provider(gateway: session, name: name)]?.count ?? 0
-                if own > 0 || gateway.providers[name]?.otherCalls ?? 0 > 0 { busy[server, default: []].insert(session) }
-            }
-        }
-        return busy
-    }
-
-    /// A provider whose discovered models may be out of date, because a busy server is not polled.
-    var busyDiscoveredProvider: Name? {
-        let busy = busyServers
-        return gateways.values.map(\.announcement).flatMap { announcement in
-            announcement.servers.filter { name, server in
-                busy[server] != nil && announcement.pooled.values.joined().contains { $0.provider == name }
-            }.keys
-        }.min()
+    func ownCallCount(at provider: Name, of session: SessionID) -> Int {
+        ownCalls[Provider(gateway: session, name: provider)]?.count ?? 0
     }
 
     /// Whether the providers of these wildcard routes list models, and not this one.

@@ -1,6 +1,8 @@
 """Probes for model calls, the model gateway (`hypha llm`), and programs (`hypha run`)."""
 
 import itertools
+import json
+import sys
 import time
 
 from support.cluster import poll
@@ -253,3 +255,38 @@ def program_log(t):
     assert t.send(POST("/api/executions?wait_ms=60000", {"steps": [{"id": "s", "agent_id": "a"}]}))["status"] == "completed"
     lines = [line["message"] for line in t.send(GET("/api/logs"))]
     assert "dropped" in lines[0] and 250 * KIB < sum(map(len, lines)) < 260 * KIB
+
+
+#: An MCP server that lists the pages of tools in a file.
+PAGED_SERVER = """
+import json, sys
+pages = json.load(open(sys.argv[1]))
+for request in map(json.loads, sys.stdin):
+    at = int(request.get("params", {}).get("cursor", 0))
+    page = {"tools": pages[at]} | ({"nextCursor": str(at + 1)} if pages[at + 1:] else {})
+    if "id" in request:
+        print(json.dumps({"jsonrpc": "2.0", "id": request["id"], "result": page}), flush=True)
+"""
+
+
+@probe("tools of an [MCP server](runner.md#mcp-servers) under `hypha run`; pages of their list", "an MCP tool: description; schema; those of all tools of a server")
+def mcp_tools(t):
+    def nested(levels: int) -> dict:
+        return {"not": nested(levels - 1)} if levels > 1 else {"type": "object"}
+
+    def capabilities(agent: str) -> list[dict]:
+        return poll(lambda: t.node.get(f"/api/agents/{agent}").json().get("capabilities"), PATIENCE_S, f"{agent} has its tools")
+
+    schemas = [*({"title": "x" * (size - len('{"title":""}'))} for size in (32 * KIB, 32 * KIB + 1)), nested(64), nested(65)]
+    lists = {"many": [[]] * 99 + [[{"name": f"t{number}", "description": "x" * (4 * KIB + 1) * (number < 70)} for number in range(1_001)]],
+             "endless": [[]] * 101, "large": [[{"name": f"t{number}", "inputSchema": schema} for number, schema in enumerate(schemas)]]}
+    for agent, pages in lists.items():
+        (t.directory / agent).write_text(json.dumps(pages))
+    servers = {agent: {"command": sys.executable, "args": ["-c", PAGED_SERVER, str(t.directory / agent)]} for agent in lists}
+    folder = Folder(t.directory / "agents", t.cluster, files={"mcp.json": json.dumps(servers)})
+    t.cleanup.callback(folder.stop)
+    sizes = [len(tool.get("description") or "") for tool in capabilities("many")]
+    assert (len(sizes), max(sizes), sum(sizes)) == (1_000, 4 * KIB, 252 * KIB)
+    assert [bool(tool.get("input_schema")) for tool in capabilities("large")] == [True, False, True, False]
+    warnings = "1000 of 1001 tools", "more than 100 pages", "the manifest lacks"
+    poll(lambda: all(warning in folder.log.read_text() for warning in warnings), PATIENCE_S, "the omissions are logged")
