@@ -156,12 +156,12 @@ extension Models {
         )
         guard !blocked.contains(payer) else { return false }
         let allowances =
-            !call.isCharged ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
+            !call.isCharged ? [] : try tx.allowances(for: call.payers, under: call.executions)
         var allowed = estimate
         if estimate.needsCap, case .granted(let tokens)? = attempt.permit.map(limits.decision) {
             allowed.outputTokens = (tokens - estimate.inputTokens) / estimate.choices
         }
-        let price = try Price.of(route.model, at: route.provider, tx)
+        let price = try tx.price(of: route)
         attempts[number]?.price = price
         if !allowances.isEmpty {
             let (usable, problem) = try routes(of: call, allowances, &tx)

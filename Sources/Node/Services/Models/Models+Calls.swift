@@ -105,7 +105,7 @@ extension Models {
                 problem = problem ?? error
                 continue
             }
-            let price = try Price.of(route.model, at: route.provider, tx)
+            let price = try tx.price(of: route)
             if let refusal = allowances.compactMap({ $0.refusal(of: route.model, at: price) }).first {
                 problem = refusal
             } else {
@@ -120,7 +120,7 @@ extension Models {
         guard let call = calls[id] else { return }
         let candidates: [Pool.Candidate], problem: NodeError?
         do throws(NodeError) {
-            let allowances = !call.isCharged ? [] : try Allowance.all(for: call.payers, under: call.executions, tx)
+            let allowances = !call.isCharged ? [] : try tx.allowances(for: call.payers, under: call.executions)
             if let stop = allowances.lazy.compactMap(\.stop).first { throw stop }
             let found = try routes(of: call, allowances, &tx)
             (candidates, problem) = (found.usable.map(\.candidate), found.problem)

@@ -53,7 +53,7 @@ extension Models {
         to id: RequestID, with estimate: GatewayFrame.Estimate, for route: ModelRoute, _ tx: inout Transaction
     ) {
         do throws(NodeError) {
-            let price = try Price.of(route.model, at: route.provider, tx)
+            let price = try tx.price(of: route)
             let prompt = TokenUsage(promptTokens: estimate.typicalInputTokens, completionTokens: 0)
             let view = CallEstimate(
                 route: route, prompt: Usage(model: route.model, prompt, price: price),

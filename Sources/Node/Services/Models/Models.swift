@@ -257,7 +257,7 @@ package struct Models: Service {
     /// Ends the running calls of budgets that were set to 0.
     private mutating func stopCallsWithoutBudget(_ tx: inout Transaction) {
         for (id, call) in calls.sorted(by: { $0.value.number < $1.value.number }) where call.isCharged {
-            let allowances = (try? Allowance.all(for: call.payers, under: call.executions, tx)) ?? []
+            let allowances = (try? tx.allowances(for: call.payers, under: call.executions)) ?? []
             if let stop = allowances.lazy.compactMap(\.stop).first { fail(id, CallError(stop), &tx) }
         }
         for number in attempts.keys.sorted() where attempts[number]?.call == nil {

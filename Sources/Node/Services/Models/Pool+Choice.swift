@@ -28,8 +28,9 @@ extension Pool {
             state.noteFailure(of: call.parties, call.caller.owner, now: now)
             history.health[use] = (target, state)
         } else if call.head?.status == 200 {
-            (history.health[use], history.servedNames[call.model]) = (nil, true)
-            if let key = call.conversationKey { history.lastRoutes[key] = target }
+            if !history.health.isEmpty { history.health[use] = nil }
+            if !hasServed(call.model) { history.servedNames[call.model] = true }
+            if let key = call.conversationKey, history.lastRoutes[key] != target { history.lastRoutes[key] = target }
         }
     }
 

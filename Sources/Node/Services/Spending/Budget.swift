@@ -86,7 +86,7 @@ struct Budget: JSONRecord {
 }
 
 /// An execution under which a model call is made.
-package struct ExecutionReference: Sendable {
+package struct ExecutionReference: Hashable, Sendable {
     let id: Name, workflow: Name
     /// On the hybrid logical clock.
     let createdMs: UInt64
@@ -144,7 +144,7 @@ package struct Allowance: Sendable, CustomStringConvertible {
     }
 
     /// The budgets that cover a call under an execution and its ancestors.
-    package static func all(
+    static func all(
         for payers: Payers, under executions: [ExecutionReference], _ tx: borrowing Transaction
     ) throws(NodeError) -> [Allowance] {
         var found: [Allowance?] = []

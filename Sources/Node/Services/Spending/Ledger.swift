@@ -47,7 +47,7 @@ extension Charge {
 /// stakes are the sum of these fields and of the `Slots`, so any order of merges gives the same result.
 /// `Subtotals` replace the fields of old logs.
 struct Ledger: Sendable {
-    private struct Entry: JSONRecord {
+    struct Entry: JSONRecord {
         struct Change: JSONRecord {
             var node = ReplicaID(0), unit = Unit.tokens, stake = Shares.Stake()
 
@@ -89,7 +89,8 @@ struct Ledger: Sendable {
     /// peers that waiting for a refund may help, so the budget holds even if it is out of date.
     private static let running = Table(.ledger, "running", Charge.jsonType)
 
-    let key: Name
+    let key: Name, document: String
+    private let ownField: String
     private var stakes: [Unit: [ReplicaID: Shares.Stake]] = [:]
     private var own: Entry
     /// The number of slots that do not count in this period, by the node that may have spent them.
@@ -97,16 +98,21 @@ struct Ledger: Sendable {
 
     /// Reads a ledger. With `opening`, unclaimed slots count for their owners, and `write` claims those of
     /// this node.
-    init(_ key: Name, opening: (slots: Slots, beganMs: UInt64)? = nil, _ tx: borrowing Transaction) throws(NodeError) {
-        let (me, ownName) = (tx.cluster.me, Self.ownField(tx).name)
-        (self.key, own) = (key, Entry(node: me))
+    init(
+        _ key: Name, opening: (slots: Slots, beganMs: UInt64)? = nil, _ decoded: inout DecodedFields<Entry>,
+        _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        let me = tx.cluster.me
+        (self.key, document, own) = (key, DocumentKind.ledger.name(key), Entry(node: me))
+        ownField = "\(Self.entries.prefix)\(me)/\(tx.cluster.myLog)"
         var claims: [ReplicaID: UInt64] = [:]
-        let fields = tx.documents.fields(of: DocumentKind.ledger.name(key), prefix: Self.entries.prefix)
+        let fields = tx.documents.fields(of: document, prefix: Self.entries.prefix)
         tx.meter.charge(steps: fields.parseSteps)
-        for entry in try Self.entries.entries(in: Subtotals.counted(fields)) {
-            if entry.field.name == ownName { own = entry.value }
-            claims[entry.value.node, default: 0] |= entry.value.slots
-            for change in entry.value.changes {
+        for field in Subtotals.counted(fields) {
+            let entry = try decoded.decode(field.value, of: field.name, in: document)
+            if field.name == ownField { own = entry }
+            claims[entry.node, default: 0] |= entry.slots
+            for change in entry.changes {
                 stakes[change.unit, default: [:]][change.node, default: Shares.Stake()] += change.stake
             }
         }
@@ -125,10 +131,6 @@ struct Ledger: Sendable {
             let stake = Shares.Stake(parts: Int64(slots.nonzeroBitCount) * (Shares.whole / Int64(Slots.count)))
             for unit in Unit.allCases { stakes[unit, default: [:]][node, default: Shares.Stake()] += stake }
         }
-    }
-
-    private static func ownField(_ tx: borrowing Transaction) -> Stored<Entry> {
-        entries[Name("\(tx.cluster.me)/\(tx.cluster.myLog)")]
     }
 
     func shares(_ unit: Unit, amount: UInt64) -> Shares { Shares(stakes[unit] ?? [:], amount: amount) }
@@ -182,12 +184,13 @@ struct Ledger: Sendable {
     }
 
     /// - Parameter reserved: The new amount that this node's running calls hold, or nil if it is unchanged.
-    func write(running reserved: Charge? = nil, _ tx: inout Transaction) throws(NodeError) {
+    func write(running reserved: Charge? = nil, _ decoded: inout DecodedFields<Entry>, _ tx: inout Transaction)
+        throws(NodeError)
+    {
         let field = Self.running[Name("\(own.node)")]
         let note = reserved.map { [$0 == Charge() ? field.unset : field.set($0)] } ?? []
-        let (document, ownField) = (DocumentKind.ledger.name(key), Self.ownField(tx))
         let subtotals = Subtotals(Self.entriesName, in: document, tx)
-        let replacing = try subtotals.changes(keeping: ownField.name) { (fields) throws(NodeError) in
+        let replacing = try subtotals.changes(keeping: ownField) { (fields) throws(NodeError) in
             var sum = Entry(node: own.node)
             for entry in try Self.entries.entries(in: fields) {
                 sum.slots |= entry.value.slots
@@ -195,6 +198,6 @@ struct Ledger: Sendable {
             }
             return sum.encoded()
         }
-        try tx.putOrCreate(document, [ownField.set(own)] + note + replacing)
+        try tx.putOrCreate(document, [decoded.set(ownField, in: document, to: own)] + note + replacing)
     }
 }

@@ -55,11 +55,9 @@ package struct Price: JSONRecord {
 
     package init() {}
 
-    /// The price of a model at one provider, or else at all providers; nil if it has neither.
-    package static func of(_ model: Name, at provider: Name? = nil, _ tx: borrowing Transaction) throws(NodeError)
-        -> Price?
-    {
-        try of(model, at: provider, inheriting: tx.reading(Spending.self) { $0.clusterPrices }.inForce(tx), tx)
+    /// The price of a model at all providers; nil if it has none.
+    package static func of(_ model: Name, _ tx: borrowing Transaction) throws(NodeError) -> Price? {
+        try of(model, at: nil, inheriting: tx.reading(Spending.self) { $0.clusterPrices }.inForce(tx), tx)
     }
 
     /// In a tenant, locked prices come first, then those of the cluster, and then its own.

@@ -117,7 +117,8 @@ struct Slots: Sendable {
     @discardableResult
     func release(_ tx: inout Transaction) throws(NodeError) -> [ReplicaID] {
         var nodes = Set(all.map(\.owner) + all.compactMap(\.lostBy))
-        for key in tx.keys(of: .ledger) { nodes.formUnion(try Ledger(key, tx).holders) }
+        var decoded = DecodedFields<Ledger.Entry>()
+        for key in tx.keys(of: .ledger) { nodes.formUnion(try Ledger(key, &decoded, tx).holders) }
         nodes.subtract(tx.cluster.availability.roster)
         let added = nodes.subtracting(released).sorted()
         if !added.isEmpty { try tx.set(Self.releasedNodes, in: Self.key, to: nodes.sorted()) }

@@ -25,7 +25,7 @@ extension Spending {
             count.add(SpendCount(usage, executions: isFirst && index == 0 ? 1 : 0))
             return count
         }
-        try add(counts, to: today(tx), &tx)
+        try tx.with(Self.self) { try $0.add(counts, to: today($1), &$1) }
     }
 
     /// Adds a call to today's counts of its payers. They have a document of their own, so that many payers do not use up
@@ -36,31 +36,34 @@ extension Spending {
             count.agent = payer
             return count
         }
-        try add(counts, to: "\(today(tx)) payers", &tx)
+        try tx.with(Self.self) { try $0.add(counts, to: "\(today($1)) payers", &$1) }
     }
 
     private static func today(_ tx: borrowing Transaction) -> Name {
         Name(String(ISOTime.text(milliseconds: tx.nowMs).prefix(10)))
     }
 
-    private static func add(_ added: [SpendCount], to key: Name, _ tx: inout Transaction) throws(NodeError) {
+    private mutating func add(_ added: [SpendCount], to key: Name, _ tx: inout Transaction) throws(NodeError) {
         guard !added.isEmpty else { return }
         let document = DocumentKind.spend.name(key)
         var counts: [String: SpendCount] = [:]
         for count in added {
             var blank = SpendCount(model: count.model, agent: count.agent, workflow: count.workflow)
             var field = blank.field(of: tx.cluster.myLog)
-            if tx.documents.value(of: field.name, in: document) == nil, counts[field.name] == nil,
-                tx.documents.fieldCount(of: document) + counts.count >= maximumSpendFields
+            if tx.documents.value(of: field, in: document) == nil, counts[field] == nil,
+                tx.documents.fieldCount(of: document) + counts.count >= Self.maximumSpendFields
             {
                 blank = .others(ofPayers: count.isOfPayer)
                 field = blank.field(of: tx.cluster.myLog)
             }
-            if counts[field.name] == nil { counts[field.name] = try field.value(of: key, tx) }
-            counts[field.name, default: blank].add(count)
+            if counts[field] == nil, let bytes = tx.documents.value(of: field, in: document) {
+                tx.meter.charge(steps: Meter.steps(toParse: bytes.span.bytes))
+                counts[field] = try self.counts.decode(bytes, of: field, in: document)
+            }
+            counts[field, default: blank].add(count)
         }
         try tx.putOrCreate(
-            document, counts.sorted { $0.key < $1.key }.map { .set(field: $0.key, value: $0.value.encoded()) })
+            document, counts.sorted { $0.key < $1.key }.map { self.counts.set($0.key, in: document, to: $0.value) })
     }
 }
 
@@ -150,7 +153,7 @@ private struct EarlierCounts: JSONRecord {
 
 /// One field of the document `spend/<day>`: one log's counts for one agent, model and workflow on that day. Only that log writes
 /// the field, so the sums are exact after any partition.
-private struct SpendCount: JSONRecord {
+struct SpendCount: JSONRecord {
     var model: Name = "", agent: Name = ""
     /// Empty for calls outside executions.
     var workflow: Name = ""
@@ -181,11 +184,11 @@ private struct SpendCount: JSONRecord {
 
     var key: [UInt8] { model.bytes + [0] + agent.bytes + [0] + workflow.bytes }
 
-    func field(of log: ReplicaID) -> Stored<SpendCount> {
+    func field(of log: ReplicaID) -> String {
         let key = key
         var hash: [UInt8] = []
         hash.append(hex: XXH64.hash(key.span.bytes), digits: 16)
-        return Stored(.spend, "\(log)/\(Name(bytes: hash))", .record)
+        return "\(log)/\(Name(bytes: hash))"
     }
 }
 

@@ -21,7 +21,11 @@ package struct Spending: Service {
 
     package static let reconcilers = [
         Reconciler<Self>(\.slotChecks, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
-        Reconciler<Self>(\.ledgers, decide: { (service, key, _, tx) in try service.checkLedger(key, &tx) }),
+        Reconciler<Self>(
+            \.ledgers,
+            decide: { (service, key, dueMs, tx) in
+                dueMs == nil && service.isChecked(key, tx) ? .unchanged : try service.checkLedger(key, &tx)
+            }),
         Reconciler<Self>(\.days, decide: { (service, day, _, tx) in try service.checkDay(day, &tx) }),
         Reconciler<Self>(
             \.prices, index: { (service, model, tx) in .settled(try service.clusterPrices.load(model, tx)) },
@@ -36,7 +40,11 @@ package struct Spending: Service {
     private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
     var days = ReconcileQueue(.spend)
     private var prices = ReconcileQueue(.price)
-    package var clusterPrices = ClusterPrices()
+    package var clusterPrices = ClusterPrices() { didSet { terms = TermsCache() } }
+    var terms = TermsCache(), counts = DecodedFields<SpendCount>()
+    private var entries = DecodedFields<Ledger.Entry>()
+    /// The versions of ledgers for which `checkLedger` has nothing to do until their timer fires.
+    private var checkedVersions: [Name: UInt64] = [:]
     private var cachedSlots: (version: UInt64?, slots: Slots)?
     /// The value of `Slots.released` for which the ledgers were last checked.
     private var checkedRelease: Set<ReplicaID> = []
@@ -58,7 +66,7 @@ package struct Spending: Service {
     }
 
     mutating func ledger(of allowance: Allowance, _ tx: borrowing Transaction) throws(NodeError) -> Ledger {
-        try Ledger(allowance.key, opening: (slots(tx), allowance.beganMs), tx)
+        try Ledger(allowance.key, opening: (slots(tx), allowance.beganMs), &entries, tx)
     }
 
     // MARK: - Reserving
@@ -102,7 +110,7 @@ package struct Spending: Service {
     ) throws(NodeError) -> Verdict {
         if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
         try tx.cluster.checkWritable()
-        guard try Slots.createIfMissing(&tx) else {
+        if try slots(tx).all.isEmpty, try !Slots.createIfMissing(&tx) {
             return .awaitingPeers(
                 .unavailable(
                     "this node has no share of any budget yet, and needs a majority of the cluster to get one; retry, or "
@@ -173,7 +181,7 @@ package struct Spending: Service {
         try tx.atomically { tx in
             for (var ledger, total) in zip(ledgers, totals) {
                 for unit in Unit.allCases { ledger.spend(Int64(wanted[unit]), unit) }
-                try ledger.write(running: total, &tx)
+                try writeSpending(ledger, running: total, &tx)
             }
         }
         for (ledger, total) in zip(ledgers, totals) where total != Charge() { running[ledger.key] = total }
@@ -219,13 +227,20 @@ package struct Spending: Service {
         }
         let exact = min(price?.microdollars(for: used) ?? 0, 1e18)
         for key in reservation.allowances.map(\.key) where tx.documents.exists(DocumentKind.ledger.name(key)) {
-            var ledger = try Ledger(key, tx)
+            var ledger = try Ledger(key, &entries, tx)
             let due = exact - (roundedUp[key] ?? 0)
             let charge = Charge(tokens: UInt64(used.total), microdollars: UInt64(max(0, due.rounded(.up))))
             roundedUp[key] = Double(charge.microdollars) - due
             for unit in Unit.allCases { ledger.spend(Int64(charge[unit]) - Int64(reservation.charge[unit]), unit) }
-            try ledger.write(running: running[key] ?? Charge(), &tx)
+            try writeSpending(ledger, running: running[key] ?? Charge(), &tx)
         }
+    }
+
+    /// Writes a reservation or a refund. Neither changes what `checkLedger` has decided.
+    private mutating func writeSpending(_ ledger: Ledger, running: Charge, _ tx: inout Transaction) throws(NodeError) {
+        let wasChecked = isChecked(ledger.key, tx)
+        try ledger.write(running: running, &entries, &tx)
+        if wasChecked { checkedVersions[ledger.key] = tx.documents.version(of: ledger.document) }
     }
 
     // MARK: - Moving shares
@@ -306,21 +321,21 @@ package struct Spending: Service {
         let parts = ledger.shares(request.unit, amount: amount).gift(from: tx.cluster.me, wanted: request.amount)
         guard parts > 0 else { return }
         ledger.give(parts: parts, request.unit, to: peer)
-        try ledger.write(&tx)
+        try ledger.write(&entries, &tx)
         counters.transfers += 1
     }
 
     /// Gives all that this node holds to peers before it stops, so that they can spend it meanwhile.
-    private func handOver(_ tx: inout Transaction) throws(NodeError) {
+    private mutating func handOver(_ tx: inout Transaction) throws(NodeError) {
         let me = tx.cluster.me
         let peers = tx.cluster.availability.available.subtracting([me]).sorted()
         guard !peers.isEmpty else { return }
         try Slots(tx).handOver(to: peers, &tx)
         for key in tx.keys(of: .ledger).sorted() {
-            var ledger = try Ledger(key, tx)
+            var ledger = try Ledger(key, &entries, tx)
             guard ledger.holders.contains(me) else { continue }
             ledger.moveStake(of: me, to: peers[0])
-            try ledger.write(&tx)
+            try ledger.write(&entries, &tx)
         }
     }
 
@@ -329,6 +344,7 @@ package struct Spending: Service {
             switch occurrence {
             case .frame(SharesWanted.frame, let peer, let bytes):
                 try give(SharesWanted.jsonType.read(stored: bytes, at: "a peer's request for shares"), to: peer, &tx)
+            case .membersChanged: checkedVersions = [:]
             case .stopping: try handOver(&tx)
             default: break
             }
@@ -338,6 +354,19 @@ package struct Spending: Service {
     }
 
     // MARK: - Reconciling
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        switch change {
+        case .document(.budget, _), .document(.lockedBudget, _), .document(.budgetSlots, _), .everything:
+            (terms, checkedVersions) = (TermsCache(), [:])
+        case .document(.price, _), .document(.lockedPrice, _): terms = TermsCache()
+        case .document, .event: break
+        }
+    }
+
+    private func isChecked(_ key: Name, _ tx: borrowing Transaction) -> Bool {
+        checkedVersions[key].map { $0 == tx.documents.version(of: DocumentKind.ledger.name(key)) } ?? false
+    }
 
     private mutating func checkSlots(_ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let slots = try Slots(tx)
@@ -352,6 +381,7 @@ package struct Spending: Service {
     /// Deletes a ledger that is no longer used, and inherits the stakes of nodes that were removed or released.
     private mutating func checkLedger(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let document = DocumentKind.ledger.name(key)
+        checkedVersions[key] = nil
         guard tx.documents.exists(document), let (period, budget) = key.splitAtSlash else {
             roundedUp[key] = nil
             return .onChange
@@ -369,19 +399,22 @@ package struct Spending: Service {
             try tx.put(document, [.remove])
             return .onChange
         }
-        var ledger = try Ledger(key, tx)
+        var ledger = try Ledger(key, &entries, tx)
         // The calls of this node's earlier process will never be refunded.
         if running[key] == nil, try Ledger.running(in: key, at: [tx.cluster.me], tx) != Charge() {
-            try ledger.write(running: Charge(), &tx)
+            try ledger.write(running: Charge(), &entries, &tx)
         }
         let (roster, released) = (tx.cluster.availability.roster, try slots(tx).released)
         let departed = ledger.holders.filter {
             !roster.contains($0) && (tx.cluster.isRemoved($0) || released.contains($0))
         }
-        guard !departed.isEmpty else { return NextCheck(atMs: dueMs, isLive: true) }
+        guard !departed.isEmpty else {
+            if !isUnused { checkedVersions[key] = tx.documents.version(of: document) }
+            return NextCheck(atMs: dueMs, isLive: true)
+        }
         let gone = tx.inherited(from: departed, notNew: released)
         for node in gone { ledger.moveStake(of: node, to: tx.cluster.me) }
-        if !gone.isEmpty { try ledger.write(&tx) }
+        if !gone.isEmpty { try ledger.write(&entries, &tx) }
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
     }
 
