@@ -113,7 +113,7 @@ extension ServiceSet {
         guard engine.sessions[session] != nil else { return }
         let models = directory[Models.self]
         engine.withTransaction(directory, &reaction) { models.service.receive(message, from: session, &$0) }
-        due = nil
+        reschedule(Models.self, engine)
     }
 
     /// Counts requests of the current caller, and refuses those beyond its limits.

@@ -9,7 +9,7 @@ struct ServiceSet: Sendable {
     var dispatcher: Dispatcher
     /// The `Access` service, cached because every request needs it.
     let accessEntry: ServiceDirectory.Entry<Access>
-    private let hosts: [any ServiceHost]
+    private let hosts: [any ServiceHost], hostsByType: [ObjectIdentifier: any ServiceHost]
     /// The earliest wake time of any service, and the event kinds that any service follows; nil if `schedule` must
     /// recompute them.
     var due: (wake: Instant?, events: EventKinds)?
@@ -25,6 +25,7 @@ struct ServiceSet: Sendable {
         }
         dispatcher = Dispatcher(directory, router)
         hosts = router.services.map { [directory] in host($0, directory) }
+        hostsByType = Dictionary(hosts.map { ($0.type, $0) }) { first, _ in first }
         accessEntry = directory[Access.self]
         for type in router.services { type.configure(directory) }
     }
@@ -37,7 +38,7 @@ struct ServiceSet: Sendable {
     func backlog(for request: Request) -> Int? {
         guard case .service(_, let owner)? = request.endpoint?.target else { return nil }
         let source = request.endpoint?.operation.listSource.map { ObjectIdentifier($0) } ?? owner
-        return hosts.first { $0.type == source }?.backlog
+        return hostsByType[source]?.backlog
     }
 
     // MARK: - Requests
@@ -127,6 +128,14 @@ struct ServiceSet: Sendable {
         // Connections end with their credentials in every mode.
         var plan = (wake: Instant.earliest(dispatcher.wake, access.connectionsDue), events: dispatcher.followedEvents)
         for host in hosts { host.plan(at: level, &plan.wake, &plan.events) }
+        due = plan
+    }
+
+    /// Updates `due` after a call into one service that affects the others only through its writes. The wake time may
+    /// stay earlier than necessary.
+    mutating func reschedule(_ service: any Service.Type, _ engine: borrowing Engine) {
+        guard var plan = due, engine.notifications.wakeups.isEmpty else { return due = nil }
+        hostsByType[ObjectIdentifier(service)]?.plan(at: level, &plan.wake, &plan.events)
         due = plan
     }
 

@@ -24,7 +24,8 @@ struct RequestedLength: Sendable {
         var (hasOwn, isLifted) = (false, false)
         let fields = VendorJSON.lengthFields.map { ($0, request[$0]) }
         // LiteLLM lets `extra_body` override the request's own fields.
-        let extra = VendorJSON.lengthFields.map { ("extra_body.\($0)", request["extra_body"]?[$0]) }
+        let extra =
+            request["extra_body"].map { body in VendorJSON.lengthFields.map { ("extra_body.\($0)", body[$0]) } } ?? []
         for (key, value) in fields + extra + [("options.num_predict", request["options"]?["num_predict"])] {
             guard let number = try Self.number(value, key) else { continue }
             (longest, hasOwn, isLifted) = (max(longest, number), hasOwn || own.contains(key), isLifted || number == 0)
