@@ -165,6 +165,7 @@ extension MCP.Client {
         let body = JSONValue.members([
             "id": key.map { .string("mcp-\($0)") }, "created_by": .string(agent),
             "conversation_id": arguments.conversation.map { .string($0) },
+            "for_task": arguments.forTask.flatMap { $0.isEmpty ? nil : $0 }.map { .string($0) },
             "assigned_to": arguments.agent.map { .texts([$0]) },
             "skills_required": arguments.skill.map { .texts([$0]) },
         ])

@@ -33,7 +33,10 @@ struct MCPCommand: Command {
     }
 
     func run() throws {
-        let proxy = MCPProxy(.forUser(nodes, agent: agent.isEmpty ? nil : agent, retryTimeout: .seconds(1)))
+        let named = agent.isEmpty ? nil : agent
+        var (client, task) = ClientOptions(nodes: nodes, agent: named).starting(as: named)
+        client.retryTimeout = .seconds(1)
+        let proxy = MCPProxy(client, forTask: task)
         while let line = readLine() {
             if !line.isEmpty { try blockingWait { await proxy.receive(Array(line.utf8)) } }
         }
@@ -52,7 +55,20 @@ private actor MCPProxy {
     /// The messages being forwarded, by their idempotency key.
     private var inFlight: [String: (id: JSONValue?, task: Task<Void, Never>)] = [:]
 
-    init(_ client: Client) { self.client = client }
+    /// The task of the program that has started this process.
+    private let forTask: String?
+
+    init(_ client: Client, forTask: String?) { (self.client, self.forTask) = (client, forTask) }
+
+    /// Adds `for_task` to a call of `delegate`, unless it names a task itself.
+    private func namingTask(in message: JSONValue) -> JSONValue {
+        guard let forTask, message["method"] == "tools/call", let params = message["params"],
+            params["name"] == "delegate", let arguments = params["arguments"], case .object = arguments,
+            arguments["for_task"]?.string?.isEmpty != false
+        else { return message }
+        let named = arguments.overwritten(by: ["for_task": .string(forTask)])
+        return message.overwritten(by: ["params": params.overwritten(by: ["arguments": named])])
+    }
 
     func receive(_ line: [UInt8]) {
         guard let message = try? JSONValue(line) else { return respond(to: .null, code: -32_700, "Parse error") }
@@ -64,7 +80,7 @@ private actor MCPProxy {
         client.agent = client.agent ?? message["params"]?["clientInfo"]?["name"]?.string
         let key = Client.randomID()
         let task = Task {
-            do { try await forward(message, key: key) } catch {
+            do { try await forward(namingTask(in: message), key: key) } catch {
                 let reason = (error as? APIError)?.message ?? "\(error)"
                 // JSON-RPC 2.0, section 5.1: an invalid request, or an internal error.
                 let code = [400, 413].contains((error as? APIError)?.status) ? -32_600 : -32_603
