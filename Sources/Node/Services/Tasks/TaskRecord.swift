@@ -22,7 +22,7 @@ package struct TaskRecord: Equatable, Sendable {
     package private(set) var trace: TraceContext?
     private(set) var allowedAgents: AllowedAgents?
     private(set) var modelDenials: [Grant] = []
-    private(set) var starters: Payers?
+    private(set) var starters: Starters?
     private(set) var checkpoint = JSONValue.null
     /// By `JournalLine.answerKey`.
     private(set) var answers: [Name: StoredAnswer] = [:]
@@ -98,7 +98,7 @@ package struct TaskRecord: Equatable, Sendable {
                 }
                 modelDenials = patterns.map { Grant(.use, .model, $0, isDenial: true) }
             case TaskField.cancellation.name: latestCancellation = try value(StoredCancellation.jsonType)
-            case TaskField.starters.name: starters = try value(Payers.jsonType)
+            case TaskField.starters.name: starters = try value(Starters.jsonType)
             case TaskField.trace.name: trace = try value(TraceContext.jsonType)
             case TaskField.note.name: checkpoint = try value(.json)
             case TaskField.rating.name: rating = try value(TaskRating.jsonType)

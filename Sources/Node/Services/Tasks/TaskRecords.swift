@@ -16,7 +16,7 @@ enum TaskField {
     /// The patterns of the poster's `not use model` grants, for a prompt agent.
     static let deniedModels = Stored(.task, "denied_models", JSONType<[String]>.list(of: .text))
     /// Missing if the poster is the only starter.
-    static let starters = Stored(.task, "starters", Payers.jsonType)
+    static let starters = Stored(.task, "starters", Starters.jsonType)
     static let trace = Stored(.task, "trace", TraceContext.jsonType)
     static let incarnation = WorkIncarnation.field(of: .task)
     /// The start of the `TaskAddress.prefix` of a posted task with an `WorkIncarnation`. The fields that are written by

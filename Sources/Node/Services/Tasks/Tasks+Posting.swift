@@ -25,14 +25,15 @@ extension Tasks {
         let (isForwarded, isNew) = (
             id != nil && terms.reward > 0, !tx.documents.exists(DocumentKind.task.name(terms.id))
         )
-        var starters = Payers(tx.caller, as: terms.createdBy)
+        let caller = Payers(tx.caller, as: terms.createdBy)
+        var starters = Starters(caller)
         if isNew, let task = request.forTask {
             let nowMs = tx.nowMs
             let inherited = try find(task, tx).flatMap {
-                $0.record.inherited($0.starters, by: terms.createdBy, atMs: nowMs)
+                $0.record.inherited($0.starters, of: task, created: $0.created, by: terms.createdBy, atMs: nowMs)
             }
             if inherited == nil, !isForwarded, let wait = try Response<TaskView>.waitForClaim(&tx) { return wait }
-            starters = try Starters.joining(inherited, of: task, starters)
+            starters = try Starters.joining(inherited, of: task, caller)
         }
         if isNew, !isForwarded,
             let wait = try Response<TaskView>.waitToCreate(.task, id: id, concurrencyKey: terms.concurrencyKey, &tx)
@@ -52,7 +53,7 @@ extension Tasks {
     }
 
     /// Reserves the reward of a task and writes the task, unless it exists.
-    private mutating func place(_ terms: TaskTerms, _ starters: Payers, _ tx: inout Transaction) throws(NodeError)
+    private mutating func place(_ terms: TaskTerms, _ starters: Starters, _ tx: inout Transaction) throws(NodeError)
         -> Spent<TaskView>
     {
         if let known = try find(terms.id, tx) {
@@ -73,7 +74,7 @@ extension Tasks {
         let name = DocumentKind.task.name(terms.id)
         var changes = [TaskField.terms.set(terms)]
         if let agents = AllowedAgents(poster(of: terms.id, tx)) { changes.append(TaskField.allowedAgents.set(agents)) }
-        if starters.names != [terms.createdBy] { changes.append(TaskField.starters.set(starters)) }
+        if starters != Starters(Payers([terms.createdBy])) { changes.append(TaskField.starters.set(starters)) }
         // An agent may become a prompt agent while the task waits.
         if !terms.reservedFor.isEmpty, case let denials = tx.caller.modelDenials, !denials.isEmpty {
             changes.append(TaskField.deniedModels.set(denials.map { String(decoding: $0.pattern.text, as: UTF8.self) }))

@@ -54,7 +54,7 @@ extension Tasks {
             task: task, incarnation: state.incarnation, agent: payer, token: found.token,
             execution: state.offer?.owner,
             modelDenials: denials,
-            starters: Starters.pay(for: found, in: state.record, atMs: tx.nowMs) ? state.starters : Payers(),
+            starters: try payingStarters(of: found, at: state, tx),
             address: state.address, workflow: state.offer?.listedWorkflow)
     }
 

@@ -176,7 +176,7 @@ package struct Offer: Equatable, Sendable {
     package var restrictions: [Grants] = []
     /// The `not use model` grants that apply if a gateway does the work; nil if the work is no longer wanted.
     package var modelDenials: [Grant]?
-    package var starters = Payers()
+    package var starters = Starters()
     /// Whether the source itself sends the work to the agent, so that no worker is needed.
     package var isDispatched = false
     /// Nil if its document has no messages.

@@ -122,7 +122,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
     /// children, so the size of a tree is limited without any node having to count it.
     var descendants = Workflows.maximumDescendants
     /// Nil if the author is the only starter.
-    var storedStarters: Payers?
+    var storedStarters: Starters?
 
     /// The workflow in the topics of its events and log lines.
     var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }

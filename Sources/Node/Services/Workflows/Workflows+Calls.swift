@@ -27,9 +27,13 @@ extension Workflows {
         let workflow = try Workflow(WorkflowDefinition(steps: Self.steps(of: request)))
         let agent = try Author(json: request.author)
         var terms = try inheritedTerms(from: state, agent: agent, tx)
+        var starters = state.starters
+        if entry.isDetached, let caller = state.last {
+            starters = starters.delegated(by: caller, of: state.id, created: state.created, atMs: tx.nowMs)
+        }
         // An operator may report for an agent without acting as it.
         terms.starters =
-            state.starters + Payers(subject: agent.subject, isAuthenticated: agent.isAuthenticated, agent: state.last)
+            starters + Payers(subject: agent.subject, isAuthenticated: agent.isAuthenticated, agent: state.last)
         let link = CallLink(
             name: entry.name, restarts: state.record.line.restarts, isDetached: entry.isDetached,
             hasKey: request.concurrencyKey != nil, postedTask: state.offer == nil ? state.id : nil)

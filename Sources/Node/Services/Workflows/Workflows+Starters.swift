@@ -11,9 +11,9 @@ extension Author {
 
 extension ExecutionTerms {
     /// The `Starters` of its steps.
-    var starters: Payers {
-        get { storedStarters ?? author.payers }
-        set { storedStarters = newValue == author.payers ? nil : newValue }
+    var starters: Starters {
+        get { storedStarters ?? Starters(author.payers) }
+        set { storedStarters = newValue == Starters(author.payers) ? nil : newValue }
     }
 }
 
@@ -25,17 +25,17 @@ extension Workflows {
     {
         guard let task else { return nil }
         let (agent, nowMs) = (tx.caller.agent, tx.nowMs)
-        let inherited: Payers?
+        let inherited: Starters?
         if let (id, part) = task.executionAndPart {
             inherited = try find(id, for: .node, tx).flatMap {
-                $0.task(part)?.inherited($0.terms.starters, by: agent, atMs: nowMs)
+                $0.task(part)?.inherited($0.terms.starters, of: task, created: $0.created, by: agent, atMs: nowMs)
             }
         } else {
             let state = try tx.with(Tasks.self) { try $0.posted(task, $1) }
-            inherited = state.flatMap { $0.record.inherited($0.starters, by: agent, atMs: nowMs) }
+            inherited = state.flatMap { $0.record.inherited($0.starters, of: task, created: $0.created, by: agent, atMs: nowMs) }
         }
         if inherited == nil, let wait = try Response<ExecutionView>.waitForClaim(&tx) { return wait }
-        terms.starters = try Starters.joining(inherited, of: task, terms.starters)
+        terms.starters = try Starters.joining(inherited, of: task, terms.author.payers)
         return nil
     }
 }
