@@ -107,8 +107,8 @@ final class GatewayListener: ClientHandler {
         loop.deadline = 0
         loop.onDeadline = { [unowned self] now in
             loop.deadline = now + 50_000
-            let isIdle = isIdle
-            gateway.shutdown.withLock { $0.tick(isIdle: isIdle, now: .now) }
+            let (isIdle, awaitsUsage) = (isIdle, gateway.unstoppableCalls.load(ordering: .relaxed) > 0)
+            gateway.shutdown.withLock { $0.tick(isIdle: isIdle, awaitsUsage: awaitsUsage, now: .now) }
             if gateway.shutdown.withLock({ $0 == .complete }) { loop.stop() }
         }
     }

@@ -38,6 +38,10 @@ package final class ModelGateway: Sendable {
     let nodes: NodeList
     let lanes = Lanes()
     let quirks = Mutex(RouteQuirks())
+    /// By tenant.
+    let lateReports = Mutex<[String?: LateReports]>([:])
+    /// The running calls that would cost their whole reservation if they were stopped.
+    let unstoppableCalls = Atomic(0)
     let shutdown = Mutex(Shutdown.serving)
     private let identity: Mutex<String>
     private let attempts = Atomic(0), failures = Atomic(0)
@@ -112,7 +116,7 @@ package final class ModelGateway: Sendable {
             let isAccepted = Atomic(false)
             do {
                 let socket = await WebSocket(upgrading: try await client.upgrade("/ws", at: node))
-                try await NodeLink(socket, self, seesAllGateways: credentials.tenant == nil).run {
+                try await NodeLink(socket, self, tenant: credentials.tenant).run {
                     isAccepted.store(true, ordering: .relaxed)
                     nodes.countLink(to: node, change: 1)
                     lastError.clear()

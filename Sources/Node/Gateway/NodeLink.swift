@@ -22,19 +22,26 @@ actor NodeLink {
     /// How often the load of the providers is compared with the last status.
     private static let statusInterval = Duration.milliseconds(100)
     private static let unknownProvider = AttemptFailure(.refused, "this gateway has no such provider")
+    /// A node that is still sending this long after an `end` is taken to have stored it.
+    private static let settlingTime = Duration.seconds(5)
     private static let lastID = Atomic(0)
 
     private let id = lastID.add(1, ordering: .relaxed).newValue
     private let socket: WebSocket
     private let gateway: ModelGateway
     /// A tenant's side of a node knows only the gateways that serve this tenant.
-    private let seesAllGateways: Bool
+    private var seesAllGateways: Bool { tenant == nil }
     private var attempts: [UInt64: Attempt] = [:]
     private var queue: [[UInt8]] = []
     private var isFlushing = false, isClosed = false
+    private let tenant: String?
+    /// The estimates of the attempts under a budget.
+    private var budgeted: [UInt64: GatewayFrame.Estimate] = [:]
+    /// Their endings, for as long as a crash of the node could lose them.
+    private var recentEndings: ArraySlice<(ending: GatewayFrame.Ending, at: ContinuousClock.Instant)> = []
 
-    init(_ socket: WebSocket, _ gateway: ModelGateway, seesAllGateways: Bool) {
-        (self.socket, self.gateway, self.seesAllGateways) = (socket, gateway, seesAllGateways)
+    init(_ socket: WebSocket, _ gateway: ModelGateway, tenant: String?) {
+        (self.socket, self.gateway, self.tenant) = (socket, gateway, tenant)
     }
 
     /// Serves the node until the connection fails. `onAccepted` is called when the node has accepted the gateway.
@@ -42,12 +49,11 @@ actor NodeLink {
         let heartbeats = Task { try await reportStatus() }
         defer {
             heartbeats.cancel()
-            isClosed = true
-            for case .preparing(let task) in attempts.values { task.cancel() }
-            for case .running(let task) in attempts.values { task.cancel() }
+            close()
         }
         while true {
             guard case .binary(let message) = try await socket.receiveMessage() else { continue }
+            while let first = recentEndings.first, .now - first.at > Self.settlingTime { recentEndings.removeFirst() }
             for (number, frame) in try GatewayFrame.decode(message.span.bytes) {
                 if case .keepAlive = frame { onAccepted() } else { handle(frame, number) }
             }
@@ -55,7 +61,22 @@ actor NodeLink {
         }
     }
 
+    /// Stops the attempts, except those that a provider may bill in full: their budgets need the usage.
+    private func close() {
+        isClosed = true
+        reportLate(exchange(&recentEndings, with: []).map(\.ending))
+        for (number, attempt) in attempts {
+            if case .running = attempt, budgeted[number]?.outlivesConnection == true { continue }
+            handle(.cancel, number)
+        }
+    }
+
+    private func reportLate(_ endings: [GatewayFrame.Ending]) {
+        gateway.lateReports.withLock { [tenant] in $0[tenant, default: LateReports()].add(endings, now: .now) }
+    }
+
     private func reportStatus() async throws {
+        var schedule = LateReports.Schedule()
         var (version, status, sentAt) = (-1, [Name: ProviderStatus](), ContinuousClock.now)
         requestPermission()
         await flush()
@@ -66,6 +87,8 @@ actor NodeLink {
             if case .reporting = gateway.shutdown.withLock({ $0 }) {
                 for case .running(let task) in attempts.values { task.cancel() }
             }
+            let reports = gateway.lateReports.withLock { [tenant] in $0[tenant]?.due(on: &schedule, now: .now) ?? [] }
+            enqueue(reports.map { .end($0) }, 0)
             let current = currentStatus
             if current != status || .now - sentAt >= .milliseconds(GatewayFrame.heartbeatMs) - Self.statusInterval {
                 (status, sentAt) = (current, .now)
@@ -158,7 +181,12 @@ actor NodeLink {
         switch prepared {
         case .success(let request):
             attempts[number] = .prepared(request)
-            enqueue([.estimate(request.reservation)], number)
+            var estimate = request.reservation
+            if request.offer.isBudgeted {
+                estimate.receipt = Name(Client.randomID())
+                budgeted[number] = estimate
+            }
+            enqueue([.estimate(estimate)], number)
         case .failure(let error): end(number, ProviderCall.failure(for: error))
         }
     }
@@ -166,13 +194,26 @@ actor NodeLink {
     private func end(_ number: UInt64, _ failure: AttemptFailure) {
         var ending = GatewayFrame.Ending()
         ending.failure = failure
+        end(number, ending)
+    }
+
+    private func end(_ number: UInt64, _ ending: GatewayFrame.Ending) {
+        var ending = ending
+        ending.receipt = budgeted.removeValue(forKey: number)?.receipt
         enqueue([.end(ending)], number)
+        guard ending.receipt != nil else { return }
+        guard !isClosed else { return reportLate([ending]) }
+        if recentEndings.count >= LateReports.maximum { recentEndings.removeFirst() }
+        recentEndings.append((ending, .now))
     }
 
     private func start(_ request: ProviderRequest, cap: Int?, _ number: UInt64) {
         // The task takes the request out of this box, so that nothing else keeps its body in memory.
         let box = Handoff(request)
+        let unstoppable = budgeted[number]?.outlivesConnection == true ? 1 : 0
         launch(number, at: request.provider) { [gateway] in
+            gateway.unstoppableCalls.add(unstoppable, ordering: .relaxed)
+            defer { gateway.unstoppableCalls.subtract(unstoppable, ordering: .relaxed) }
             var call = ProviderCall(box.take(), gateway) { await self.send($0, number) }
             let (frames, ending) = await call.run(cap: cap)
             return (frames, ending, call.contact)
@@ -199,14 +240,15 @@ actor NodeLink {
             }
             gateway.providers.end(slot, contact)
             gateway.count(ending)
-            await self.finish(frames + [.end(ending)], number)
+            await self.finish(frames, ending, number)
         }
         attempts[number] = .running(task)
     }
 
-    private func finish(_ frames: [GatewayFrame], _ number: UInt64) async {
+    private func finish(_ frames: [GatewayFrame], _ ending: GatewayFrame.Ending, _ number: UInt64) async {
         attempts[number] = nil
         enqueue(frames, number)
+        end(number, ending)
         await flush()
     }
 

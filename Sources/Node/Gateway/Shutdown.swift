@@ -19,9 +19,11 @@ enum Shutdown: Equatable, Sendable {
         }
     }
 
-    mutating func tick(isIdle: Bool, now: ContinuousClock.Instant) {
+    /// With `awaitsUsage`, a call is running that would cost its whole reservation, so only a signal stops it.
+    mutating func tick(isIdle: Bool, awaitsUsage: Bool = false, now: ContinuousClock.Instant) {
         switch self {
-        case .draining(let end) where isIdle || now >= end: self = .reporting(until: now + Self.reportTime)
+        case .draining(let end) where isIdle || now >= end && !awaitsUsage:
+            self = .reporting(until: now + Self.reportTime)
         case .reporting(let end) where now >= end: self = .complete
         case .serving, .draining, .reporting, .complete: break
         }

@@ -13,7 +13,8 @@ import JSON
 ///      │◄── keepAlive…, head ─────│   `head` waits for the first token, so the node can fall back until then
 ///      │◄── data…, end ───────────│
 ///
-/// `end` may come at any point. The gateway sends it exactly once for each attempt, also after `cancel`.
+/// `end` may come at any point. The gateway sends it exactly once for each attempt, also after `cancel`. If the node may
+/// have missed one that has a receipt, the gateway repeats it to all nodes, with the number 0.
 package enum GatewayFrame: Sendable {
     // From the node.
     case offer(Offer)
@@ -130,6 +131,8 @@ extension GatewayFrame {
         package var headers: [Name: String] = [:]
         /// Whether the request has the query `beta=true` of Anthropic's clients.
         package var isBeta = false
+        /// Whether a budget covers the call.
+        package var isBudgeted = false
         /// The total size of the `body` frames that follow.
         package var bodyBytes = 0
         /// The name in the request.
@@ -146,6 +149,7 @@ extension GatewayFrame {
             .field("headers", \.headers, .map(of: .text)), .flag("beta", \.isBeta),
             .required("requested", \.model, .name), .field("account", \.account, .record),
             .field("caller", \.caller, .text), .ifSet("lookup", \.lookup, .record),
+            .flag("budgeted", \.isBudgeted),
             .required("bytes", \.bodyBytes, .integer(0...ModelEndpoint.maximumBodyBytes)),
         ]
 
@@ -164,6 +168,8 @@ extension GatewayFrame {
         package var typicalInputTokens = 0
         /// Whether the provider may finish and bill the call although its connection is closed.
         package var outlivesConnection = false
+        /// Under a budget, a secret with which the gateway can report the usage at any node.
+        package var receipt: Name?
 
         /// The tokens of the call if each choice has this length.
         package func tokens(length: Int) -> TokenUsage {
@@ -175,6 +181,7 @@ extension GatewayFrame {
             .field("input", \.inputTokens, TokenUsage.count), .field("output", \.outputTokens, TokenUsage.count),
             .field("choices", \.choices, .integer(1...maximumChoices)), .flag("needs_cap", \.needsCap),
             .field("typical", \.typicalInputTokens, TokenUsage.count), .flag("outlives", \.outlivesConnection),
+            .ifSet("receipt", \.receipt, .name),
         ]
 
         package init() {}
@@ -211,10 +218,12 @@ extension GatewayFrame {
         package var bound: TokenUsage?
         /// Nil if the response is complete.
         package var failure: AttemptFailure?
+        /// That of the estimate.
+        package var receipt: Name?
 
         package static let fields: [JSONField<Self>] = [
             .ifSet("usage", \.usage, .record), .flag("estimated", \.isEstimated), .ifSet("bound", \.bound, .record),
-            .ifSet("failure", \.failure, .record),
+            .ifSet("failure", \.failure, .record), .ifSet("receipt", \.receipt, .name),
         ]
 
         package init() {}

@@ -30,7 +30,7 @@ struct ModelCall: Sendable {
     let model: Name
     let caller: Caller
     /// The request, without a route.
-    let offer: GatewayFrame.Offer
+    var offer: GatewayFrame.Offer
     /// Empty once no further attempt can need it.
     var body: [UInt8]
     var phase: Phase
@@ -104,6 +104,8 @@ struct Attempt: Sendable {
     var reservation: Spending.Reservation?
     /// The id of the reservation's `OpenCharge`.
     var charge: Name?
+    /// See `GatewayFrame.Estimate.receipt`.
+    var receipt: Name?
     /// The price when the provider was called.
     var price: Price?
     /// The gateway's latest bound on the usage of a stream that stops with its connection.

@@ -68,6 +68,7 @@ extension Models {
         case (.estimate(let estimate), .offered) where calls[id]?.purpose == .estimate:
             respond(to: id, with: estimate, for: attempt.target.route, &tx)
         case (.estimate(let estimate), .offered):
+            attempts[number]?.receipt = estimate.receipt
             attempts[number]?.phase = .admitting(estimate, shortSince: nil)
             // Calls that are already waiting come first.
             guard waiting.isEmpty else {
@@ -242,19 +243,22 @@ extension Models {
     mutating func cancel(_ number: UInt64, _ tx: inout Transaction) {
         guard let attempt = attempts[number] else { return }
         attempts[number]?.call = nil
-        // Closing the connection might not stop the billing, and the budgets would never learn the amount.
-        if case .running(let estimate) = attempt.phase, estimate.outlivesConnection,
-            attempt.reservation?.isStopped(tx) == false, attempts.count <= Self.maximumCalls
-        {
-            return
-        }
+        if runsToItsEnd(attempt, tx) { return }
         send(.cancel, number, to: attempt.target.gateway, &tx)
         if case .running = attempt.phase { return }
         end(number, GatewayFrame.Ending(), &tx)
     }
 
-    /// Ends an attempt whose gateway will not report on it. If the provider was called, it may have billed anything,
-    /// unless a stream `isStopped` by now.
+    /// Closing the provider's connection might not stop the billing, and the budgets would never learn the amount.
+    private func runsToItsEnd(_ attempt: Attempt, _ tx: borrowing Transaction) -> Bool {
+        guard case .running(let estimate) = attempt.phase, estimate.outlivesConnection,
+            attempt.reservation?.isStopped(tx) == false
+        else { return false }
+        return attempts.count <= Self.maximumCalls
+    }
+
+    /// Ends an attempt without its gateway. If the provider was called, it may have billed anything, so the charge stays
+    /// open for a late report, unless a stream `isStopped` by now.
     mutating func giveUp(_ number: UInt64, _ reason: String, isStopped: Bool = false, _ tx: inout Transaction) {
         var ending = GatewayFrame.Ending()
         ending.failure = AttemptFailure(.transient, reason, status: 503)
@@ -270,7 +274,7 @@ extension Models {
                 attempts[number]?.price = reserved.price
             }
         }
-        end(number, ending, &tx)
+        end(number, ending, awaitsReport: ending.isEstimated && ending.bound == nil, &tx)
     }
 
     /// Moves a call away from a gateway that is asleep, if it has no first token and another gateway can take it.
@@ -281,11 +285,13 @@ extension Models {
                 !$0.isAsleep && !call.excluded.contains($0.target)
             })
         else { return }
-        send(.cancel, number, to: attempt.target.gateway, &tx)
+        if !runsToItsEnd(attempt, tx) { send(.cancel, number, to: attempt.target.gateway, &tx) }
         giveUp(number, "its gateway does not respond", &tx)
     }
 
-    private mutating func end(_ number: UInt64, _ ending: GatewayFrame.Ending, _ tx: inout Transaction) {
+    private mutating func end(
+        _ number: UInt64, _ ending: GatewayFrame.Ending, awaitsReport: Bool = false, _ tx: inout Transaction
+    ) {
         setCounted(number, false)
         guard let attempt = attempts.removeValue(forKey: number) else { return }
         isDirty = true
@@ -310,7 +316,9 @@ extension Models {
                     isFinal: failure.kind != .transient, tx)
             }
         }
-        do throws(NodeError) { try tx.atomically { try account(for: attempt, ending, &$0) } } catch {
+        do throws(NodeError) {
+            try tx.atomically { try account(for: attempt, ending, awaitsReport: awaitsReport, &$0) }
+        } catch {
             tx.report(error, while: "counting a model call of \(attempt.agent.shown)")
         }
     }
@@ -332,24 +340,30 @@ extension Models {
 
     /// Releases an attempt's permit, settles its reservation, and counts its usage. Budgets and costs get the same
     /// amount. Under a budget, an estimate is the most that the provider may have billed.
-    private mutating func account(for attempt: Attempt, _ ending: GatewayFrame.Ending, _ tx: inout Transaction) throws {
+    private mutating func account(
+        for attempt: Attempt, _ ending: GatewayFrame.Ending, awaitsReport: Bool, _ tx: inout Transaction
+    ) throws {
         var (usage, isSent) = (TokenUsage?.none, false)
         if case .running = attempt.phase { (usage, isSent) = (ending.usage, ending.failure?.kind != .busy) }
         var price = attempt.price
         if usage != nil, ending.isEstimated, let reservation = attempt.reservation {
             (usage, price) = ending.bound.map { ($0, price) } ?? (reservation.tokens, reservation.price)
         }
-        if let id = attempt.charge { ownCharges.remove(id) }
+        let staysOpen = awaitsReport && attempt.charge != nil && attempt.receipt != nil
+        if let id = attempt.charge {
+            ownCharges.remove(id)
+            charges.recheck(id)
+        }
         // Each step runs even if an earlier one fails, because each also releases memory.
         let settling = Result {
             guard let reservation = attempt.reservation else { return }
             try tx.with(Spending.self) { try $0.settle(reservation, used: usage ?? TokenUsage(), at: price, &$1) }
-            if let name = attempt.charge.map(DocumentKind.modelCharge.name), tx.documents.exists(name) {
+            if !staysOpen, let name = attempt.charge.map(DocumentKind.modelCharge.name), tx.documents.exists(name) {
                 try tx.put(name, [.remove])
             }
         }
         if let permit = attempt.permit { try limits.release(permit, tokens: isSent ? usage?.total ?? 0 : nil, &tx) }
-        if let usage {
+        if let usage, !staysOpen {
             let priced = Usage(model: attempt.target.route.model, usage, price: price)
             try tx.with(Tasks.self) {
                 try $0.count(

@@ -122,6 +122,7 @@ extension Models {
         do throws(NodeError) {
             let allowances = !call.isCharged ? [] : try tx.allowances(for: call.payers, under: call.executions)
             if let stop = allowances.lazy.compactMap(\.stop).first { throw stop }
+            calls[id]?.offer.isBudgeted = !allowances.isEmpty
             let found = try routes(of: call, allowances, &tx)
             (candidates, problem) = (found.usable.map(\.candidate), found.problem)
         } catch {

@@ -45,6 +45,9 @@ package struct Models: Service {
     var attempts: [UInt64: Attempt] = [:]
     /// The ids of their `OpenCharge` documents.
     var ownCharges: Set<Name> = []
+    /// For the other charges that this node has to settle, the time at which it stops waiting for a report.
+    var reportDeadlinesMs: [Name: UInt64] = [:]
+    var charges = ReconcileQueue(.modelCharge)
     /// The calls that wait for something other than a gateway's frame.
     var waiting: Set<RequestID> = []
     /// The waiting calls that have not been examined yet. An arrival cannot let any other call continue.
@@ -55,7 +58,7 @@ package struct Models: Service {
     var lastNumber: UInt64 = 0
     var counters = Counters()
 
-    private var permits = ReconcileQueue(.modelPermit), charges = ReconcileQueue(.modelCharge)
+    private var permits = ReconcileQueue(.modelPermit)
     private var haveBudgetsChanged = false
     private var nextTick: Instant?
     private var isLeaving = false
@@ -126,6 +129,9 @@ package struct Models: Service {
             guard pool.gateways[session]?.providers != providers else { return }
             pool.update(providers, of: session, now: tx.now)
             isDirty = true
+        case .end(let ending) where attempts[number] == nil:
+            // A node that cannot write leaves the report to its peers, or to the gateway's next repetition.
+            try? record(late: ending, &tx)
         case .listServers: send(.serversInUse(pool.serversInUse(besides: session)), 0, to: session, &tx)
         case .estimate, .extend, .progress, .keepAlive, .head, .data, .end:
             // The attempt is unknown if the node has given up on it.
@@ -205,7 +211,12 @@ package struct Models: Service {
             for id in calls.keys.sorted(by: { $0.rawValue < $1.rawValue }) {
                 fail(id, CallError(.unavailable("\(reason); call another node")), &tx)
             }
-            for number in attempts.keys.sorted() { giveUp(number, reason, &tx) }
+            for (number, attempt) in attempts.sorted(by: { $0.key < $1.key }) {
+                giveUp(number, reason, isStopped: pool.silenceMs(of: attempt.target.gateway, tx) < Pool.asleepMs, &tx)
+            }
+            do throws(NodeError) { try tx.with(Spending.self) { try $0.handOver(&$1) } } catch {
+                tx.report(error, while: "moving shares of budgets to a peer")
+            }
         default: break
         }
     }

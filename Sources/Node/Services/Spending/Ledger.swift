@@ -85,12 +85,15 @@ struct Ledger: Sendable {
 
     private static let entriesName = "log"
     private static let entries = Table(.ledger, entriesName, Entry.jsonType)
-    /// For each node, the part of its spending that running calls have reserved. It is shown to clients, and tells
+    /// For each node, the part of its spending that running calls have reserved. It tells
     /// peers that waiting for a refund may help, so the budget holds even if it is out of date.
     private static let running = Table(.ledger, "running", Charge.jsonType)
+    /// For each node, the total that was refunded from its `Hold`s. Only that node or its heir writes it.
+    static let refunds = Table(.ledger, "refunded", Charge.jsonType)
 
     let key: Name, document: String
     private let ownField: String
+    private var refunded = Charge()
     private var stakes: [Unit: [ReplicaID: Shares.Stake]] = [:]
     private var own: Entry
     /// The number of slots that do not count in this period, by the node that may have spent them.
@@ -116,6 +119,8 @@ struct Ledger: Sendable {
                 stakes[change.unit, default: [:]][change.node, default: Shares.Stake()] += change.stake
             }
         }
+        let refunds = tx.documents.fields(of: document, prefix: Self.refunds.prefix)
+        for entry in try Self.refunds.entries(in: refunds) { refunded = refunded + entry.value }
         if let (slots, beganMs) = opening {
             let claimed = claims.values.reduce(0, |)
             for (index, slot) in slots.all.enumerated() where claimed >> index & 1 == 0 {
@@ -133,7 +138,9 @@ struct Ledger: Sendable {
         }
     }
 
-    func shares(_ unit: Unit, amount: UInt64) -> Shares { Shares(stakes[unit] ?? [:], amount: amount) }
+    func shares(_ unit: Unit, amount: UInt64) -> Shares {
+        Shares(stakes[unit] ?? [:], amount: amount, refunded: refunded[unit])
+    }
 
     /// The shares if the nodes that have lost their data still had their slots.
     func sharesWithLostSlots(_ unit: Unit, amount: UInt64) -> Shares {
@@ -141,7 +148,7 @@ struct Ledger: Sendable {
         for (node, count) in lostSlots {
             all[node, default: Shares.Stake()] += Shares.Stake(parts: count * (Shares.whole / Int64(Slots.count)))
         }
-        return Shares(all, amount: amount)
+        return Shares(all, amount: amount, refunded: refunded[unit])
     }
 
     /// The nodes that have a stake, in order.

@@ -34,15 +34,19 @@ package struct Shares: Equatable, Sendable {
 
     package private(set) var stakes: [ReplicaID: Stake]
     package let amount: UInt64
+    /// Spending in the stakes that was refunded to all nodes together. It acts like a rise of the amount.
+    private let refunded: Int128
     /// The worth of a fraction: `rate.parts` may spend `rate.amount`.
     private let rate: (amount: Int128, parts: Int128)
 
     /// Parts that no stake holds count as held by a node that has spent nothing.
-    package init(_ stakes: [ReplicaID: Stake], amount: UInt64) {
+    package init(_ stakes: [ReplicaID: Stake], amount: UInt64, refunded: UInt64 = 0) {
         self.stakes = stakes.mapValues { Stake(parts: max(0, $0.parts), spent: max(0, $0.spent)) }
         self.amount = amount
         var within = Array(self.stakes.values)
+        self.refunded = min(Int128(refunded), within.reduce(0) { $0 + Int128($1.spent) })
         var rate = (amount: Int128(amount), parts: max(Int128(Self.whole), within.reduce(0) { $0 + Int128($1.parts) }))
+        rate.amount += self.refunded
         while let over = within.firstIndex(where: { $0.spent > Self.worth(of: $0.parts, at: rate) }) {
             let stake = within.remove(at: over)
             rate = (max(0, rate.amount - Int128(stake.spent)), rate.parts - Int128(stake.parts))
@@ -55,10 +59,12 @@ package struct Shares: Equatable, Sendable {
         return Int64(min(rate.amount, (Int128(parts) + slack) * rate.amount / rate.parts))
     }
 
-    package static func == (a: Shares, b: Shares) -> Bool { a.stakes == b.stakes && a.amount == b.amount }
+    package static func == (a: Shares, b: Shares) -> Bool {
+        a.stakes == b.stakes && a.amount == b.amount && a.refunded == b.refunded
+    }
 
     /// The total that all nodes have spent or reserved.
-    package var spent: UInt64 { UInt64(clamping: stakes.values.reduce(Int128(0)) { $0 + Int128($1.spent) }) }
+    package var spent: UInt64 { UInt64(clamping: stakes.values.reduce(-refunded) { $0 + Int128($1.spent) }) }
 
     package var left: UInt64 { amount - min(amount, spent) }
 

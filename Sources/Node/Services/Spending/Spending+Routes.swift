@@ -27,8 +27,9 @@ extension Spending {
             ) { (_, _: NoInput, tx) in .ok(try CostSummary(tx)) },
             Route(.get, "/api/budgets", "List budgets and their remainders", tag: tag, needs: reading) {
                 (spending, page: Page<Name>, tx) in
-                try page.response(sorting: SettingKind.budgets.keys(tx), tx.meter) { key in
-                    try spending.view(of: SettingDocument(.budgets, key: key), tx)
+                let holds = try Hold.totals(tx)
+                return try page.response(sorting: SettingKind.budgets.keys(tx), tx.meter) { key in
+                    try spending.view(of: SettingDocument(.budgets, key: key), holds, tx)
                 }
             },
             Route(
@@ -75,7 +76,7 @@ extension Spending {
             Route(.get, path, "Get \(subject)", tag: tag, needs: reading, statuses: [404: missing]) {
                 (spending, path: Path, tx) -> Response<BudgetView> in
                 guard let document = SettingKind.budgets.documents(for: scope(path).key, tx).first,
-                    let view = try spending.view(of: document, tx)
+                    let view = try spending.view(of: document, Hold.totals(tx), tx)
                 else { throw unknown(scope(path)) }
                 return .ok(view)
             },
@@ -103,7 +104,7 @@ extension Spending {
         try Slots.createIfMissing(&tx)
         let creation = document.exists(tx) ? [] : [Budget.creations[Name("\(tx.cluster.myLog)")].set(true)]
         let reply = try document.put([Budget.stored.set(budget)] + creation, &tx)
-        return .with(reply, try view(of: document, tx) ?? BudgetView(scope: scope, budget: budget))
+        return .with(reply, try view(of: document, Hold.totals(tx), tx) ?? BudgetView(scope: scope, budget: budget))
     }
 
     private static func delete(_ scope: BudgetScope, _ tx: inout Transaction) throws -> Response<NoContent> {
@@ -166,15 +167,15 @@ extension Spending {
         ]
     }
 
-    private mutating func view(of document: SettingDocument, _ tx: borrowing Transaction) throws(NodeError)
+    private mutating func view(of document: SettingDocument, _ holds: [Name: Charge], _ tx: borrowing Transaction)
+        throws(NodeError)
         -> BudgetView?
     {
         guard let allowance = try Allowance(document, tx) else { return nil }
         var view = BudgetView(scope: allowance.scope, budget: allowance.budget, isLocked: document.isLocked)
         guard allowance.budget.period != .execution else { return view }
         let ledger = try ledger(of: allowance, tx)
-        view.running = try Ledger.running(
-            in: allowance.key, at: tx.cluster.availability.roster.union([tx.cluster.me]), tx)
+        view.running = holds[allowance.key] ?? Charge()
         for (unit, amount) in allowance.budget.limits { view.shares[unit] = ledger.shares(unit, amount: amount) }
         view.remainder = Remainder(of: allowance.budget, in: ledger, try slots(tx), tx)
         return view

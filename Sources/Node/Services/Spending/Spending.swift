@@ -9,7 +9,7 @@ import ModelAPI
 ///
 /// Before a provider is called, the most that the call can cost is reserved from this node's share of each budget that
 /// covers it (`Shares`). If that share is too small, the node requests more from its peers. The unused part is refunded
-/// when the call ends. A reservation that is never settled, for example after a crash, stays spent.
+/// when the call ends. After a crash, the reservation is settled from its `Hold`.
 package struct Spending: Service {
     package static let declarations = Declarations(
         containerKinds: [.spend, .earlierSpend],
@@ -42,7 +42,7 @@ package struct Spending: Service {
     private var prices = ReconcileQueue(.price)
     package var clusterPrices = ClusterPrices() { didSet { terms = TermsCache() } }
     var terms = TermsCache(), counts = DecodedFields<SpendCount>()
-    private var entries = DecodedFields<Ledger.Entry>()
+    var entries = DecodedFields<Ledger.Entry>()
     /// The versions of ledgers for which `checkLedger` has nothing to do until their timer fires.
     private var checkedVersions: [Name: UInt64] = [:]
     private var cachedSlots: (version: UInt64?, slots: Slots)?
@@ -77,6 +77,8 @@ package struct Spending: Service {
         fileprivate var charge: Charge
         package fileprivate(set) var tokens: TokenUsage
         package let price: Price?
+
+        package var hold: Hold { Hold(charge, in: allowances.map(\.key)) }
 
         /// Whether one of its budgets has been set to 0.
         package func isStopped(_ tx: borrowing Transaction) -> Bool {
@@ -325,8 +327,9 @@ package struct Spending: Service {
         counters.transfers += 1
     }
 
-    /// Gives all that this node holds to peers before it stops, so that they can spend it meanwhile.
-    private mutating func handOver(_ tx: inout Transaction) throws(NodeError) {
+    /// Gives all that this node holds to peers before it stops, so that they can spend it meanwhile. Settle its
+    /// reservations first, because a node without a stake can refund nothing.
+    package mutating func handOver(_ tx: inout Transaction) throws(NodeError) {
         let me = tx.cluster.me
         let peers = tx.cluster.availability.available.subtracting([me]).sorted()
         guard !peers.isEmpty else { return }
@@ -345,7 +348,6 @@ package struct Spending: Service {
             case .frame(SharesWanted.frame, let peer, let bytes):
                 try give(SharesWanted.jsonType.read(stored: bytes, at: "a peer's request for shares"), to: peer, &tx)
             case .membersChanged: checkedVersions = [:]
-            case .stopping: try handOver(&tx)
             default: break
             }
         } catch {
@@ -400,7 +402,7 @@ package struct Spending: Service {
             return .onChange
         }
         var ledger = try Ledger(key, &entries, tx)
-        // The calls of this node's earlier process will never be refunded.
+        // The calls of this node's earlier process are not worth waiting for.
         if running[key] == nil, try Ledger.running(in: key, at: [tx.cluster.me], tx) != Charge() {
             try ledger.write(running: Charge(), &entries, &tx)
         }

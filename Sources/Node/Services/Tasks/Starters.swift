@@ -25,7 +25,9 @@ package struct Starters: Hashable, JSONRecord {
             guard let state, state.created.milliseconds == createdMs,
                 let attempt = state.record.attempts.last(where: { $0.agent == agent })
             else { return nowMs < atMs + graceMs }
-            if state.record.isSuspended, state.endedMs == nil, state.record.attempts.last?.agent == agent { return true }
+            if state.record.isSuspended, !state.status.isFinal, state.record.attempts.last?.agent == agent {
+                return true
+            }
             // An agent gains nothing by giving work to itself.
             guard worker != agent else { return Starters.pay(for: attempt, in: state.record, atMs: nowMs) }
             return attempt.endedMs.map { nowMs < $0 + graceMs } ?? true

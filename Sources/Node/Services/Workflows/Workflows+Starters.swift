@@ -32,7 +32,9 @@ extension Workflows {
             }
         } else {
             let state = try tx.with(Tasks.self) { try $0.posted(task, $1) }
-            inherited = state.flatMap { $0.record.inherited($0.starters, of: task, created: $0.created, by: agent, atMs: nowMs) }
+            inherited = state.flatMap {
+                $0.record.inherited($0.starters, of: task, created: $0.created, by: agent, atMs: nowMs)
+            }
         }
         if inherited == nil, let wait = try Response<ExecutionView>.waitForClaim(&tx) { return wait }
         terms.starters = try Starters.joining(inherited, of: task, terms.author.payers)
