@@ -39,6 +39,7 @@ final class BudgetWorkload: Workload {
             return set(budget, to: [0, 300, 1_000, 1_500][Int(random.below(4))], at: node)
         }
         if random.oneIn(60) { return release(at: node) }
+        if random.oneIn(20) { cluster.disconnectGateway(from: node) }
         let task = delegate(for: budget.agent, at: node)
         for _ in 0...random.below(3) {
             var call = SimulatedGateway.Call(agent: budget.agent, promptTokens: 1 + Int(random.below(100)))
@@ -142,8 +143,10 @@ final class BudgetWorkload: Workload {
     }
 
     /// Waits until no node shows an amount in a field of any budget. `retry` is called for a node that does.
-    private func awaitNone(_ field: String, _ invariant: String, retry: (Node) -> Void = { _ in }) throws(Violation) {
-        try cluster.eventually(invariant, withinMs: 130_000) { (cluster) throws(Violation) in
+    private func awaitNone(_ field: String, _ invariant: String, withinMs: UInt64, retry: (Node) -> Void)
+        throws(Violation)
+    {
+        try cluster.eventually(invariant, withinMs: withinMs) { (cluster) throws(Violation) in
             for node in cluster.running {
                 guard let view = try views(at: node).compactMap(\.view).first(where: { $0[field]?.number != 0 }) else {
                     continue
@@ -158,8 +161,10 @@ final class BudgetWorkload: Workload {
 
     func settle() throws(Violation) {
         try cluster.run(milliseconds: 10_000)
-        try awaitNone("tokens_unavailable", "all shares are available after a release", retry: release)
-        try awaitNone("tokens_reserved", "each reservation ends")
+        try awaitNone(
+            "tokens_unavailable", "all shares are available after a release", withinMs: 130_000, retry: release)
+        // A charge without a report, such as one on an outdated disk, stays open for 11 minutes.
+        try awaitNone("tokens_reserved", "each reservation ends", withinMs: 790_000, retry: cluster.connectGateway)
         guard let node = cluster.anyNode(&random) else { return }
         for (budget, view) in try views(at: node).suffix(2) where budget.highest != Self.ample {
             try spendRemainder(Int(view?["tokens_left"]?.number ?? 0), of: budget, at: node)

@@ -53,6 +53,9 @@ struct SimulatedGateway {
         /// The endings of the attempts that run until they are cancelled, and the requests that their clients will leave.
         var streams: [UInt64: GatewayFrame.Ending] = [:], readers: [RequestID] = []
         var hasHeartbeat = false
+        /// For each attempt under a budget, the report to send if the link closes, and when its `end` was sent.
+        var reports: [UInt64: (ending: GatewayFrame.Ending, sentAt: UInt64?)] = [:]
+        var nextReportsAt: UInt64 = 0
     }
 
     /// The tokens that the gateway adds to those that it has seen of a stopped stream.
@@ -63,10 +66,18 @@ struct SimulatedGateway {
     private(set) var bills: [Bill] = []
     /// Called for each new bill.
     var onBill: (Bill) throws(Violation) -> Void = { _ throws(Violation) in }
+    /// Called when a node offers a call, and tells whether a budget covers it.
+    var onOffer: (Call, _ isBudgeted: Bool) -> Void = { _, _ in }
+    /// The reports of closed links, which all nodes receive.
+    fileprivate var lateReports: [GatewayFrame.Ending] = []
     fileprivate var links: [Int: Link] = [:]
     fileprivate var lastSession = sessions.lowerBound
 
     fileprivate mutating func add(_ bill: Bill) { bills.append(bill) }
+
+    fileprivate mutating func closeLink(to index: Int) {
+        lateReports += links.removeValue(forKey: index)?.reports.sorted { $0.key < $1.key }.map(\.value.ending) ?? []
+    }
 
     func isConnected(to node: Node) -> Bool { links[node.index]?.life == node.life }
 
@@ -79,12 +90,20 @@ extension Cluster {
         node.sessions.count(where: \.isOpen) + (gateway.isConnected(to: node) ? 1 : 0)
     }
 
-    /// Calls the model as the call's agent, without waiting.
-    func send(
-        _ call: SimulatedGateway.Call, to node: Node,
-        _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
-    ) {
+    /// Breaks the gateway's connection to a node, unless a client is about to leave a stream there.
+    func disconnectGateway(from node: Node) {
+        guard node.takesClients, let link = gateway.links[node.index], link.life == node.life, link.readers.isEmpty
+        else { return }
+        gateway.closeLink(to: node.index)
+        feed(node, .sessionClosed(link.session))
+    }
+
+    /// Opens the gateway's connection to a node if there is none, and sends its routes and late reports.
+    func connectGateway(to node: Node) {
         guard node.takesClients else { return }
+        for other in nodes where !other.isRunning || !gateway.isConnected(to: other) {
+            gateway.closeLink(to: other.index)
+        }
         if gateway.links[node.index]?.life != node.life {
             gateway.lastSession += 1
             gateway.links[node.index] = SimulatedGateway.Link(life: node.life, session: SessionID(gateway.lastSession))
@@ -94,6 +113,18 @@ extension Cluster {
         (announcement.name, announcement.models) = ("gateway", ["m": [ModelRoute(provider: "p", model: "m")]])
         announcement.retry.delaysMs = [100]
         gatewaySends([.announce(announcement)], 0, to: node.index, life: node.life)
+        guard !gateway.lateReports.isEmpty, gateway.links[node.index]?.nextReportsAt ?? .max <= now else { return }
+        gateway.links[node.index]?.nextReportsAt = now + 5_000_000
+        gatewaySends(gateway.lateReports.map { .end($0) }, 0, to: node.index, life: node.life)
+    }
+
+    /// Calls the model as the call's agent, without waiting.
+    func send(
+        _ call: SimulatedGateway.Call, to node: Node,
+        _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
+    ) {
+        guard node.takesClients else { return }
+        connectGateway(to: node)
         if gateway.links[node.index]?.hasHeartbeat == false {
             gateway.links[node.index]?.hasHeartbeat = true
             eventQueue.add(.gateway(node: node.index, life: node.life, attempt: 0, frames: []), at: now + 500_000)
@@ -119,6 +150,7 @@ extension Cluster {
             gateway.links[index]?.hasHeartbeat = isNeeded
             if isNeeded { eventQueue.add(.gateway(node: index, life: life, attempt: 0, frames: []), at: now + 500_000) }
         }
+        if case .end? = frames.last { gateway.links[index]?.reports[attempt]?.sentAt = now }
         var message: [UInt8] = []
         for frame in frames.isEmpty ? [.status([:])] : frames { frame.encode(attempt: attempt, into: &message) }
         feed(nodes[index], .sessionBinary(link.session), message)
@@ -139,7 +171,7 @@ extension Cluster {
             }
             return true
         case .close(let id, _, _) where SimulatedGateway.sessions.contains(id.rawValue):
-            if gateway.links[node.index]?.session == id { gateway.links[node.index] = nil }
+            if gateway.links[node.index]?.session == id { gateway.closeLink(to: node.index) }
             return true
         case .send(let id, _), .setChannel(let id, _), .notify(let id):
             return SimulatedGateway.sessions.contains(id.rawValue)
@@ -149,11 +181,19 @@ extension Cluster {
 
     private func gatewayReceives(_ frame: GatewayFrame, _ attempt: UInt64, _ node: Node) {
         func reply(_ frames: [GatewayFrame], afterMs: UInt64 = 1) {
+            if case .end(let ending)? = frames.last { gateway.links[node.index]?.reports[attempt]?.ending = ending }
             eventQueue.add(
                 .gateway(node: node.index, life: node.life, attempt: attempt, frames: frames), at: now + afterMs * 1_000
             )
         }
+        var ending = gateway.links[node.index]?.reports[attempt]?.ending ?? GatewayFrame.Ending()
         switch frame {
+        case .offer(let offer):
+            guard offer.isBudgeted, let link = gateway.links[node.index] else { return }
+            ending.receipt = Name("\(link.session.rawValue)-\(attempt)")
+            var reports = link.reports.filter { ($0.value.sentAt ?? now) + 5_000_000 > now }
+            reports[attempt] = (ending, nil)
+            gateway.links[node.index]?.reports = reports
         case .body(let bytes):
             guard let call = try? SimulatedGateway.Call.jsonType.read(stored: bytes, at: "a call") else {
                 return fail("a request reaches its gateway unchanged", String(decoding: bytes, as: UTF8.self))
@@ -162,10 +202,12 @@ extension Cluster {
             var estimate = GatewayFrame.Estimate()
             (estimate.inputTokens, estimate.needsCap) = (call.promptTokens, !call.hasLimit)
             estimate.outputTokens = call.maximumTokens
+            estimate.receipt = ending.receipt
+            gateway.onOffer(call, ending.receipt != nil)
             reply([.estimate(estimate)])
         case .cancel:
             if gateway.links[node.index]?.calls.removeValue(forKey: attempt) != nil {
-                reply([.end(GatewayFrame.Ending())])
+                reply([.end(ending)])
             } else if let ending = gateway.links[node.index]?.streams.removeValue(forKey: attempt) {
                 reply([.end(ending)])
             }
@@ -181,7 +223,6 @@ extension Cluster {
                 ends: now + call.durationMs * 1_000)
             gateway.add(bill)
             do throws(Violation) { try gateway.onBill(bill) } catch { fail(error.invariant, error.detail) }
-            var ending = GatewayFrame.Ending()
             switch call.ending {
             case .complete: ending.usage = usage(call.outputTokens)
             case .withoutUsage: (ending.usage, ending.isEstimated) = (TokenUsage(), true)
@@ -190,9 +231,13 @@ extension Cluster {
                 return reply([.end(ending)], afterMs: call.durationMs)
             case .stopped:
                 (ending.usage, ending.isEstimated) = (usage(0), true)
-                ending.bound = usage(call.outputTokens + SimulatedGateway.margin)
+                let bound = usage(call.outputTokens + SimulatedGateway.margin)
+                ending.bound = bound
+                gateway.links[node.index]?.reports[attempt]?.ending = ending
                 gateway.links[node.index]?.streams[attempt] = ending
-                return reply([.head(.eventStream), .data(Array("data: {}\n\n".utf8))], afterMs: call.durationMs)
+                return reply(
+                    [.progress(bound), .head(.eventStream), .data(Array("data: {}\n\n".utf8))], afterMs: call.durationMs
+                )
             }
             reply([.head(GatewayFrame.Head()), .data(Array("{}".utf8)), .end(ending)], afterMs: call.durationMs)
         default: break
