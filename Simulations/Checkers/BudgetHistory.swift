@@ -38,6 +38,8 @@ final class BudgetHistory {
     var acknowledgements: [Write] = [], creations: [Write] = []
     /// Whether a call has run at a node that may not have had the budget. Its cost is then in the costs only.
     var hasUncoveredCalls = false
+    /// Each attempt that the gateway was offered, and the machine to which its client had sent it.
+    var offers: [(call: SimulatedGateway.Call, isBudgeted: Bool, source: Acknowledgement)] = []
     private(set) var bills: [Bill] = []
     private unowned let cluster: Cluster
     let createdAt: UInt64
@@ -58,6 +60,17 @@ final class BudgetHistory {
 
     /// The periods that a node may take for the current one.
     func periods(at node: Node) -> Set<UInt64> { isDaily ? cluster.possibleDays(at: node) : [0] }
+
+    private func largestReservation(of call: SimulatedGateway.Call) -> Int {
+        min(highest, call.promptTokens + call.maximumTokens)
+    }
+
+    /// The spending whose costs may be in a hole: that of machines which have lost data since. A later write to the
+    /// ledger repeats its node's total, so the spending can outlive the costs.
+    var tokensInHoles: Int {
+        cluster.hadHoles
+            ? offers.filter { !cluster.survives($0.source) }.reduce(0) { $0 + largestReservation(of: $1.call) } : 0
+    }
 
     func noteRelease() {
         for index in bills.indices where !cluster.survives(bills[index].reservation.source) {

@@ -21,11 +21,16 @@ final class BudgetWorkload: Workload {
     private var budgets: [BudgetHistory] = []
     private var delegations: [String: Delegation] = [:]
     /// By `Call.number`. The fields describe the node when the call was sent.
-    private var calls: [(budget: BudgetHistory, isKnown: Bool, known: VersionVector, periods: Set<UInt64>)] = []
+    private var calls:
+        [(budget: BudgetHistory, isKnown: Bool, known: VersionVector, periods: Set<UInt64>, source: Acknowledgement)] =
+            []
 
     init(_ cluster: Cluster, _ random: SeededRandom) {
         (self.cluster, self.random) = (cluster, random)
         cluster.gateway.onBill = { [unowned self] (bill) throws(Violation) in try note(bill) }
+        cluster.gateway.onOffer = { [unowned self] call, isBudgeted in
+            calls[call.number].budget.offers.append((call, isBudgeted, calls[call.number].source))
+        }
     }
 
     func step() {
@@ -59,7 +64,8 @@ final class BudgetWorkload: Workload {
         guard node.takesClients else { return }
         var call = call
         call.number = calls.count
-        calls.append((budget, budget.isKnown(at: node), node.read, budget.periods(at: node)))
+        let source = Acknowledgement(node: node.index, history: node.history, at: cluster.now)
+        calls.append((budget, budget.isKnown(at: node), node.read, budget.periods(at: node), source))
         cluster.send(call, to: node) { handle($0) }
     }
 
@@ -112,7 +118,7 @@ final class BudgetWorkload: Workload {
     }
 
     private func note(_ bill: SimulatedGateway.Bill) throws(Violation) {
-        let (budget, isKnown, known, periods) = calls[bill.call.number]
+        let (budget, isKnown, known, periods, _) = calls[bill.call.number]
         let node = cluster.nodes[bill.source.node]
         let detail = "\(bill.call.agent) under the budget of \(budget.agent) at node \(node.index)"
         if bill.isCapped, budget.highest == Self.ample || bill.call.hasLimit {
@@ -202,12 +208,11 @@ final class BudgetWorkload: Workload {
                 let detail =
                     "\(budget.agent) was billed \(billed); node \(node.index) shows \(spent) spent, and costs of \(cost)"
                 guard billed <= spent else { throw Violation("billed spending stays spent", detail) }
-                guard !cluster.hadHoles else { continue }
                 // An outdated disk may show a call as open, and so have it counted again.
                 let mayBeHigher =
                     budget.isDaily || budget.hasUncoveredCalls
                     || cluster.nodes.contains(where: \.diskDamage.wasEverDamaged)
-                guard cost == spent || cost > spent && mayBeHigher else {
+                guard cost >= max(billed, spent - budget.tokensInHoles), cost <= spent || mayBeHigher else {
                     throw Violation("costs and budgets show the same amount", detail)
                 }
             }
