@@ -34,7 +34,8 @@ final class BudgetHistory {
     let agent: String
     let isDaily: Bool
     /// The highest amount that any node was sent.
-    var highest = 0
+    var highest: Int { amounts.max() ?? 0 }
+    var amounts: Set<Int> = []
     var acknowledgements: [Write] = [], creations: [Write] = []
     /// Whether a call has run at a node that may not have had the budget. Its cost is then in the costs only.
     var hasUncoveredCalls = false
@@ -70,6 +71,23 @@ final class BudgetHistory {
     var tokensInHoles: Int {
         cluster.hadHoles
             ? offers.filter { !cluster.survives($0.source) }.reduce(0) { $0 + largestReservation(of: $1.call) } : 0
+    }
+
+    /// The most that the calls may cost. A call whose usage the gateway knows costs only that, even if its node has
+    /// crashed, unless a disk has lost or refused the report, or a clock has ended the wait for it.
+    var mostSpent: Int {
+        let mayLackReports =
+            cluster.jumped.at >= createdAt || cluster.statistics[.farClocks] + cluster.statistics[.fullDisks] > 0
+            || cluster.nodes.contains(where: \.diskDamage.wasEverDamaged)
+        return offers.reduce(0) { sum, offer in
+            let (call, whole) = (offer.call, largestReservation(of: offer.call))
+            guard offer.isBudgeted, !mayLackReports, cluster.survives(offer.source) else { return sum + whole }
+            switch call.ending {
+            case .overloaded: return sum
+            case .complete: return sum + call.promptTokens + min(call.outputTokens, call.maximumTokens)
+            case .withoutUsage, .stopped: return sum + whole
+            }
+        }
     }
 
     func noteRelease() {

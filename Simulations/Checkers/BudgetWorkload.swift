@@ -89,7 +89,7 @@ final class BudgetWorkload: Workload {
     }
 
     private func set(_ budget: BudgetHistory, to amount: Int, at node: Node) {
-        budget.highest = max(budget.highest, amount)
+        budget.amounts.insert(amount)
         let body = #"{"tokens":\#(amount),"per":"\#(budget.isDaily ? "day" : "total")"}"#
         change(.put(budget.path), body, at: node) { response in
             let write = BudgetHistory.Write(source: response.source, read: node.read)
@@ -167,19 +167,41 @@ final class BudgetWorkload: Workload {
 
     func settle() throws(Violation) {
         try cluster.run(milliseconds: 10_000)
-        try awaitNone(
-            "tokens_unavailable", "all shares are available after a release", withinMs: 130_000, retry: release)
+        try awaitShares()
         // A charge without a report, such as one on an outdated disk, stays open for 11 minutes.
         try awaitNone("tokens_reserved", "each reservation ends", withinMs: 790_000, retry: cluster.connectGateway)
+        // A refund adds to all shares, also to lost ones that were used up.
+        try awaitShares()
         guard let node = cluster.anyNode(&random) else { return }
-        for (budget, view) in try views(at: node).suffix(2) where budget.highest != Self.ample {
-            try spendRemainder(Int(view?["tokens_left"]?.number ?? 0), of: budget, at: node)
+        for budget in budgets.suffix(2) where budget.highest != Self.ample { try spendRemainder(of: budget, at: node) }
+    }
+
+    /// The amount that a client has set, minus the spending, which `check` compares with the bills. A budget that is used
+    /// up or lost is set again, so that there is always something to spend.
+    private func remainder(of budget: BudgetHistory, at node: Node) throws(Violation) -> Int {
+        for _ in 0..<10 {
+            let view = try views(at: node).first { $0.budget === budget }?.view
+            func tokens(_ field: String) -> Int { Int(view?[field]?.number ?? 0) }
+            let left = max(0, tokens("tokens") - tokens("tokens_spent"))
+            if let view, tokens("tokens_left") != left || !budget.amounts.contains(tokens("tokens")) {
+                throw Violation("the amount that is not spent is left", "node \(node.index) shows \(view)")
+            }
+            if left > 0 { return left }
+            set(budget, to: tokens("tokens_spent") + 100, at: node)
+            try cluster.run(milliseconds: 3_000)
+            try awaitShares()
         }
+        throw Violation("a budget can be raised", "\(budget.agent) at node \(node.index)")
+    }
+
+    private func awaitShares() throws(Violation) {
+        try awaitNone(
+            "tokens_unavailable", "all shares are available after a release", withinMs: 130_000, retry: release)
     }
 
     /// Lost packets may delay a transfer of shares, so a 503 is retried.
-    private func spendRemainder(_ tokens: Int, of budget: BudgetHistory, at node: Node) throws(Violation) {
-        guard tokens > 0 else { return }
+    private func spendRemainder(of budget: BudgetHistory, at node: Node) throws(Violation) {
+        let tokens = try remainder(of: budget, at: node)
         var last: Response?
         for _ in 0..<10 where last?.status ?? 503 == 503 {
             last = nil
@@ -208,6 +230,10 @@ final class BudgetWorkload: Workload {
                 let detail =
                     "\(budget.agent) was billed \(billed); node \(node.index) shows \(spent) spent, and costs of \(cost)"
                 guard billed <= spent else { throw Violation("billed spending stays spent", detail) }
+                guard spent <= budget.mostSpent else {
+                    throw Violation(
+                        "no more is spent than the calls may have cost", "\(detail); at most \(budget.mostSpent)")
+                }
                 // An outdated disk may show a call as open, and so have it counted again.
                 let mayBeHigher =
                     budget.isDaily || budget.hasUncoveredCalls
