@@ -20,7 +20,7 @@ from hypha_cluster import Client
 from support.cluster import poll
 from support.gateways import HELLO, anthropic_provider, events, post, put, spent
 from support.provider import chunk, completion, message, responses
-from support.world import settle
+from support.world import MINUTE, settle
 
 CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
 
@@ -229,7 +229,7 @@ def test_a_length_limit_reaches_the_field_that_the_server_reads(one, gateways, p
 
 def test_costs_and_budgets_agree_however_a_call_ends(one, gateways, providers):
     provider = providers()
-    gateway = gateways([one], providers={"p": provider}, models={"m": "p/ending"})
+    gateways([one], providers={"p": provider}, models={"m": "p/ending"})
     put(one, "/api/prices/ending", input=0.15, output=0.6, cache_write_input=0.2)
     for plan, stream, lowest, highest in [
         ([500, "ok"], False, 15, 15), ([504, "ok"], False, 1_039, 5_100), ([completion() | {"usage": None}], False, 10, 60),
@@ -241,30 +241,71 @@ def test_costs_and_budgets_agree_however_a_call_ends(one, gateways, providers):
         assert lowest <= charged(one, agent) <= highest, plan
     agent = agent_with(one, tokens=10**6, usd=1)
     assert burst([one], agent, 10) == [200] * 10 and charged(one, agent) == 150, "rounding does not add up"
-    provider.plan = ["hang"]
-    with contextlib.closing(begin(one, agent, max_tokens=5_000)):
-        poll(lambda: not provider.plan, 10, "the provider works")
-        gateway.stop()
-        assert charged(one, agent) > 5_150
 
 
-def test_the_reservations_of_a_killed_node_enter_the_costs_once(world, gateways, providers):
+def test_the_calls_of_a_node_that_stops_cost_their_usage(world, gateways, providers):
     a, b, c = nodes = world.launch("a b c")
-    provider = providers(default="hang")
+    provider, is_gone = providers(), threading.Event()
+
+    def stream(request):
+        yield chunk({"content": "1," * 500})
+        request.is_closed(30)
+
     gateways(nodes, providers={"p": provider})
     put(a, "/api/prices/big", input=1, output=2, cache_write_input=3)
-    for count, victim in enumerate([b, c], 1):
-        agent = agent_with(a, 3, tokens=10**6, usd=1)
+    for victim, stop in (b, b.stop), (b, b.kill), (c, c.kill):
+        waiter, reader = (agent_with(a, 3, tokens=10**6, usd=10) for _ in range(2))
         poll(lambda: victim.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
-        with contextlib.closing(begin(victim, agent, max_tokens=5_000)):
-            reserved = poll(lambda: len(provider.seen) == count and budget(a, agent).get("tokens_reserved"), 10, "the call runs")
-            victim.kill()
+        is_gone.clear()
+        provider.plan, began = [stream, lambda _: is_gone.wait(60) and completion(output=9_000)], time.monotonic()
+        with post(victim, {"stream": True}, key=f"hypha:{reader}", stream=True), contextlib.closing(begin(victim, waiter)):
+            poll(lambda: not provider.plan and budget(a, waiter)["tokens_reserved"], 10, "the calls run")
+            stop()
+        is_gone.set()
         if victim is b:
             b.start()
             settle(nodes)
         else:
             poll(lambda: a.request("DELETE", f"/api/cluster/members/{c.name}").ok, 20, "the node is found dead, and removed")
-        assert charged(a, agent) == charged(b, agent) == reserved
+        assert charged(a, waiter) == charged(b, waiter) == 9_010
+        assert 1_256 < charged(a, reader) == charged(b, reader) < 1_500 + 300 * (time.monotonic() - began)
+        poll(lambda: post(a, {"max_tokens": 990_000}, key=f"hypha:{waiter}").ok, 20, "the refund can be spent")
+
+
+def test_a_call_whose_usage_nobody_knows_costs_its_reservation_once(world, gateways, providers):
+    [node], provider = world.launch("a"), providers()
+
+    def stream(request):
+        yield chunk({"content": "Hi"})
+        request.is_closed(30)
+
+    gateway, agent = gateways([node], providers={"p": provider}), agent_with(node, tokens=10**6)
+    provider.plan = [stream, "hang"]
+    with post(node, {"stream": True}, key=f"hypha:{agent}", stream=True), contextlib.closing(begin(node, agent)):
+        poll(lambda: not provider.plan, 10, "the provider works")
+        gateway.process.send_signal(signal.SIGSTOP)
+        time.sleep(3.5)
+        gateway.process.kill()
+    poll(lambda: node.metric("hypha_model_gateways") == 0, 10, "the gateway is lost")
+    assert (reserved := budget(node, agent)["tokens_reserved"]) > 2 * 128_000
+    node.kill()
+    node.start()
+    poll(lambda: world.jump(12 * MINUTE) or not budget(node, agent)["tokens_reserved"], 20, "the node stops waiting")
+    assert charged(node, agent) == reserved
+
+
+def test_a_gateway_that_was_silent_reports_the_usage_later(one, gateways, providers):
+    has_moved = threading.Event()
+    slow = providers(default=lambda _: has_moved.wait(30) and completion(output=9_000))
+    sleeper = gateways([one], providers={"slow": {"url": slow.url, "priority": 1}})
+    gateways([one], providers={"other": providers(default=completion(prompt=10, output=5))})
+    with contextlib.closing(begin(one, agent := agent_with(one, tokens=10**6))) as connection:
+        poll(lambda: slow.seen, 10, "the provider works")
+        sleeper.process.send_signal(signal.SIGSTOP)
+        assert connection.getresponse().status == 200
+    sleeper.process.send_signal(signal.SIGCONT)
+    has_moved.set()
+    assert charged(one, agent) == 9_010 + 15
 
 
 def said(*parts, key: str = "messages") -> dict:
@@ -329,8 +370,7 @@ def test_input_that_is_only_referred_to_reserves_the_context_once(one, gateways,
     assert post(one, thinking, "/v1/messages", key).status_code == 429 and not provider.seen
 
 
-@pytest.mark.parametrize("is_silent", [False, True])
-def test_a_stream_of_a_killed_gateway_costs_its_output_and_a_margin(one, gateways, providers, is_silent):
+def test_a_stream_of_a_killed_gateway_costs_its_output_and_a_margin(one, gateways, providers):
     def respond(request):
         yield chunk({"content": "1," * 2_000})
         request.is_closed(30)
@@ -338,12 +378,9 @@ def test_a_stream_of_a_killed_gateway_costs_its_output_and_a_margin(one, gateway
     gateway = gateways([one], providers={"p": providers(default=respond)})
     agent, began = agent_with(one, tokens=10**6), time.monotonic()
     with post(one, {"stream": True}, key=f"hypha:{agent}", stream=True):
-        if is_silent:
-            gateway.process.send_signal(signal.SIGSTOP)
-            time.sleep(3.5)
         gateway.process.kill()
         tokens = charged(one, agent)
-    assert tokens > 128_000 if is_silent else 4_256 < tokens < 4_400 + 300 * (time.monotonic() - began)
+    assert 4_256 < tokens < 4_400 + 300 * (time.monotonic() - began)
 
 
 def test_tokens_can_be_counted_for_any_provider(one, gateways, providers):

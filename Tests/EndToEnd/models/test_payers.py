@@ -1,5 +1,6 @@
 """A model call is charged to its caller, and to all who have started its work."""
 
+import json
 import shutil
 import sys
 import uuid
@@ -99,9 +100,9 @@ def schedule(starter, worker):
     starter.ok("DELETE", f"/api/schedules/{worker.name}")
 
 
-def over_mcp(starter, worker):
+def over_mcp(starter, worker, **fields):
     arguments = {"task": "d", "to": worker.name, "wait_s": 0}
-    assert mcp(starter.node, "tools/call", {"name": "delegate", "arguments": arguments}, starter.client.headers).ok
+    assert mcp(starter.node, "tools/call", {"name": "delegate", "arguments": arguments | fields}, starter.client.headers).ok
 
 
 def over_a2a(starter, worker):
@@ -140,7 +141,7 @@ def test_a_prompt_agent_is_charged_to_its_starter(agents, provider):
 
 
 @pytest.mark.parametrize("start", [task, execution])
-@pytest.mark.parametrize("delegate", [task, child_workflow, fork, call])
+@pytest.mark.parametrize("delegate", [task, child_workflow, fork, call, over_mcp])
 def test_delegated_work_is_charged_once_to_each_agent(agents, start, delegate):
     first, second, third = agents(3)
     start(first, second)
@@ -205,12 +206,71 @@ def test_a_former_worker_does_not_spend_a_starters_budget_forever(world, gateway
     assert node.get("/api/costs/summary").json() == costs | {"by_day": {}}
 
 
+def test_a_starter_pays_for_delegated_work_only_while_its_own_task_runs(world, gateways, providers):
+    [node] = world.launch("a")
+    gateways([node], providers={"p": providers(default=completion())})
+
+    def is_charged(boss: str, holder) -> bool:
+        def calls():
+            return node.get("/api/costs/summary").json().get("by_payer", {}).get(boss)
+
+        before = calls()
+        poll(lambda: post(node, key=f"hypha:{holder.agent}:{holder.id}").ok, 20, "the gateway is connected")
+        return calls() != before
+
+    def delegate(holder):
+        return Holder.of_task(node, created_by=holder.agent, for_task=holder.id, lease_ms=86_400_000)
+
+    workers = {boss: Holder.of_task(node, created_by=boss, lease_ms=86_400_000) for boss in ("running", "done", "failed", "deleted")}
+    helpers = {boss: delegate(delegate(worker)) for boss, worker in workers.items()}
+    workers["done"].report("complete")
+    workers["failed"].report("fail", reason="no")
+    (former := workers["deleted"]).report("complete")
+    assert node.request("DELETE", f"/api/tasks?id={former.id}").ok
+    assert all(is_charged(boss, helper) for boss, helper in helpers.items())
+    world.jump(11 * MINUTE)
+    assert node.post("/api/tasks", {"id": former.id, "description": "the same id", "created_by": former.agent}).ok
+    assert node.post(f"/api/tasks/{former.id}/claim", {"agent_id": former.agent}).ok
+    assert [boss for boss, helper in helpers.items() if is_charged(boss, helper)] == ["running"]
+    assert all(is_charged(workers[boss].agent, helper) for boss, helper in helpers.items())
+
+
+def detached_call(starter, worker, for_task):
+    starter.report("journal", after=None, entries=[begin("call", "c", steps=worker.steps, detached=True)])
+
+
+@pytest.mark.parametrize("start", [task, execution])
+@pytest.mark.parametrize("delegate", [task, child_workflow, detached_call])
+def test_a_worker_keeps_no_starter_by_giving_work_to_itself(agents, start, delegate):
+    starter, worker = agents(2)
+    start(starter, worker)
+    first = worker.take().task
+    delegate(worker, worker, for_task=first["id"])
+    assert worker.take().chat().ok and starter.paid() == CALL
+    worker.ok("POST", f"/api/tasks/{first['id']}/complete", {"token": first["token"]})
+    assert worker.chat().ok and (starter.paid(), worker.paid()) == (CALL, 2 * CALL)
+
+
+def test_a_prompt_agent_lends_its_model_only_to_those_who_may_give_it_work(shared, provider):
+    shared.operator.ok("PUT", "/api/prompt-agents/clerk", {"model": "m"})
+    grants = "act agent {me}", "start task >", "read task >", "use model other"
+    customer, stranger = shared.client("customer", *grants, "write agent clerk"), shared.client("stranger", *grants)
+    assert customer.ok("POST", "/api/agents/clerk/execute", {"input": "x"})["status"] == "completed"
+    stranger.denied("POST", "/api/agents/clerk/execute", {"input": "x"})
+    assert post(shared[0], key=customer.token).status_code == 403
+    customer.denied("PUT", "/api/prompt-agents/clerk", {"model": "other"})
+    customer.denied("PUT", f"/api/prompt-agents/{customer.name}", {"model": "m"})
+
+
 def test_a_program_under_hypha_run_passes_its_starters_on(shared, agents, tmp_path):
     starter, worker = agents(2)
     name, library = worker.name, ROOT / "Sources/Node/CLISupport/Libraries/hypha.mjs"
     worker.ok("PUT", f"/api/agents/{name}", {"capabilities": [name]})
     shared.operator.ok("PUT", f"/api/workflows/{name}", {"steps": worker.steps})
+    delegation = {"name": "delegate", "arguments": {"task": "d", "to": name, "wait_ms": 0}}
+    message = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": delegation})
     commands = [
+        f"echo '{message}' | hypha mcp",
         f"hypha tasks --post d --skill {name}",
         f"hypha workflow {name} --run 1",
         f"hypha execution fork {failed_execution(shared.operator, worker).rpartition('/')[2]} --from run",

@@ -65,6 +65,16 @@ struct BudgetShareTests {
         #expect(Shares(stakes, amount: amount).free(among: Set(nodes)) == amount)
     }
 
+    @Test("A late refund can be spent, and never exceeds the spending", arguments: [0, 100, 300, 900] as [UInt64])
+    func lateRefund(refunded: UInt64) {
+        let (a, b, half) = (ReplicaID(1), ReplicaID(2), Shares.whole / 2)
+        let shares = Shares(
+            [a: .init(parts: half, spent: 300), b: .init(parts: half)], amount: 600, refunded: refunded)
+        let left: UInt64 = 300 + min(refunded, 300)
+        #expect(shares.left == left)
+        #expect(shares.free(at: a) + shares.free(at: b) == left)
+    }
+
     @Test("Sums of usage saturate")
     func saturation() {
         let most = TokenUsage(promptTokens: TokenUsage.range.upperBound, completionTokens: 0)

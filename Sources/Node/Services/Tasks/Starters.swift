@@ -16,8 +16,8 @@ package struct Starters: Hashable, JSONRecord {
 
         static let fields: [JSONField<Self>] = [
             .required("payers", \.payers, .record), .required("task", \.task, .anyName),
-            .required("created", \.createdMs, .moment), .required("agent", \.agent, .anyName),
-            .required("at", \.atMs, .moment),
+            .required("created", \.createdMs, .count), .required("agent", \.agent, .anyName),
+            .required("at", \.atMs, .count),
         ]
 
         /// Whether they pay for a call of `worker`. `state` is nil if their task has been deleted.
