@@ -253,14 +253,15 @@ def test_the_calls_of_a_node_that_stops_cost_their_usage(world, gateways, provid
 
     gateways(nodes, providers={"p": provider})
     put(a, "/api/prices/big", input=1, output=2, cache_write_input=3)
-    for victim, stop in (b, b.stop), (b, b.kill), (c, c.kill):
+    for victim, number in (b, signal.SIGTERM), (b, signal.SIGKILL), (c, signal.SIGKILL):
         waiter, reader = (agent_with(a, 3, tokens=10**6, usd=10) for _ in range(2))
         poll(lambda: victim.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
         is_gone.clear()
         provider.plan, began = [stream, lambda _: is_gone.wait(60) and completion(output=9_000)], time.monotonic()
         with post(victim, {"stream": True}, key=f"hypha:{reader}", stream=True), contextlib.closing(begin(victim, waiter)):
             poll(lambda: not provider.plan and budget(a, waiter)["tokens_reserved"], 10, "the calls run")
-            stop()
+            victim.process.send_signal(number)
+            victim.process.wait(30)
         is_gone.set()
         if victim is b:
             b.start()

@@ -267,7 +267,7 @@ def test_a_program_under_hypha_run_passes_its_starters_on(shared, agents, tmp_pa
     name, library = worker.name, ROOT / "Sources/Node/CLISupport/Libraries/hypha.mjs"
     worker.ok("PUT", f"/api/agents/{name}", {"capabilities": [name]})
     shared.operator.ok("PUT", f"/api/workflows/{name}", {"steps": worker.steps})
-    delegation = {"name": "delegate", "arguments": {"task": "d", "to": name, "wait_ms": 0}}
+    delegation = {"name": "delegate", "arguments": {"task": "d", "to": name, "wait_s": 0}}
     message = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": delegation})
     commands = [
         f"echo '{message}' | hypha mcp",
