@@ -211,7 +211,8 @@ extension Cluster {
             } else if let ending = gateway.links[node.index]?.streams.removeValue(forKey: attempt) {
                 reply([.end(ending)])
             }
-        case .start(let cap):
+        case .start(let caps):
+            let cap = caps.outputTokens
             guard let call = gateway.links[node.index]?.calls.removeValue(forKey: attempt) else { return }
             func usage(_ output: Int) -> TokenUsage {
                 TokenUsage(promptTokens: call.promptTokens, completionTokens: min(output, cap ?? call.maximumTokens))

@@ -16,7 +16,7 @@ struct PromptSize {
         case media(Medium)
         /// A prompt that may be a list of token ids.
         case tokens
-        case reference, storedImage, hostedTool, tool, text
+        case reference, storedImage, tool, text
     }
 
     private enum Medium { case image, audio, video, file }
@@ -30,11 +30,6 @@ struct PromptSize {
     private static let punctuation = TextSize(upper: 1, typical: 1)
     /// The keys that a chat template replaces with a marker.
     private static let envelope: Set = ["messages", "role", "content", "type", "text", "max_tokens", "stream"]
-    /// Prefixes of the types of tools that the client runs. The provider runs all others.
-    private static let clientTools = [
-        "function", "custom", "bash", "text_editor", "computer", "memory", "local_shell", "apply_patch", "namespace",
-        "tool_search",
-    ]
 
     private let endpoint: ModelEndpoint
     private var size = TextSize(upper: 10)
@@ -75,8 +70,8 @@ struct PromptSize {
         case (_, .storedImage):
             size += Self.image
             add(value, at: .text)
-        case (_, .reference), (_, .hostedTool):
-            if case .reference = place { (isGuess, hasReference) = (true, true) }
+        case (_, .reference):
+            (isGuess, hasReference) = (true, true)
             size += Self.reference
             add(value, at: .text)
         case (.object(let fields), _): add(fields, at: place)
@@ -109,14 +104,11 @@ struct PromptSize {
         case .tool:
             // A template or a translation puts a frame around each tool.
             size += TextSize(upper: 40)
-            if let type = object["type"]?.string, !Self.clientTools.contains(where: type.hasPrefix) {
-                size += Self.reference
-            }
-        case .documentSource, .media, .tokens, .reference, .storedImage, .hostedTool, .text: break
+        case .documentSource, .media, .tokens, .reference, .storedImage, .text: break
         }
         let isMislabelled = fields.contains { $0.key == "media_type" && !Self.isBinary($0.value.string ?? "") }
         for (key, value) in fields {
-            if case .request = place, key == "model" { continue }
+            if case .request = place, key == "model" || key == "max_tokens" && value.wholeNumber != nil { continue }
             size += TextSize(upper: 1)
             if !isEnvelope || !Self.envelope.contains(key) {
                 size += TextSize(key)
@@ -134,7 +126,7 @@ struct PromptSize {
     /// The position of a field in an object that has the given position and `type`.
     private func place(of key: String, in parent: Place, type: String) -> Place {
         switch parent {
-        case .text, .tokens, .reference, .storedImage, .hostedTool: .text
+        case .text, .tokens, .reference, .storedImage: .text
         case .tool: key == "tools" ? .tool : .text
         case .request:
             switch (endpoint, key) {
@@ -144,7 +136,6 @@ struct PromptSize {
             case (_, "tools"): .tool
             case (.responses, "prompt"), (_, "conversation"): .reference
             case (_, "previous_response_id") where previousTokens == nil: .reference
-            case (_, "mcp_servers"), (_, "web_search_options"): .hostedTool
             default: .text
             }
         case .message:

@@ -30,7 +30,7 @@ struct ProviderCall {
         "openai-version", "x-should-retry",
     ]
     /// The headers that a stream has even if it begins with a keep-alive, after which its route may still change.
-    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens"]
+    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens", "Hypha-Max-Tool-Calls"]
 
     private var request: ProviderRequest
     private let gateway: ModelGateway
@@ -63,10 +63,10 @@ struct ProviderCall {
     private var deadline: ContinuousClock.Instant { .now + .milliseconds(gateway.configuration.timeoutMs) }
 
     /// Returns the rest of the response, and how the attempt has ended.
-    mutating func run(cap: Int?) async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
+    mutating func run() async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
         var ending = GatewayFrame.Ending()
-        reservedOutput = (cap ?? request.estimate.outputTokens) * request.estimate.choices
-        do { try await relay(cap: cap) } catch {
+        reservedOutput = (request.caps.outputTokens ?? request.estimate.outputTokens) * request.estimate.choices
+        do { try await relay() } catch {
             var failure = Self.failure(for: error)
             // An error before the first token is not billed. A timeout or a lost connection may be.
             if error is AttemptFailure, failure.status != 0, !Self.timeoutStatuses.contains(failure.status), !hasBegun,
@@ -137,7 +137,9 @@ struct ProviderCall {
     private mutating func takeProgress() -> [GatewayFrame] {
         guard request.isStream, request.target.generatesText, !request.estimate.outlivesConnection else { return [] }
         let bound = meter.bound(limit: reservedOutput, isComplete: false)
-        guard bound.completionTokens > progress.completionTokens else { return [] }
+        guard bound.completionTokens > progress.completionTokens || bound.promptTokens > progress.promptTokens else {
+            return []
+        }
         progress.promptTokens = bound.promptTokens
         progress.completionTokens = min(bound.completionTokens + Self.progressTokens, TokenUsage.range.upperBound)
         return [.progress(progress)]
@@ -176,14 +178,14 @@ struct ProviderCall {
 
     /// Sends the request until the provider accepts it, or no `Adaptation` is left. Returns nil if the provider's error
     /// is the response for the client. `start` is the part of the body that has been read.
-    private mutating func open(cap: Int?) async throws -> (response: ResponseReader, start: [UInt8])? {
-        var (body, count) = (try await changeRequest { try $0.encode(cap: cap) }, 1)
+    private mutating func open() async throws -> (response: ResponseReader, start: [UInt8])? {
+        var (body, count) = (try await changeRequest { try $0.encode() }, 1)
         while true {
             isBillable = true
             let response = try await post(body)
             let status = response.head.status
             (contact, lastStatus) = (.responded, status)
-            noteHeaders(of: response, cap: cap)
+            noteHeaders(of: response)
             let isSuccess = (200..<300).contains(status)
             let start = isSuccess && !response.hasEvents ? try await response.next(until: deadline) ?? [] : []
             if isSuccess, !ProviderError.isDisguised(start) {
@@ -201,7 +203,7 @@ struct ProviderCall {
                 return nil
             }
             guard count < Adaptation.maximumRequests,
-                let adapted = try await changeRequest({ [body] in try $0.adapt(body, to: error, cap: cap) })
+                let adapted = try await changeRequest({ [body] in try $0.adapt(body, to: error) })
             else {
                 unsent = try error.response(
                     from: request.provider, at: request.target, for: request.offer.endpoint,
@@ -239,10 +241,11 @@ struct ProviderCall {
         return asked.flatMap { $0.isNaN ? nil : $0.whole(in: 0...60_000) }
     }
 
-    private mutating func noteHeaders(of response: ResponseReader, cap: Int?) {
+    private mutating func noteHeaders(of response: ResponseReader) {
         head.headers = ["Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name]
         head.headers["Hypha-Dropped"] = request.dropped.header
-        head.headers["Hypha-Max-Tokens"] = (request.loweredLength ?? cap).map { "\($0)" }
+        head.headers["Hypha-Max-Tokens"] = (request.loweredLength ?? request.caps.outputTokens).map { "\($0)" }
+        head.headers["Hypha-Max-Tool-Calls"] = request.isTranslated ? nil : request.caps.toolCalls.map { "\($0)" }
         let relayed = response.headers.filter { name, value in
             Self.relayedHeaders.contains(where: name.hasPrefix) && name.utf8.count + value.utf8.count <= 256
                 && name.utf8.allSatisfy(\.isInIdentifier) && value.utf8.allSatisfy { (32..<127).contains($0) }
@@ -252,11 +255,11 @@ struct ProviderCall {
         head.headers = head.headers.filter { (1...Name.maximumBytes).contains($0.value.utf8.count) }
     }
 
-    private mutating func relay(cap: Int?) async throws {
+    private mutating func relay() async throws {
         if request.target.isCount, !request.provider.speaks(request.target.isAnthropic ? .messages : .responses) {
             return respondWithEstimate()
         }
-        guard let (response, start) = try await open(cap: cap) else { return }
+        guard let (response, start) = try await open() else { return }
         let type = response.header("content-type") ?? "application/json"
         // SDKs read the events of a stream whatever its type is.
         if response.hasEvents

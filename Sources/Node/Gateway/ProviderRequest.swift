@@ -5,7 +5,7 @@ import Transport
 
 /// A client's request, checked and ready to be sent to one provider.
 ///
-/// If the provider speaks the request's dialect, only three things change: the model's name, the length cap of a
+/// If the provider speaks the request's dialect, only three things change: the model's name, the caps of a
 /// request under a budget, and `stream_options.include_usage`, without which a Chat stream has no token counts.
 /// All other bytes are kept. Otherwise the request is translated. If the provider refuses it for a reason that the
 /// gateway can remove, it is adapted and sent again.
@@ -32,6 +32,8 @@ struct ProviderRequest: Sendable {
     /// Saves `encode` the work of the initializer. These trees are large, so they are not kept while the provider works.
     private var parsed: (json: JSONValue, translation: Translation?)?
     private var length = RequestedLength()
+    private var hostedTools: HostedToolUse?
+    private(set) var caps = GatewayFrame.Caps()
     private var choices = Adaptation.Choices()
     private var encoder: (any CompletionEncoder)?
     /// The endpoint at the provider, unless the provider turns out to lack it.
@@ -50,7 +52,7 @@ struct ProviderRequest: Sendable {
 
     init(
         _ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>, longestOutput: Int,
-        contextTokens: Int, sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
+        stated: ModelLimits, sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
     )
         throws
     {
@@ -59,6 +61,7 @@ struct ProviderRequest: Sendable {
         preferredTarget = try Self.target(of: offer.endpoint, at: provider)
         var json = JSONValue.null
         let size: PromptSize
+        let contextTokens = stated.contextTokens ?? provider.contextTokens
         if offer.endpoint.isMultipart {
             let model = try RequestedModel(in: body.span.bytes, offer.endpoint, contentType: offer.contentType)
             self.body =
@@ -77,7 +80,7 @@ struct ProviderRequest: Sendable {
             let previous = json["previous_response_id"]?.string.map { StoredResponseID($0)?.original ?? $0 }
             let dialect = offer.endpoint.isOfResponses ? .responses : offer.endpoint
             size = PromptSize(json, at: dialect, previousTokens: previous.flatMap(sizeOfResponse))
-            if size.hasReference { referredTokens = contextTokens }
+            if size.hasReference { (referredTokens, estimate.basis) = (contextTokens, .reference) }
             length = try RequestedLength(of: json, at: offer.endpoint)
             (estimate.choices, estimate.needsCap) = (
                 length.choices, offer.endpoint.generatesText && length.limit == nil
@@ -86,6 +89,7 @@ struct ProviderRequest: Sendable {
             estimate.outputTokens = max(requested, estimate.needsCap ? longestOutput : 0)
             // A compaction has no length field, so it cannot be capped.
             if offer.endpoint == .compact { (estimate.outputTokens, estimate.needsCap) = (longestOutput, false) }
+            if offer.endpoint == .compact, !size.hasReference { estimate.basis = .compaction }
         }
         (estimate.inputTokens, estimate.typicalInputTokens) = (size.upper, size.typical)
         // Speech is priced by the character.
@@ -104,6 +108,35 @@ struct ProviderRequest: Sendable {
             // The server may have gained the endpoint.
             adaptation.quirks.remove(.lacks(preferredTarget))
         }
+        estimateHostedTools(of: json, contextTokens: contextTokens)
+        if estimate.needsCap {
+            // A stream is stopped when it outgrows its budget, and a translation into Messages always has a limit.
+            let conceivable = min(contextTokens, LongestOutputs.conceivable)
+            if !isStream, stated == ModelLimits(), translatedLength == nil { estimate.uncappedTokens = conceivable }
+        } else if offer.endpoint == .chat, !isTranslated, json["max_tokens"] ?? .null == .null,
+            provider.lengthField == .maxTokens, !provider.needsMaxTokens
+        {
+            // The server may not know `max_completion_tokens`.
+            estimate.uncappedTokens = longestOutput
+        }
+    }
+
+    private mutating func estimateHostedTools(of json: JSONValue, contextTokens: Int) {
+        // A translation has no hosted tools. Coding agents offer web search even to local servers, which bill none.
+        guard !isTranslated, let tools = HostedToolUse(of: json, at: target),
+            !(tools.onlySearch && provider.isLocalKind)
+        else { return }
+        // The descriptions of an MCP server's tools are input even before the first call.
+        if !tools.onlySearch { referredTokens = contextTokens }
+        (hostedTools, estimate.basis) = (tools, .tools)
+        estimate.tools = tools.loop(promptTokens: reservation.inputTokens, contextTokens: contextTokens)
+        if !tools.onlySearch || target == .chat { estimate.outlivesConnection = !provider.isLocalKind }
+    }
+
+    consuming func capped(by caps: GatewayFrame.Caps) -> ProviderRequest {
+        self.caps = caps
+        if let calls = caps.toolCalls { estimate.tools?.calls = calls }
+        return self
     }
 
     private static func parse(_ body: [UInt8]) throws(NodeError) -> JSONValue {
@@ -185,11 +218,11 @@ struct ProviderRequest: Sendable {
     }
 
     /// Returns the body for the provider, with all adaptations so far.
-    mutating func encode(cap: Int?) throws -> [UInt8] {
+    mutating func encode() throws -> [UInt8] {
         guard !target.isMultipart else { return body }
-        let wanted = cap ?? translatedLength ?? 0
+        let wanted = caps.outputTokens ?? translatedLength ?? 0
         loweredLength = adaptation.highestLength.flatMap { $0 < wanted ? $0 : nil }
-        let cap = loweredLength ?? cap
+        let cap = (loweredLength ?? caps.outputTokens).map { min($0, length.limit ?? $0) }
         var (json, translated) = try parsed.take() ?? (Self.parse(body), nil)
         // A budget for thinking depends on the length.
         if translated == nil || cap != nil && target == .messages {
@@ -207,6 +240,10 @@ struct ProviderRequest: Sendable {
             }
         }
         var changes = lengthChanges(to: json, cap: cap)
+        if let cap, cap != length.limit { fitThinking(of: json, into: cap, in: &changes) }
+        if !isTranslated, let calls = caps.toolCalls, let hostedTools {
+            changes.merge(hostedTools.capping(json, at: calls)) { $1 }
+        }
         setModel(of: json, in: &changes)
         changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
         if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
@@ -223,6 +260,15 @@ struct ProviderRequest: Sendable {
         }
         guard isTranslated else { return try VendorJSON.setting(changes, in: body) }
         return changes.sorted { $0.key < $1.key }.reduce(json) { $0.setting([$1.key: $1.value]) }.encoded()
+    }
+
+    private mutating func fitThinking(of json: JSONValue, into cap: Int, in changes: inout [String: JSONValue]) {
+        let extra = changes["extra_body"] ?? json["extra_body"]
+        let own = RequestedLength.fitting(thinking: json["thinking"], into: cap)
+        let nested = RequestedLength.fitting(thinking: extra?["thinking"], into: cap)
+        changes["thinking"] = own
+        if let nested { changes["extra_body"] = extra?.setting(["thinking": nil, "thinking": nested]) }
+        if (own ?? nested)?["type"] == "disabled" { dropped.add("thinking") }
     }
 
     /// OpenRouter and LiteLLM also take models from other fields, which would evade the route's grants and its price.
@@ -259,14 +305,20 @@ struct ProviderRequest: Sendable {
     }
 
     /// Returns another body to try after the provider has refused `refused`; nil if no change can help.
-    mutating func adapt(_ refused: [UInt8], to error: ProviderError, cap: Int?) throws -> [UInt8]? {
+    mutating func adapt(_ refused: [UInt8], to error: ProviderError) throws -> [UInt8]? {
         let refusedTarget = target
         for _ in 0..<Adaptation.maximumRequests {
             guard adaptation.revise(choices, after: error) else { break }
-            let adapted = try encode(cap: cap)
+            let adapted = try encode()
             if adapted != refused || target != refusedTarget { return adapted }
         }
-        return nil
+        // A model that refuses its assumed maximum as a limit cannot exceed it. `min_tokens` could force that refusal.
+        guard estimate.needsCap, caps.outputTokens == estimate.outputTokens, error.isInvalidRequest,
+            error.mentions("\(estimate.outputTokens)", target.lengthField, "max_completion_tokens"),
+            !error.mentions("min_tokens")
+        else { return nil }
+        caps.outputTokens = nil
+        return try encode()
     }
 
     /// Returns a translator if `first`, the response or its first event, shows that the server treats every path as Chat

@@ -78,6 +78,14 @@ struct RequestedLength: Sendable {
         }
         return changes
     }
+
+    /// Returns `thinking` with a budget that fits into `cap`; nil if it fits already. Anthropic requires a budget of at
+    /// least 1,024 tokens and below the length limit, and a proxy may raise the limit to make room.
+    static func fitting(thinking: JSONValue?, into cap: Int) -> JSONValue? {
+        guard let thinking, let budget = try? number(thinking["budget_tokens"], ""), budget >= cap else { return nil }
+        guard cap > 1_024 else { return ["type": "disabled"] }
+        return thinking.setting(["budget_tokens": nil, "budget_tokens": .number(max(1_024, cap * 3 / 4))])
+    }
 }
 
 extension ModelEndpoint {

@@ -24,6 +24,8 @@ struct ResponseMeter {
     /// Whether a choice has had a finish reason.
     private var hasStopped = false
     private var output: OutputTally
+    /// The calls of hosted tools that a stream has shown.
+    private var toolCalls = 0
     /// The provider's id for the response.
     private(set) var id: String?
 
@@ -38,6 +40,10 @@ struct ResponseMeter {
     func bound(limit: Int, isComplete: Bool) -> TokenUsage {
         var usage = reported
         if usage.promptTokens == 0 { usage.promptTokens = estimate.inputTokens }
+        if let tools = estimate.tools {
+            usage.promptTokens +=
+                (estimate.outlivesConnection ? tools.calls : min(toolCalls, tools.calls)) * tools.tokensPerCall
+        }
         var written = max(reported.completionTokens, output.visible(choices: estimate.choices))
         if !isComplete || !hasOutput { written += estimate.choices * output.unseen(at: .now) }
         usage.completionTokens = max(reported.completionTokens, min(written, limit, TokenUsage.range.upperBound))
@@ -89,6 +95,7 @@ struct ResponseMeter {
             hasStopped = hasStopped || stops
             return hasText || stops || choices.contains { $0["delta"]?["audio"] != nil } ? .output : .preamble
         }
+        if HostedToolUse.beginsCall(event, type: type) { toolCalls += 1 }
         if let delta = event["delta"] {
             let isSummary = type.hasPrefix("response.reasoning_summary") || delta["thinking"] != nil
             output.add(Self.size(of: delta), isSummary: isSummary, now: .now)
@@ -164,7 +171,7 @@ struct ResponseMeter {
 
     private static func size(of value: JSONValue, key: String = "") -> TextSize {
         switch value {
-        case .string(let text) where textKeys.contains(key): text == " " ? TextSize(upper: 1) : TextSize(text)
+        case .string(let text) where textKeys.contains(key): TextSize(text)
         case .object where key == "input": TextSize(value.plain)
         case .array(let elements): elements.reduce(into: TextSize()) { $0 += size(of: $1, key: "element") }
         case .object(let fields): fields.reduce(into: TextSize()) { $0 += size(of: $1.value, key: $1.key) }

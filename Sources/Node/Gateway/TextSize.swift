@@ -1,7 +1,7 @@
 /// The tokens of a text, estimated without the model's tokenizer.
 ///
-/// Tokenizers merge characters that often occur together. So letters share a token only if they form a frequent pair,
-/// and random letters, Base64 or rare scripts count with up to a token for each byte.
+/// A token covers at least one byte. No lower bound on its size holds for every vocabulary, and a client can choose text
+/// that defeats any heuristic, so `upper` counts bytes. For `typical`, letters share a token if they form a frequent pair.
 struct TextSize {
     /// For each letter, the letters that often follow it in English prose and in code, as a bit set.
     private static let followers: [UInt32] = [
@@ -22,26 +22,39 @@ struct TextSize {
     init(_ text: String) {
         var text = text
         self = text.withUTF8 { TextSize(utf8: $0) }
+        guard text.withUTF8({ $0.contains { $0 >= 128 } }) else { return }
+        for scalar in text.unicodeScalars where !scalar.isASCII { upper += Self.growth(of: scalar) }
     }
 
-    init(utf8: UnsafeBufferPointer<UInt8>) {
+    /// The most bytes that a character gains in a tokenizer that normalizes its input to NFC or NFKC.
+    private static func growth(of scalar: Unicode.Scalar) -> Int {
+        switch scalar.value {
+        case 0xC0...0xFF, 0x400...0x4FF, 0x3400...0xD7FF, 0xFF00...0xFF5E: 0
+        case 0xFDFA, 0xFDFB: 30
+        case 0x3200...0x33FF: 15
+        default: scalar.properties.changesWhenNFKCCaseFolded ? 9 : 0
+        }
+    }
+
+    private init(utf8: UnsafeBufferPointer<UInt8>) {
+        upper = utf8.count
         let followers = Self.followers
         var (run, previous) = (0, UInt8(0))
         for byte in utf8 {
             let letter = Int(previous | 32) - 97
             if byte >= 97, byte <= 122, letter >= 0, letter < 26, followers[letter] >> UInt32(byte - 97) & 1 == 1 {
-                if run % 3 == 0 || run >= Self.longestWord { upper += 1 }
                 (sixteenths, run) = (sixteenths + (run < Self.longestWord ? 1 : 8), run + 1)
             } else if byte == 32 {
                 // A single space is part of the next word's token.
                 run = previous == 32 ? run + 1 : 0
-                if run % 3 == 1 { (upper, sixteenths) = (upper + 1, sixteenths + 3) }
+                if run % 3 == 1 { sixteenths += 3 }
             } else if byte < 128 {
                 let tokens = previous == 32 && (byte < 32 || byte >= 48 && byte <= 57) ? 2 : 1
-                (upper, sixteenths, run) = (upper + tokens, sixteenths + 12 * tokens, 1)
+                (sixteenths, run) = (sixteenths + 12 * tokens, 1)
+                // A chat template that writes JSON turns a control character into an escape of six bytes.
+                if byte < 32, byte != 9, byte != 10, byte != 13 { upper += 5 }
             } else {
-                let tokens = Self.tokens(forCharacterBeginningWith: byte)
-                (upper, sixteenths) = (upper + tokens, sixteenths + 6 * tokens)
+                sixteenths += 6 * Self.tokens(forCharacterBeginningWith: byte)
             }
             previous = byte
         }

@@ -18,29 +18,11 @@ import requests
 from hypha_cluster import Client
 
 from support.cluster import poll
-from support.gateways import HELLO, anthropic_provider, events, post, put, spent
+from support.gateways import HELLO, agent_with, anthropic_provider, budget, charged, events, post, put
 from support.provider import chunk, completion, message, responses
 from support.world import MINUTE, settle
 
 CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
-
-
-def agent_with(node, ack: int = 1, **amounts) -> str:
-    put(node, f"/api/budgets/agent/{(agent := str(uuid.uuid4()))}?ack=mem:{ack}", **amounts)
-    return agent
-
-
-def budget(node, agent: str) -> dict:
-    return node.get(f"/api/budgets/agent/{agent}").json()
-
-
-def charged(node, agent: str) -> int:
-    """The tokens of an agent's calls once they have ended. The costs and the budget must agree."""
-    poll(lambda: not budget(node, agent).get("tokens_reserved"), 20, "no call is running")
-    costs, shown = spent(node, agent), budget(node, agent)
-    assert costs["tokens"] == shown["tokens_spent"]
-    assert "usd" not in shown or shown["usd_spent"] == pytest.approx(costs["cost"], abs=1.1e-6)
-    return costs["tokens"]
 
 
 def begin(node, agent: str, **body) -> http.client.HTTPConnection:
@@ -50,9 +32,9 @@ def begin(node, agent: str, **body) -> http.client.HTTPConnection:
     return connection
 
 
-def burst(nodes, agent: str, count: int) -> list[int]:
+def burst(nodes, agent: str, count: int, **body) -> list[int]:
     with ThreadPoolExecutor(count) as pool:
-        return list(pool.map(lambda at: post(nodes[at % len(nodes)], key=f"hypha:{agent}").status_code, range(count)))
+        return list(pool.map(lambda at: post(nodes[at % len(nodes)], body, key=f"hypha:{agent}").status_code, range(count)))
 
 
 def test_a_roomy_budget_or_limit_changes_no_request_and_delays_none(three, gateways, providers):
@@ -75,7 +57,7 @@ def test_calls_take_turns_instead_of_being_cut_by_each_other(three, gateways, pr
     provider = providers(default=lambda _: time.sleep(0.03) or "ok")
     gateways(three, providers={"p": provider})
     put(three[0], f"/api/{path}/agent/{(agent := uuid.uuid4())}?ack=mem:3", **body)
-    assert burst(list(three), agent, 12) == [200] * 12
+    assert burst(list(three), agent, 12, stream=True) == [200] * 12
     caps = [request.body.get("max_tokens") for request in provider.seen]
     assert min(caps) > 17_000 if is_capped else caps == [None] * 12
 
@@ -121,6 +103,7 @@ def test_a_model_that_writes_more_than_was_assumed(one, gateways, providers):
     assert post(one, key=f"hypha:{agent}").ok and charged(one, agent) >= 10_000
 
     provider.default = lambda request: completion(output=request.body.get("max_tokens", 6_000))
+    assert post(one, {"model": "other"}).ok
     agent = agent_with(one, tokens=10_000)
     assert all(post(one, {"model": "other"}, key=f"hypha:{agent}").ok for _ in range(2)) and 9_000 < charged(one, agent) <= 10_000
 
@@ -221,7 +204,6 @@ def test_absurd_lengths_and_quick_timeouts_do_not_use_up_a_budget(one, gateways,
 def test_a_length_limit_reaches_the_field_that_the_server_reads(one, gateways, providers):
     provider = providers(default=lambda request: completion(output=(request.body | request.body.get("extra_body", {})).get("max_tokens") or 50_000))
     gateways([one], providers={"p": provider})
-    assert post(one, {"max_completion_tokens": 1}).ok
     for body in {"max_completion_tokens": 1}, *({"max_tokens": 1, "extra_body": {"max_tokens": length}} for length in (50_000, 0, None)):
         status = post(one, body, key=f"hypha:{(agent := agent_with(one, tokens=10_000))}").status_code
         assert status == 429 if body.get("extra_body", {}).get("max_tokens") else charged(one, agent) <= 10_000
@@ -340,7 +322,7 @@ def test_only_real_media_is_exempt_from_the_reservation(one, gateways, providers
     assert [status(*call) for call in refused] == [429] * len(refused) and not provider.seen
     accepted = [
         (CHAT, said(image)), (CHAT, said({"type": "input_audio", "input_audio": {"format": "wav", "data": encoded}})),
-        (CHAT, said({"type": "text", "text": "The quick brown fox jumps over the lazy dog. " * 1_300})),
+        (CHAT, said({"type": "text", "text": "The quick brown fox jumps over the lazy dog. " * 650})),
         ("/v1/messages", said({"type": "tool_result", "tool_use_id": "t", "content": [{"type": "image", "source": source}]})),
         ("/v1/messages", said({"type": "document", "source": source | {"media_type": "application/pdf", "data": "JVBERi0x" + encoded}})),
         ("/v1/responses", {"input": [{"type": "function_call_output", "call_id": "c", "output": [{"type": "input_image", "image_url": url}]}]}),

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import uuid
 
 import openai
 import pytest
@@ -122,3 +123,21 @@ def gateways(tmp_path):
 
 def anthropic_provider(provider: Provider) -> dict:
     return {"kind": "anthropic", "url": provider.url, "key_env": "TEST_KEY"}
+
+
+def agent_with(node, ack: int = 1, **amounts) -> str:
+    put(node, f"/api/budgets/agent/{(agent := str(uuid.uuid4()))}?ack=mem:{ack}", **amounts)
+    return agent
+
+
+def budget(node, agent: str) -> dict:
+    return node.get(f"/api/budgets/agent/{agent}").json()
+
+
+def charged(node, agent: str) -> int:
+    """The tokens of an agent's calls once they have ended. The costs and the budget must agree."""
+    poll(lambda: not budget(node, agent).get("tokens_reserved"), 20, "no call is running")
+    costs, shown = spent(node, agent), budget(node, agent)
+    assert costs["tokens"] == shown["tokens_spent"]
+    assert "usd" not in shown or shown["usd_spent"] == pytest.approx(costs["cost"], abs=1.1e-6)
+    return costs["tokens"]

@@ -1,3 +1,4 @@
+import ModelAPI
 import Spending
 import Testing
 
@@ -11,4 +12,26 @@ struct LengthCapTests {
             [1_100, 1_100, 1_024], [500, 400, 500], [3, 3, 16],
         ])
     func length(row: [Int]) { #expect(LengthCap.length(maximum: 8_000, left: row[0], free: row[1]) == row[2]) }
+
+    @Test(
+        "is an equal part of the rest for calls that can wait no longer",
+        arguments: [[9_000, 5, 8_000], [6_000, 2, 2_000], [6_000, 50, 1_024]])
+    func part(row: [Int]) { #expect(LengthCap.part(maximum: 8_000, free: row[0], calls: row[1]) == row[2]) }
+}
+
+@Suite("The calls of hosted tools")
+struct ToolCapTests {
+    @Test(
+        "are lowered only if a field allows it and the budget requires it",
+        arguments: [[40, 10, 10, 10], [39, 10, 10, 9], [9, 10, 2, 2], [0, 10, 1, 1]])
+    func calls(row: [Int]) {
+        var loop = GatewayFrame.ToolLoop()
+        loop.calls = 10
+        let limits: [GatewayFrame.ToolLoop.Limit] = [.fixed, .requested, .assumed]
+        for (limit, expected) in zip(limits, row.dropFirst()) {
+            loop.limit = limit
+            let found = ToolCap.calls(of: loop) { $0 <= row[0] }
+            #expect(found == expected)
+        }
+    }
 }

@@ -13,8 +13,6 @@ extension Models {
     private static let transferMs: UInt64 = 2_000
     /// The output that each choice of a stream is assumed to gain after its gateway's last report.
     private static let unseenTokensPerSecond = 300
-    /// A prompt with this many more tokens than bytes is mostly outside its request.
-    private static let referredTokens = 10_000
 
     mutating func offer(_ id: RequestID, to target: Pool.Target, _ tx: inout Transaction) {
         guard let call = calls[id] else { return }
@@ -125,7 +123,10 @@ extension Models {
         guard let permit = attempt.permit else {
             let keys = limitKeys(of: call, attempt.target.route, tx)
             guard !keys.isEmpty else { return true }
-            attempts[number]?.permit = try limits.request(keys, for: estimate, &tx)
+            // The worst case of hosted tools would exceed most rate limits. Their usage counts once it is reported.
+            var counted = estimate
+            counted.tools = nil
+            attempts[number]?.permit = try limits.request(keys, for: counted, &tx)
             return false
         }
         switch limits.decision(on: permit) {
@@ -158,7 +159,7 @@ extension Models {
         guard !blocked.contains(payer) else { return false }
         let allowances =
             !call.isCharged ? [] : try tx.allowances(for: call.payers, under: call.executions)
-        var allowed = estimate
+        var (allowed, caps) = (estimate, GatewayFrame.Caps())
         if estimate.needsCap, case .granted(let tokens)? = attempt.permit.map(limits.decision) {
             allowed.outputTokens = (tokens - estimate.inputTokens) / estimate.choices
         }
@@ -167,62 +168,45 @@ extension Models {
         if !allowances.isEmpty {
             let (usable, problem) = try routes(of: call, allowances, &tx)
             if let problem, !usable.contains(where: { $0.candidate.target == attempt.target }) { throw problem }
-            let (ceiling, queuedMs) = (price?.ceiling, attempt.queuedMs ?? tx.nowMs)
+            let (ceiling, queuedMs, open) = (price?.ceiling, attempt.queuedMs ?? tx.nowMs, attempts.count)
             attempts[number]?.queuedMs = queuedMs
             func reserve(_ urgency: Spending.Urgency) throws(NodeError) -> Spending.Verdict {
                 try tx.atomically { tx in
                     let verdict = try tx.with(Spending.self) {
-                        try $0.reserve(allowed, at: ceiling, from: allowances, urgency, &$1)
+                        try $0.reserve(allowed, at: ceiling, from: allowances, urgency, openCalls: open, &$1)
                     }
                     if case .reserved(let reservation, _) = verdict { try record(reservation, of: number, &tx) }
                     return verdict
                 }
             }
-            switch try reserve(.waiting(sinceMs: queuedMs)) {
-            case .reserved(_, let length):
-                allowed.outputTokens = length
-            case .refused(let error): throw Self.explaining(error, of: call, estimate)
+            let isOverdue = tx.now.milliseconds(since: attempt.since) >= Self.queueMs
+            let urgency: Spending.Urgency =
+                isOverdue ? .overdue(sinceMs: queuedMs, waiting: waiting.count) : .waiting(sinceMs: queuedMs)
+            switch try reserve(urgency) {
+            case .reserved(_, let needed): caps = needed
+            case .refused(let error): throw error
             case .awaitingPeers where tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs:
                 attempts[number]?.phase = .admitting(estimate, shortSince: shortSince ?? tx.now)
                 blocked.insert(payer)
                 return false
-            case .awaitingRefunds where tx.now.milliseconds(since: attempt.since) < Self.queueMs:
+            case .awaitingRefunds where !isOverdue:
                 attempts[number]?.phase = .admitting(estimate, shortSince: nil)
                 blocked.insert(payer)
                 return false
             case .awaitingPeers(let error), .awaitingRefunds(let error):
-                guard case .reserved(_, let length) = try reserve(.immediate) else {
-                    throw Self.explaining(error, of: call, estimate)
+                guard case .reserved(_, let needed) = try reserve(.immediate(waiting: waiting.count)) else {
+                    throw error
                 }
-                allowed.outputTokens = length
+                caps = needed
             }
         }
         attempts[number]?.phase = .running(estimate)
-        let cap = allowed.outputTokens < estimate.outputTokens ? allowed.outputTokens : nil
-        // A reservation must survive a crash of this node before the provider can bill it.
-        send(
-            .start(outputTokens: cap), number, to: attempt.target.gateway, waitsForDisk: !allowances.isEmpty, &tx
-        )
-        return true
-    }
-
-    /// Replaces a budget's advice where a lower length limit would not help.
-    private static func explaining(_ error: NodeError, of call: ModelCall, _ estimate: GatewayFrame.Estimate)
-        -> NodeError
-    {
-        let advice: String
-        if estimate.inputTokens > call.body.count + referredTokens {
-            advice =
-                "\(estimate.inputTokens) tokens are for its prompt. With item_reference, conversation, prompt, file_id, "
-                + "file_url or an unknown previous_response_id, that is the model's context size. Send the input "
-                + "itself, set the provider's context_tokens"
-        } else if call.endpoint == .compact {
-            advice = "a compaction reserves the model's maximum output, so set the provider's max_output_tokens"
-        } else {
-            return error
+        if allowed.outputTokens < estimate.outputTokens {
+            caps.outputTokens = caps.outputTokens ?? allowed.outputTokens
         }
-        let message = error.message.replacing("lower the call's length limit", with: advice)
-        return NodeError(error.code, message, field: error.field, retrySeconds: error.retrySeconds)
+        // A reservation must survive a crash of this node before the provider can bill it.
+        send(.start(caps), number, to: attempt.target.gateway, waitsForDisk: !allowances.isEmpty, &tx)
+        return true
     }
 
     /// Reserves more output for a stream that has outgrown the model's assumed maximum.

@@ -20,6 +20,11 @@ package enum LengthCap {
         return min(maximum, max(shortest, min(usable, comfortable), usable - usable / 10))
     }
 
+    /// The length for one of several `calls` that can wait no longer. They get equal parts, and one part stays free.
+    package static func part(maximum: Int, free: Int, calls: Int) -> Int {
+        free >= maximum ? maximum : min(maximum, max(comfortable, free / (calls + 1)))
+    }
+
     /// The highest length up to `maximum` that fits; 0 if none does.
     static func longest(upTo maximum: Int, where fits: (Int) -> Bool) -> Int {
         guard !fits(maximum) else { return maximum }

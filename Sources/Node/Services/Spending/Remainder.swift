@@ -3,6 +3,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import ModelAPI
 
 /// The unspent part of a budget, divided into the amount that calls at this node can use and the shares that they cannot.
 struct Remainder: Sendable {
@@ -71,7 +72,9 @@ struct Remainder: Sendable {
 
     /// The error for a call that does not fit, even if the `reserved` amount of running calls is refunded. It is 503 if
     /// shares that return by themselves would pay for the call.
-    func shortage(of wanted: UInt64, _ unit: Unit, reserved: UInt64, in allowance: Allowance) -> NodeError {
+    func shortage(
+        of wanted: UInt64, _ unit: Unit, reserved: UInt64, in allowance: Allowance, basis: GatewayFrame.Estimate.Basis
+    ) -> NodeError {
         func text(_ amount: UInt64) -> String { unit == .usd ? "$\(Double(amount) / 1_000_000)" : "\(amount) tokens" }
         func amount(_ share: UnavailableShare) -> UInt64 { share.amounts[unit] ?? 0 }
         let (left, unavailable) = (left[unit] ?? 0, unavailable[unit] ?? 0)
@@ -84,6 +87,19 @@ struct Remainder: Sendable {
             return .unavailable(cause + share.message)
         }
         if possible >= wanted, let share = lost.first { return NodeError(.budgetExceeded, cause + share.message) }
-        return NodeError(.budgetExceeded, start + "lower the call's length limit, or \(allowance.remedy)")
+        return NodeError(.budgetExceeded, start + "\(Self.advice(for: basis)), or \(allowance.remedy)")
+    }
+
+    private static func advice(for basis: GatewayFrame.Estimate.Basis) -> String {
+        switch basis {
+        case .text: "shorten the prompt, which reserves a token for each byte, lower the call's length limit"
+        case .reference:
+            "with item_reference, conversation, prompt, file_id, file_url or an unknown previous_response_id, a prompt "
+                + "reserves the model's context size. Send the input itself, set the provider's context_tokens"
+        case .compaction: "a compaction reserves the model's maximum output, so set the provider's max_output_tokens"
+        case .tools:
+            "each call of a hosted tool, such as web search or an MCP server, reserves up to the model's context size. "
+                + "Remove these tools, set the provider's context_tokens"
+        }
     }
 }

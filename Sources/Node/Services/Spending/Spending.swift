@@ -89,15 +89,16 @@ package struct Spending: Service {
     package enum Urgency: Sendable {
         /// The call can wait for refunds and for the shares of peers. It has waited since this time on the wall clock.
         case waiting(sinceMs: UInt64)
+        /// The call can wait only for the shares of peers. That many calls are waiting at this node, including it.
+        case overdue(sinceMs: UInt64, waiting: Int)
         /// The call runs from this node's free share, or not at all.
-        case immediate
+        case immediate(waiting: Int)
     }
 
     private typealias Limit = (allowance: Allowance, unit: Unit, shares: Shares)
 
     package enum Verdict: Sendable {
-        /// `outputTokens` is the length that was reserved for each choice.
-        case reserved(Reservation, outputTokens: Int)
+        case reserved(Reservation, GatewayFrame.Caps)
         /// Peers were asked for shares. The error applies if they do not respond.
         case awaitingPeers(NodeError)
         /// Running calls hold the rest, and may refund a part of it.
@@ -106,9 +107,10 @@ package struct Spending: Service {
     }
 
     /// Reserves a call in all of its budgets, or in none. `LengthCap` chooses the length if the request has no limit.
+    /// `openCalls` is the number of calls at this node, including this one.
     package mutating func reserve(
         _ estimate: GatewayFrame.Estimate, at price: Price?, from allowances: [Allowance], _ urgency: Urgency,
-        _ tx: inout Transaction
+        openCalls: Int = 1, _ tx: inout Transaction
     ) throws(NodeError) -> Verdict {
         if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
         try tx.cluster.checkWritable()
@@ -118,6 +120,7 @@ package struct Spending: Service {
                     "this node has no share of any budget yet, and needs a majority of the cluster to get one; retry, or "
                         + "use another node"))
         }
+        var (estimate, caps) = (estimate, GatewayFrame.Caps())
         func charge(_ length: Int) -> Charge { Charge(estimate.tokens(length: length), price) }
         var ledgers: [Ledger] = []
         var limits: [Limit] = []
@@ -135,9 +138,11 @@ package struct Spending: Service {
         }
         // `left` includes the reservations of running calls.
         var free = limits.map { $0.shares.free(at: me) }
-        var (left, sinceMs, shortest) = (free, UInt64(0), min(estimate.outputTokens, LengthCap.comfortable))
-        if case .waiting(let ms) = urgency {
-            (free, sinceMs, shortest) = (limits.map { $0.shares.free(among: present) }, ms, 0)
+        var (left, sinceMs) = (free, UInt64(0))
+        switch urgency {
+        case .immediate: break
+        case .waiting(let ms), .overdue(let ms, _):
+            (free, sinceMs) = (limits.map { $0.shares.free(among: present) }, ms)
             for (index, (allowance, unit, shares)) in limits.enumerated() {
                 let reserved = try Ledger.running(in: allowance.key, at: present, tx)[unit]
                 let settled = shares.spent - min(shares.spent, reserved)
@@ -145,13 +150,33 @@ package struct Spending: Service {
             }
         }
         var length = estimate.outputTokens
+        if let loop = estimate.tools {
+            let calls = ToolCap.calls(of: loop) { calls in
+                estimate.tools?.calls = calls
+                return firstShort(length, in: left) == nil
+            }
+            estimate.tools?.calls = calls
+            if calls < loop.calls { caps.toolCalls = calls }
+        }
         if estimate.needsCap {
-            length = max(shortest, LengthCap.length(maximum: length, left: longest(in: left), free: longest(in: free)))
+            length =
+                switch urgency {
+                case .waiting: LengthCap.length(maximum: length, left: longest(in: left), free: longest(in: free))
+                case .overdue(_, let waiting):
+                    LengthCap.part(maximum: length, free: longest(in: free), calls: waiting * present.count)
+                case .immediate(let waiting): LengthCap.part(maximum: length, free: longest(in: free), calls: waiting)
+                }
+        }
+        // Repeating a request's own limit cuts nothing, so that is done unless all open calls could overrun together.
+        let overruns = estimate.needsCap ? 1 : openCalls * max(1, present.count)
+        let worst = estimate.uncappedTokens.map { min($0 * overruns, TokenUsage.range.upperBound) }
+        if length < estimate.outputTokens || worst.flatMap({ firstShort($0, in: left) }) != nil {
+            caps.outputTokens = length
         }
         let wanted = charge(length)
         if let short = firstShort(length, in: left) {
             let (allowance, unit, _) = limits[short]
-            return .refused(try shortage(of: wanted[unit], unit, in: allowance, tx))
+            return .refused(try shortage(of: wanted[unit], unit, in: allowance, basis: estimate.basis, tx))
         }
         let requests = limits.map { SharesWanted($0, total: wanted[$0.unit], sinceMs: sinceMs) }
         for (index, request) in requests.enumerated() {
@@ -194,7 +219,7 @@ package struct Spending: Service {
         }
         let reservation = Reservation(
             allowances: allowances, charge: wanted, tokens: estimate.tokens(length: length), price: price)
-        return .reserved(reservation, outputTokens: length)
+        return .reserved(reservation, caps)
     }
 
     /// Adds output to the reservation of a running call. Returns nil if this node's share cannot pay for it.
@@ -203,7 +228,8 @@ package struct Spending: Service {
     {
         var (estimate, extended) = (GatewayFrame.Estimate(), reservation)
         estimate.outputTokens = tokens
-        let verdict = try reserve(estimate, at: reservation.price, from: reservation.allowances, .immediate, &tx)
+        let verdict = try reserve(
+            estimate, at: reservation.price, from: reservation.allowances, .immediate(waiting: 1), &tx)
         guard case .reserved(let added, _) = verdict else { return nil }
         extended.charge = reservation.charge + added.charge
         extended.tokens.completionTokens += tokens
@@ -212,11 +238,12 @@ package struct Spending: Service {
 
     /// The reason why the nodes that are present cannot provide an amount.
     private mutating func shortage(
-        of wanted: UInt64, _ unit: Unit, in allowance: Allowance, _ tx: borrowing Transaction
+        of wanted: UInt64, _ unit: Unit, in allowance: Allowance, basis: GatewayFrame.Estimate.Basis,
+        _ tx: borrowing Transaction
     ) throws(NodeError) -> NodeError {
         let reserved = try Ledger.running(in: allowance.key, at: tx.cluster.presentNodes, tx)[unit]
         let remainder = try Remainder(of: allowance.budget, in: ledger(of: allowance, tx), slots(tx), tx)
-        return remainder.shortage(of: wanted, unit, reserved: reserved, in: allowance)
+        return remainder.shortage(of: wanted, unit, reserved: reserved, in: allowance, basis: basis)
     }
 
     /// Replaces a reservation with the call's usage, which may also be higher.
