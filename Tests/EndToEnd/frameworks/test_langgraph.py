@@ -8,7 +8,7 @@ from support import environments
 from support.cluster import ROOT, SUITE, clean_environment, hypha_binary
 
 #: These repeat a scenario for another variant, or wait for a failure detector.
-SLOW = ("partition or in_a_subgraph or options1 or nested or (async and own_answers) or "
+SLOW = ("partition or in_a_subgraph or options1 or nested or (async and (own_answers or resume_checks)) or "
         "(plain and (approvals or sub_agents or invalid_answer or thread_checks or global_cache or a_batch or its_middleware or parallel_streams))")
 
 

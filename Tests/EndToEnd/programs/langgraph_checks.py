@@ -20,7 +20,9 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
 from langchain_core import caches
 from langchain_core.globals import get_llm_cache, set_llm_cache
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langchain_core.language_models.chat_models import chunks_to_events
+from langchain_core.messages import AIMessage, AIMessageChunk, HumanMessage, RemoveMessage
+from langchain_core.outputs import ChatGenerationChunk
 from langchain_openai import ChatOpenAI
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels.delta import DeltaChannel
@@ -128,9 +130,8 @@ def test_a_tool_whose_error_was_handled_does_not_run_again(run):
     assert (vars(tools), tools.tools_by_name) == before
 
 
-@pytest.mark.parametrize(("wrap", "requests"), [(durable, 2), (lambda it: it, 4)])
-def test_a_wrapped_model_replays_the_calls_that_bypass_the_global_cache(run, wrap, requests):
-    model, failures["mail"] = wrap(Model(cache=False)), 1
+def test_streams_and_models_with_a_cache_setting_are_replayed(run):
+    model, failures["mail"] = Model(cache=False), 1
 
     def node(_):
         return {"notes": ["".join(it.text for it in model.stream(" ")), model.invoke(" ").text, effect("mail")]}
@@ -139,19 +140,39 @@ def test_a_wrapped_model_replays_the_calls_that_bypass_the_global_cache(run, wra
         return {"notes": ["".join([it.text async for it in model.astream(" ")]), (await model.ainvoke(" ")).text, effect("mail")]}
 
     assert run.invoke(durable(chain(async_node if run.is_async else node), retry=TWICE), {}).result()["notes"] == ["done", "done", "mail"]
-    assert effects["model"] == len(run.steps("model")) == requests
+    assert effects["model"] == len(run.steps("model")) == 2
 
 
-def test_a_wrapped_model_of_a_provider_replays_its_stream(cluster):
+def test_a_model_of_a_provider_replays_its_stream(cluster):
     requests, failures["mail"] = [], 1
     cluster.stub_model(lambda messages: requests.append(messages) or "Hello")
-    model = durable(ChatOpenAI(model="default", base_url=f"{cluster.urls[0]}/v1", api_key="hypha:stream")).bind_tools([notify])
+    model = ChatOpenAI(model="default", base_url=f"{cluster.urls[0]}/v1", api_key="hypha:stream").bind_tools([notify])
 
     async def node(_):
         return {"notes": ["".join([it.text async for it in model.astream("Hi")]), effect("mail")]}
 
     assert Runner(cluster, True).invoke(durable(chain(node), retry=TWICE), {}).result() == {"notes": ["Hello", "mail"]}
     assert len(requests) == 1
+
+
+def test_a_native_stream_of_events_is_replayed(run):
+    class Native(Model):
+        def _stream_chat_model_events(self, messages, **_):
+            yield from chunks_to_events(iter([ChatGenerationChunk(message=AIMessageChunk(effect("model")))]))
+
+        async def _astream_chat_model_events(self, messages, **_):
+            for event in self._stream_chat_model_events(messages):
+                yield event
+
+    def node(_):
+        return {"notes": [Native().stream_events(" ", version="v3").output.text, effect("mail")]}
+
+    async def async_node(_):
+        return {"notes": [(await (await Native().astream_events(" ", version="v3"))).text, effect("mail")]}
+
+    failures["mail"] = 1
+    assert run.invoke(durable(chain(async_node if run.is_async else node), retry=TWICE), {}).result()["notes"] == ["model", "mail"]
+    assert effects["model"] == 1
 
 
 def test_a_batch_keeps_the_responses_before_its_failure(run):
@@ -166,7 +187,7 @@ def test_a_batch_keeps_the_responses_before_its_failure(run):
     assert run.invoke(durable(chain(node), retry=TWICE), {}).result()["notes"] == list(effects.elements()) == list("abc")
 
 
-def test_the_global_cache_of_the_application_is_only_wrapped_for_a_replay(run, request):
+def test_the_global_cache_of_the_application_keeps_working(run, request):
     def node(_):
         Model().invoke("a"), Model().invoke("a")
         seen.append(get_llm_cache() is cache)
@@ -176,7 +197,7 @@ def test_the_global_cache_of_the_application_is_only_wrapped_for_a_replay(run, r
     set_llm_cache(cache := caches.InMemoryCache())
     request.addfinalizer(lambda: set_llm_cache(None))
     run.invoke(durable(chain(node), retry=TWICE), {}).result()
-    assert seen == [True, False] and get_llm_cache() is cache
+    assert seen == [True, True] and get_llm_cache() is cache
     assert [it["metadata"]["span"].get("prompt_tokens") for it in run.steps("model")] == [3, None]
 
 

@@ -270,7 +270,7 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
     def split() -> list:
         return graph.invoke({}, config)["notes"]
 
-    other, bare, pruned = new_thread(), new_thread(), new_thread()
+    other, bare, pruned, *advanced = (new_thread() for _ in range(5))
     delta = TypedDict("delta", {"notes": Annotated[list, DeltaChannel(lambda old, new: sum(new, old))]}), new_thread()
 
     def add(client, text, state=Notes, thread=bare):
@@ -284,7 +284,7 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
         clients = [it.client() for it in cluster.nodes]
         cluster.serve(split, talk, at=cluster.nodes[0])
         clients[0].execute(talk, "a", timeout=60)
-        for thread in ((), delta, (Notes, pruned)):
+        for thread in ((), delta, *((Notes, it) for it in (pruned, *advanced))):
             add(clients[0], "a", *thread)
         id = clients[0].start(split, None).id
         eventually(lambda: entered, "the first side")
@@ -297,10 +297,14 @@ def test_a_thread_follows_the_journal_after_a_partition(tmp_path):
             client.execute(talk, "bc"[side], timeout=60)
             add(client, "bc"[side])
             add(client, "bc"[side], *delta)
+            for thread in advanced:
+                add(client, "bc"[side], Notes, thread)
+            Checkpointer(client).prune([it["configurable"]["thread_id"] for it in advanced[side:]])
         Checkpointer(clients[0]).prune([pruned["configurable"]["thread_id"]])
         add(clients[1], "b", Notes, pruned)
         cluster.heal()
         eventually(lambda: all(latest(it, pruned)["notes"] == list("ab") for it in clients), "the turn beside the pruning")
+        eventually(lambda: all(latest(it, thread)["notes"] == list("abc") for it in clients for thread in advanced), "the pruned turns")
         eventually(lambda: clients[0].result(id) == clients[1].result(id), "the merge")
         eventually(lambda: all(latest(it, config)["notes"] == it.result(id) for it in clients), "the same thread")
         eventually(lambda: all(latest(it, other)["notes"] == list("aAbBcC") for it in clients), "the turns of both sides")

@@ -59,6 +59,11 @@ class Record:
         return self.entry.get("metadata") or {}
 
     @property
+    def is_adopted(self) -> bool:
+        """It comes from another journal, and is not a part of this one."""
+        return self.position < 0
+
+    @property
     def has_outcome(self) -> bool:
         return self.entry["status"] not in ("open", "abandoned")
 
@@ -109,6 +114,8 @@ class History:
         self.reset: set[str] = set()
         #: By name, the last records of the steps among those.
         self.reset_steps: dict[str, Record] = {}
+        #: By name, the idempotency keys of the steps that continue those of another journal.
+        self.adopted_keys: dict[str, str] = {}
         #: The operations that have others recorded inside them.
         self.parents: set[str] = set()
         #: By name, the arguments that an operator has accepted instead of the recorded ones.

@@ -172,6 +172,10 @@ class Pending:
 
     async def find(self) -> Record | None:
         """Returns the record, if it matches. An abandoned operation waits here until it is cancelled again."""
+        if (record := self.record) and record.is_adopted and "may_differ" in record.metadata and self._difference(record):
+            with self.engine.lock:
+                del self.engine.history.records[self.name]
+                self.engine.turns[self.name] = None
         if (record := self.record) is not None:
             self.compare(record)
             if not record.has_outcome:

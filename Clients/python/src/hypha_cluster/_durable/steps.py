@@ -414,7 +414,8 @@ def idempotency_key() -> str:
     if scope.frame.step is None:
         raise RuntimeError("idempotency_key() identifies a step; call it inside the step's function")
     scope.frame.on_key_use(scope.frame)
-    return unique_name(scope, scope.frame.step[0])
+    name = scope.frame.step[0]
+    return scope.engine.history.adopted_keys.get(name) or unique_name(scope, name)
 
 
 def unique_name(scope: Scope, name: str) -> str:

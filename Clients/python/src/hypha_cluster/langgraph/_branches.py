@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from ._histories import merge_lists
+from ._deltas import merge_updates
+from ._histories import is_replaced, merge_lists
 from ._internals import is_state_channel
 
 
@@ -38,6 +39,8 @@ class Branches:
     #: For a checkpoint, a channel and its value: the messages that complete it.
     completion: Callable[[str, str, list[Any]], list[Any]]
     recorded_passes: Collection[str]
+    #: The channels whose values are lists of updates.
+    deltas: Collection[str]
 
     def ancestors(self, head: str) -> set[str]:
         found, stack = set[str](), [head]
@@ -79,9 +82,11 @@ class Branches:
                 if own == old:
                     values.pop(name, None)
             elif all(isinstance(it, list) for it in (old, new, own)):
-                values[name] = merge_lists(
-                    old, new, own, [] if head == source.head else self.completion(source.head, name, new)
-                )
+                ending = [] if head == source.head else self.completion(source.head, name, new)
+                if name in self.deltas:
+                    values[name] = merge_updates(old, new, own, ending)
+                else:
+                    values[name] = own if is_replaced(old, own) else merge_lists(old, new, own, ending)
             elif own == old:
                 values[name] = new
         return Branch(head, source.ancestors | target.ancestors, values)

@@ -49,8 +49,9 @@ class Checkpointer(Saver):
         """A copy for the I/O loop, which does not know the caller's task."""
         return Checkpointer(cluster_client(self._client), serde=self.serde)
 
-    async def _read(self, id: object) -> Tables:
+    async def _read(self, id: object, *, skips_orphans: bool = False) -> Tables:
         thread = Thread(str(id), self._client)
+        thread.skips_orphans = skips_orphans
         return await on_io_loop(thread.load(self._codec, await on_io_loop(thread.snapshot())))
 
     async def _change(self, id: object, change: Callable[[Thread, Snapshot], Coroutine[Any, Any, T]]) -> T:
@@ -77,6 +78,7 @@ class Checkpointer(Saver):
             kept = choose(tables := await thread.load(self._codec, snapshot))
             if len(kept) < len(tables.checkpoints):
                 await thread.prune(tables.rows(kept.__contains__), snapshot, tables.latest() in kept)
+            await thread.delete_old_backups()
 
         await self._change(id, change)
 
@@ -131,7 +133,7 @@ class Checkpointer(Saver):
             await self._keep(id, others)
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        rows = (await self._read(source_thread_id)).rows(lambda _: True)
+        rows = (await self._read(source_thread_id, skips_orphans=True)).rows(lambda _: True)
         if rows:
             await self._change(target_thread_id, lambda thread, _: thread.rewrite(rows))
 

@@ -44,10 +44,10 @@ def is_encoded_as(message: BaseMessage, plain: Any) -> bool:
     return type(plain) is dict and plain.get("value") == _message_fields(message) and plain.get("$") == "message"
 
 
-def _subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
+def subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
     for kind in reversed(base.__subclasses__()):
         yield kind
-        yield from _subclasses(kind)
+        yield from subclasses(kind)
 
 
 def _model_class(name: str) -> type[BaseModel]:
@@ -55,7 +55,7 @@ def _model_class(name: str) -> type[BaseModel]:
     module, _, path = name.partition(":")
     if isinstance(kind := getattr(sys.modules.get(module), path, None), type) and issubclass(kind, BaseModel):
         return kind
-    for kind in _subclasses(BaseModel):
+    for kind in subclasses(BaseModel):
         if kind.__qualname__ == path and (kind.__module__ == module or "__main__" in (module, kind.__module__)):
             return kind
     raise LookupError(f"the graph's stored state has an instance of {name}; import that class, or restore its name")

@@ -8,7 +8,6 @@ import functools
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal, TypeVar, cast
 
-from langchain_core.language_models import BaseChatModel
 from langchain_core.runnables import RunnableConfig, RunnableSerializable
 from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
@@ -29,11 +28,10 @@ from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
 from ._internals import INTERRUPT, copy_tool_node, intercept_tools, is_inside_graph
 from ._messages import with_completions, with_message_ids
-from ._responses import replaying_model
-from ._steps import PLACE, Node, Place, Subgraph, arun_tool, run_tool
+from ._steps import PLACE, Node, Place, Subgraph, arun_tool, run_tool, with_checkpoints
 from ._turn import Options, Turn
 
-G = TypeVar("G", bound=Pregel[Any, Any, Any, Any] | BaseChatModel)
+G = TypeVar("G", bound=Pregel[Any, Any, Any, Any])
 _STOPS = Exception, GeneratorExit, Cancelled, asyncio.CancelledError
 
 
@@ -51,20 +49,15 @@ def durable(
     In a task, a call with a `thread_id` keeps its checkpoints in the cluster.
 
     Args:
-        graph: A compiled graph, an agent from `create_agent`, or an `@entrypoint`. Or, without options, a chat model
-            that has a `cache` setting or whose `stream` a node calls, so that those calls are replayed too.
+        graph: A compiled graph, an agent from `create_agent`, or an `@entrypoint`.
         name: For its steps; by default that of the graph.
         interrupts: With `inbox`, a call waits for the answers. With `return`, its caller passes `Command(resume=…)`.
         approvers: The agents that may decide the requests of `HumanInTheLoopMiddleware`.
         approval_timeout: After it, an approval is rejected, and a question raises `TimeoutError`.
         retry: For nodes without a retry policy or an error handler; `Retry()` by default.
     """
-    if isinstance(graph, BaseChatModel):
-        return cast(G, replaying_model(graph))
     if not isinstance(graph, Pregel):
-        raise TypeError(
-            f"graph: expected a compiled graph such as builder.compile(), or a chat model, found {type(graph).__name__}"
-        )
+        raise TypeError(f"graph: expected a compiled graph such as builder.compile(), found {type(graph).__name__}")
     if interrupts not in ("inbox", "return"):
         raise ValueError(f"interrupts: expected inbox or return, found {interrupts!r}")
     check_options(retry, approvers)
@@ -150,11 +143,11 @@ def _wrap_routers(graph: Any) -> None:
             graph.attach_branch(start, name, branch)
 
 
-def _is_interrupt(chunk: Any, version: str | None) -> bool:
+def _interrupts(chunk: Any, version: str | None) -> Any:
     if version == "v2":
-        return bool(chunk.get("interrupts")) or _is_interrupt(chunk["data"], None)
+        return chunk.get("interrupts") or _interrupts(chunk["data"], None)
     payload = chunk[-1] if isinstance(chunk, tuple) and chunk else chunk
-    return isinstance(payload, dict) and bool(payload.get(INTERRUPT))
+    return payload.get(INTERRUPT) if isinstance(payload, dict) else None
 
 
 class _Call:
@@ -162,6 +155,8 @@ class _Call:
 
     def __init__(self, graph: _Durable, input: Any, config: RunnableConfig | None, options: dict[str, Any]) -> None:
         self.graph, self._input, self._options = graph._plain(), input, options
+        self._held_interrupts: list[tuple[str, Any]] = []
+        self._held_states: list[Any] = []
         self._config: Any = dict(config or {})
         given, inherited = graph._configurable(config), graph._inherited(config)
         self._is_root = not is_inside_graph(inherited)
@@ -173,12 +168,13 @@ class _Call:
         self._place = Place(self._turn, run, None if self._is_root else "")
         defaults = {"thread_id": self._turn.thread_id} if self._is_root and thread_id is None else {}
         self._config["configurable"] = defaults | self._config.get("configurable", {}) | {PLACE: self._place}
-        self.graph = with_recorded_cache(self.graph, run, self._turn.codec)
+        self.graph = with_recorded_cache(with_checkpoints(self.graph), run, self._turn.codec)
 
     async def begin(self) -> None:
         if self._is_root:
             await self._turn.begin()
             self.graph.checkpointer, self._options["durability"] = self._turn.tables, "sync"
+            self._turn.edits_state = isinstance(self._input, Command) and bool(self._input.update)
             self._complete_stopped_turn()
         self._input = with_message_ids(self._input, self.graph.channels, self._turn.seed + self._place.run.name)
 
@@ -198,8 +194,25 @@ class _Call:
     def start(self, method: Any) -> Any:
         return method(self._input, self._config, **self._options)
 
+    def _mode(self, chunk: Any) -> Any:
+        if self._options.get("version") == "v2":
+            return chunk["type"]
+        modes = self._options.get("stream_mode") or self.graph.stream_mode
+        return chunk[-2] if isinstance(modes, list) else modes
+
     def shows(self, chunk: Any) -> bool:
-        return not (self._is_root and self._turn.uses_inbox and _is_interrupt(chunk, self._options.get("version")))
+        """Holds back the interrupts that the call returns, and the states that follow them."""
+        if self._is_root and (interrupts := _interrupts(chunk, self._options.get("version"))):
+            if not self._turn.uses_inbox:
+                self._held_interrupts.append((self._turn.rank(interrupts[0]), chunk))
+        elif self._held_interrupts and self._mode(chunk) == "values":
+            self._held_states.append(chunk)
+        else:
+            return True
+        return False
+
+    def held_chunks(self) -> list[Any]:
+        return [chunk for _, chunk in sorted(self._held_interrupts, key=lambda it: it[0])] + self._held_states
 
     async def resume(self) -> bool:
         if not self._is_root or (command := await self._turn.next_input()) is None:
@@ -273,6 +286,7 @@ class _Durable:
                 drive(call.stop(error))
                 raise
             if not drive(call.resume()):
+                yield from call.held_chunks()
                 return
 
     async def astream(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> AsyncIterator[Any]:
@@ -292,6 +306,8 @@ class _Durable:
                 await call.stop(error)
                 raise
             if not await call.resume():
+                for chunk in call.held_chunks():
+                    yield chunk
                 return
 
     # A replay has to see the state that the first run saw, and must not repeat an update.

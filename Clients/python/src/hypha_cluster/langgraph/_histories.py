@@ -86,26 +86,28 @@ def completion(history: list[Any], pending: list[Any], results: list[Any]) -> li
     return [it | {"value": it["value"] | {"id": next(ids)}} for it in added]
 
 
-def _common_length(first: list[Any], second: list[Any]) -> int:
+def common_length(first: list[Any], second: list[Any]) -> int:
     return sum(1 for _ in itertools.takewhile(lambda it: it[0] == it[1], zip(first, second, strict=False)))
 
 
 def _positions(base: list[Any], changed: list[Any]) -> dict[int, int]:
     """By the index of each element of `base` that is left, its new index."""
-    same = _common_length(base, changed)
+    same = common_length(base, changed)
     rests = [list(map(identity, it[same:])) for it in (base, changed)]
     blocks = difflib.SequenceMatcher(None, rests[0], rests[1], autojunk=False).get_matching_blocks()
     return {it: it for it in range(same)} | {same + a + it: same + b + it for a, b, size in blocks for it in range(size)}
 
 
+def is_replaced(base: list[Any], changed: list[Any]) -> bool:
+    """Whether a list is a single value, and not a history that grows."""
+    return bool(base) and not is_message(base[-1]) and len(base) - 1 not in _positions(base, changed)
+
+
 def merge_lists(base: list[Any], earlier: list[Any], later: list[Any], ending: list[Any]) -> list[Any]:
     """A three-way merge, in which the additions of `earlier` and its completion `ending` precede those of `later`."""
-    start, positions = _common_length(base, earlier), _positions(base, later)
+    start, positions = common_length(base, earlier), _positions(base, later)
     cut = max(positions.values(), default=-1) + 1
     if earlier == base and not any(map(_is_completion, later[cut : cut + 1])):
-        return later
-    if base and len(base) - 1 not in positions and not is_message(base[-1]):
-        # The list was replaced, and not extended.
         return later
     replaced = {new for old, new in positions.items() if old >= start}
     before = [it for index, it in enumerate(later[:cut]) if index not in replaced]

@@ -9,10 +9,12 @@ import importlib.metadata
 import inspect
 import itertools
 import pkgutil
+import sys
 import types
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from langchain_core.language_models import BaseChatModel, chat_models
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import patch_config
 from langgraph.prebuilt import ToolNode
@@ -22,6 +24,10 @@ INTERRUPT = "__interrupt__"
 _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING = "__pregel_runtime", "__pregel_scratchpad", "__pregel_call", "__pregel_resuming"
 _TOOL_METHODS = "_execute_tool_sync", "_execute_tool_async"
 _MIDDLEWARE_METHODS = "_run_one", "_arun_one"
+_MODEL_METHODS = [
+    f"_{prefix}{it}" for it in ("generate_with_cache", "replay_v2_events_for_cache_hit") for prefix in ("", "a")
+]
+_CHECKPOINT_MAP, _SEND, _RESUME = "checkpoint_map", "__pregel_send", "__resume__"
 
 
 def _find(name: str) -> Any:
@@ -32,14 +38,25 @@ def _find(name: str) -> Any:
 
 
 _MESSAGE_STREAM = _find("pregel._messages:StreamMessagesHandler")
+chunks_to_events: Any = getattr(chat_models, "chunks_to_events", None)
 
 
 def verify() -> None:
     constants = getattr(_find("_internal._constants"), "__dict__", {}).values()
     fields = getattr(_find("_internal._scratchpad:PregelScratchpad"), "__dataclass_fields__", ())
-    changed = [it for it in (INTERRUPT, _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING) if it not in constants]
-    changed += [it for it in ("resume", "interrupt_counter", "call_counter", "subgraph_counter") if it not in fields]
+    changed = [
+        it
+        for it in (INTERRUPT, _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING, _CHECKPOINT_MAP, _SEND, _RESUME)
+        if it not in constants
+    ]
+    changed += [
+        it
+        for it in ("resume", "get_null_resume", "interrupt_counter", "call_counter", "subgraph_counter")
+        if it not in fields
+    ]
     changed += [] if _MESSAGE_STREAM else ["StreamMessagesHandler"]
+    changed += [] if chunks_to_events else ["chunks_to_events"]
+    changed += [f"BaseChatModel.{it}" for it in _MODEL_METHODS if not hasattr(BaseChatModel, it)]
     for name in _TOOL_METHODS + _MIDDLEWARE_METHODS:
         first, last = ("request", "config") if name in _TOOL_METHODS else ("call", "tool_runtime")
         method = getattr(ToolNode, name, lambda: None)
@@ -68,8 +85,12 @@ def delta_channels(metadata: Mapping[str, Any]) -> list[str]:
     return list(metadata.get("counters_since_delta_snapshot") or ())
 
 
+def is_snapshot(value: Any) -> bool:
+    return type(value).__name__ == "_DeltaSnapshot"
+
+
 def snapshot_value(value: Any) -> Any:
-    return value.value if type(value).__name__ == "_DeltaSnapshot" else value
+    return value.value if is_snapshot(value) else value
 
 
 def transcript_change(value: Any) -> tuple[int, list[Any]] | None:
@@ -82,6 +103,14 @@ def transcript_change(value: Any) -> tuple[int, list[Any]] | None:
 
 def is_inside_graph(configurable: Mapping[str, Any]) -> bool:
     return _RUNTIME in configurable
+
+
+def checkpoint_of(config: RunnableConfig) -> tuple[str, str]:
+    """The namespace and the id of the checkpoint from which a node runs."""
+    namespace = config["configurable"]["checkpoint_ns"].rpartition("|")[0]
+    ids = config["configurable"].get(_CHECKPOINT_MAP, {})
+    # A `@task` lists the checkpoint of its node again.
+    return next((it for it in ids.items() if it[1] == ids.get(namespace)), (namespace, ""))
 
 
 def streams_messages(handler: object) -> bool:
@@ -111,8 +140,37 @@ def _with_scratchpad(config: RunnableConfig, **changes: Any) -> RunnableConfig:
     )
 
 
-def interrupt_counter(config: RunnableConfig) -> Any:
-    return config["configurable"][_SCRATCHPAD].interrupt_counter
+def answer_count(config: RunnableConfig) -> int:
+    scratchpad = config["configurable"][_SCRATCHPAD]
+    return len(scratchpad.resume) + (scratchpad.get_null_resume(False) is not None)
+
+
+def with_chosen_answers(
+    config: RunnableConfig, choose: Callable[[], int | None], keep: Callable[[int], int]
+) -> RunnableConfig:
+    """`choose` returns the index of the answer for an `interrupt` call, and `keep` the number of answers to store."""
+    scratchpad, is_withheld = config["configurable"][_SCRATCHPAD], False
+
+    def index() -> int:
+        nonlocal is_withheld
+        if (chosen := choose()) is not None and chosen <= len(scratchpad.resume):
+            return chosen
+        is_withheld = True
+        return sys.maxsize
+
+    def new_answer(consume: bool = False) -> Any:
+        nonlocal is_withheld
+        was_withheld, is_withheld = is_withheld, False
+        return None if was_withheld else scratchpad.get_null_resume(consume)
+
+    def send(writes: Any) -> None:
+        config["configurable"][_SEND](
+            [(name, scratchpad.resume[: keep(len(it))] if name == _RESUME else it) for name, it in writes]
+        )
+
+    return _with_scratchpad(
+        patch_config(config, configurable={_SEND: send}), interrupt_counter=index, get_null_resume=new_answer
+    )
 
 
 def with_interrupt_counter(config: RunnableConfig, count: Callable[[], int]) -> RunnableConfig:

@@ -5,7 +5,6 @@ A blocking call on an event loop cannot wait for the journal, so it is recorded 
 
 from __future__ import annotations
 
-import contextlib
 import contextvars
 import enum
 import json
@@ -26,7 +25,7 @@ from .._durable.signals import current_owner, running_loop
 from .._frameworks import AgentRun, OpenStep, Span, drive
 from ._codec import Codec, short_digest
 from ._internals import streams_messages
-from ._responses import journal_cache, started_calls
+from ._responses import intercept_requests, started_calls
 
 _ROLES = {"human": "user", "ai": "assistant", "AIMessageChunk": "assistant"}
 
@@ -135,8 +134,8 @@ def stream_responses(responses: list[Any], config: RunnableConfig, codec: Codec)
         manager.on_llm_end(LLMResult(generations=[[generation]]))
 
 
-class ModelCalls(BaseCallbackHandler, contextlib.ExitStack):
-    """The model calls in one try of a node or tool, which runs inside this context manager."""
+class ModelCalls(BaseCallbackHandler):
+    """The model calls in one try of a node or tool."""
 
     run_inline = raise_error = True
 
@@ -162,9 +161,9 @@ class ModelCalls(BaseCallbackHandler, contextlib.ExitStack):
         if is_batch or current_owner() is not self._owner or metadata.get("langgraph_checkpoint_ns") != self._namespace:
             # Such calls may begin in another order the next time.
             key = short_digest([[_readable(it) for it in messages[0]], given.get("invocation_params")])
-        started_calls.set([*started_calls.get([]), call][-given.get("batch_size", 1) :])
+        started_calls.set([*started_calls.get(), call][-given.get("batch_size", 1) :])
         if (await call.open(key)).is_replayed or is_batch:
-            self.enter_context(journal_cache())
+            intercept_requests()
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, **given: Any) -> None:
         text = given["chunk"].text if given.get("chunk") is not None else token
@@ -177,7 +176,7 @@ class ModelCalls(BaseCallbackHandler, contextlib.ExitStack):
             return
         generations = response.generations[0]
         if call.state is _State.REPLAYED and not isinstance(call.outcome, BaseException):
-            # LangChain has changed the usage, as for any cached response.
+            # LangChain rebuilds a streamed response from its chunks.
             for generation, recorded in zip(generations, call.outcome, strict=False):
                 vars(generation).update(vars(recorded))
         elif call.state is _State.STARTED:

@@ -1,28 +1,30 @@
-"""The two ways in which LangChain lets a recorded response take the place of a request: a cache, and a model's subclass.
+"""Lets a recorded response take the place of a request.
 
-LangChain serializes the whole prompt for a cache, which costs more than the rest of a long turn. So the global cache is
-only installed while a call needs it.
+LangChain's only hook for that is its cache, which `stream` and a model's own `cache` setting bypass. So the methods that
+send requests are wrapped in the models' classes, once a call needs that. Outside a durable node they call the originals.
 """
 
 from __future__ import annotations
 
-import contextlib
 import contextvars
 import functools
 import threading
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Protocol
+from uuid import UUID
 
-from langchain_core.caches import BaseCache
-from langchain_core.globals import get_llm_cache, set_llm_cache
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessageChunk
-from langchain_core.outputs import ChatGenerationChunk, Generation
+from langchain_core.outputs import ChatGenerationChunk, ChatResult, Generation
 
-from .._durable.signals import drive, running_loop
+from .._durable.signals import drive
+from ._codec import subclasses
+from ._internals import chunks_to_events
 
 
 class Call(Protocol):
+    id: UUID
+
     def replay(self) -> list[Any] | None:
         """The recorded generations, unless the call is new or has ended."""
 
@@ -30,93 +32,79 @@ class Call(Protocol):
         """Records them at once, because the callbacks of a batch only run after its last call."""
 
 
-#: The calls that have started in this context and have not looked for their response. A batch has several.
-started_calls: contextvars.ContextVar[list[Call]] = contextvars.ContextVar("hypha_cluster.started")
-_current_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("hypha_cluster.call", default=None)
+#: The call that has started last in this context. A batch has several.
+started_calls: contextvars.ContextVar[Sequence[Call]] = contextvars.ContextVar("hypha_cluster.started", default=())
 
 
-def _next_call() -> Call | None:
-    return started.pop(0) if (started := started_calls.get(None)) else None
+def _call_of(manager: Any) -> Call | None:
+    return next((it for it in started_calls.get() if manager and it.id == manager.run_id), None)
 
 
-def _recorded(call: Call | None) -> list[Any] | None:
-    return call.replay() if call else None
+def _generate(original: Any) -> Any:
+    def generate(model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any) -> Any:
+        if (call := _call_of(run_manager)) and (recorded := call.replay()):
+            model._replay_v2_events_for_cache_hit(recorded, run_manager=run_manager, **options)
+            return ChatResult(generations=recorded)
+        result = original(model, messages, stop=stop, run_manager=run_manager, **options)
+        if call:
+            drive(call.finish(result.generations))
+        return result
+
+    return generate
 
 
-class _JournalCache(BaseCache):
-    """Passes everything else on to the application's cache."""
+def _agenerate(original: Any) -> Any:
+    async def generate(model: Any, messages: Any, stop: Any = None, run_manager: Any = None, **options: Any) -> Any:
+        if (call := _call_of(run_manager)) and (recorded := call.replay()):
+            await model._areplay_v2_events_for_cache_hit(recorded, run_manager=run_manager, **options)
+            return ChatResult(generations=recorded)
+        result = await original(model, messages, stop=stop, run_manager=run_manager, **options)
+        if call:
+            await call.finish(result.generations)
+        return result
 
-    def __init__(self, inner: BaseCache | None) -> None:
-        self.inner, self.users = inner, 0
-
-    def lookup(self, prompt: str, llm_string: str) -> Any:
-        _current_call.set(call := None if running_loop() else _next_call())
-        return _recorded(call) or (self.inner.lookup(prompt, llm_string) if self.inner else None)
-
-    async def alookup(self, prompt: str, llm_string: str) -> Any:
-        _current_call.set(call := _next_call())
-        return _recorded(call) or (await self.inner.alookup(prompt, llm_string) if self.inner else None)
-
-    def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
-        if call := _current_call.get():
-            drive(call.finish(return_val))
-        if self.inner:
-            self.inner.update(prompt, llm_string, return_val)
-
-    async def aupdate(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
-        if call := _current_call.get():
-            await call.finish(return_val)
-        if self.inner:
-            await self.inner.aupdate(prompt, llm_string, return_val)
-
-    def clear(self, **kwargs: Any) -> None:
-        if self.inner:
-            self.inner.clear(**kwargs)
+    return generate
 
 
-_installing = threading.Lock()
+def _stream(convert: Callable[[Any], Any], original: Any) -> Any:
+    def stream(*args: Any, **options: Any) -> Any:
+        if len(calls := started_calls.get()) != 1 or not (recorded := calls[0].replay()):
+            return original(*args, **options)
+        fields: Any = {name: it for name, it in recorded[0].message if name != "type"} | {"chunk_position": "last"}
+        chunk = ChatGenerationChunk(message=AIMessageChunk(**fields), generation_info=recorded[0].generation_info)
+        return convert(iter([chunk]))
+
+    return stream
 
 
-@contextlib.contextmanager
-def journal_cache() -> Iterator[None]:
-    with _installing:
-        if not isinstance(cache := get_llm_cache(), _JournalCache):
-            set_llm_cache(cache := _JournalCache(cache))
-        cache.users += 1
-    try:
-        yield
-    finally:
-        with _installing:
-            cache.users -= 1
-            if not cache.users and get_llm_cache() is cache:
-                set_llm_cache(cache.inner)
+async def _as_async(items: Iterable[Any]) -> AsyncIterator[Any]:
+    for it in items:
+        yield it
 
 
-def _chunk(generations: list[Any]) -> ChatGenerationChunk:
-    fields: Any = {name: it for name, it in generations[0].message if name != "type"} | {"chunk_position": "last"}
-    return ChatGenerationChunk(message=AIMessageChunk(**fields), generation_info=generations[0].generation_info)
+_WRAPPERS: dict[str, Callable[[Any], Any]] = {
+    "_generate_with_cache": _generate,
+    "_agenerate_with_cache": _agenerate,
+    "_stream": functools.partial(_stream, iter),
+    "_astream": functools.partial(_stream, _as_async),
+    "_stream_chat_model_events": functools.partial(_stream, chunks_to_events),
+    "_astream_chat_model_events": functools.partial(_stream, lambda it: _as_async(chunks_to_events(it))),
+}
+_wrapping = threading.Lock()
 
 
-@functools.cache
-def _replaying_class(base: Any) -> Any:
-    def _stream(self: Any, *args: Any, **kwargs: Any) -> Iterator[ChatGenerationChunk]:
-        yield from [_chunk(recorded)] if (recorded := _recorded(_next_call())) else base._stream(self, *args, **kwargs)
-
-    async def _astream(self: Any, *args: Any, **kwargs: Any) -> AsyncIterator[ChatGenerationChunk]:
-        if recorded := _recorded(_next_call()):
-            yield _chunk(recorded)
-            return
-        async with contextlib.aclosing(base._astream(self, *args, **kwargs)) as chunks:
-            async for chunk in chunks:
-                yield chunk
-
-    methods = {"_stream": _stream, "_astream": _astream}
-    implemented = {name: it for name, it in methods.items() if getattr(base, name) is not getattr(BaseChatModel, name)}
-    return type(base.__name__, (base,), {"__module__": base.__module__, **implemented})
+def _unbound(method: Any) -> Any:
+    """Instrumentation may have replaced a function with another descriptor."""
+    return lambda model, *args, **options: method.__get__(model, type(model))(*args, **options)
 
 
-def replaying_model(model: Any) -> Any:
-    """A copy that also replays the calls that bypass the global cache."""
-    result = model.model_copy(update={} if model.cache in (None, True) else {"cache": _JournalCache(model.cache or None)})
-    object.__setattr__(result, "__class__", _replaying_class(model.__class__))
-    return result
+def intercept_requests() -> None:
+    """Covers all classes that are defined by now, because a callback does not receive its model."""
+    with _wrapping:
+        for kind in {base for it in subclasses(BaseChatModel) for base in it.__mro__}:
+            for name, wrap in _WRAPPERS.items():
+                method = vars(kind).get(name)
+                if callable(method) and hasattr(method, "__get__") and not hasattr(method, "_hypha_replays"):
+                    wrapper = functools.wraps(method)(wrap(_unbound(method)))
+                    vars(wrapper)["_hypha_replays"] = True
+                    setattr(kind, name, wrapper)

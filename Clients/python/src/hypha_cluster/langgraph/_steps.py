@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import copy
 import dataclasses
 import functools
 import hashlib
 import inspect
 import itertools
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,7 +26,7 @@ from langchain_core.runnables.config import patch_config, var_child_runnable_con
 from langgraph.config import get_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, GraphRecursionError, ParentCommand, is_invalid_resume
 from langgraph.prebuilt.tool_node import ToolCallRequest
-from langgraph.types import Command, RetryPolicy, interrupt
+from langgraph.types import Command, RetryPolicy
 
 from .._durable.scope import current_scope
 from .._durable.signals import running_loop
@@ -65,6 +66,14 @@ def place_of(config: RunnableConfig | None) -> Place | None:
     return place
 
 
+def with_checkpoints(graph: Any) -> Any:
+    """A subgraph without them would repeat its finished nodes after an interrupt."""
+    if graph.checkpointer is False:
+        graph = copy.copy(graph)
+        graph.checkpointer = None
+    return graph
+
+
 def _position(config: RunnableConfig) -> tuple[str, int | None]:
     """The superstep with the index of the node's `Send`, and that index alone."""
     step, path = config["metadata"]["langgraph_step"], config["metadata"]["langgraph_path"]
@@ -82,7 +91,7 @@ class _Try:
     """One run of a step's code.
 
     LangGraph hands a node's answers to its `interrupt` calls in their order. Parallel or replayed tools would then receive
-    each other's, so each step has its own list of the answers from the inbox.
+    each other's, so each step has its own list of the answers from the inbox. `Answers` assigns those of the caller.
     """
 
     has_one_tool_call = False
@@ -97,10 +106,14 @@ class _Try:
         self.state = None if self._runtime.context is None else State(self._runtime.context)
         self._events: list[Any] = []
         self._interrupts = 0
-        self._shares_answers = is_tool and not self._turn.uses_inbox
-        self._counter = _internals.interrupt_counter(config) if self._shares_answers else itertools.count().__next__
-        config = _internals.with_interrupt_counter(config, self._count_interrupt)
-        if self._turn.uses_inbox:
+        self._asker = self.scope.names.path.split("/")[-2] if is_tool else ""
+        if not self._turn.uses_inbox:
+            answers = self._answers = self._turn.answers_of(config)
+            config = _internals.with_chosen_answers(
+                config, lambda: answers.index(self._asker, self._count_interrupt()), answers.keep
+            )
+        else:
+            config = _internals.with_interrupt_counter(config, self._count_interrupt)
             ids = itertools.takewhile(self._turn.answers.__contains__, map(self._interrupt_id, itertools.count()))
             config = _internals.with_answers(config, [self._turn.answers[it] for it in ids])
         if not is_tool:
@@ -110,7 +123,7 @@ class _Try:
 
     def _count_interrupt(self) -> int:
         self._interrupts += 1
-        return int(self._counter())
+        return self._interrupts - 1
 
     def _interrupt_id(self, index: int) -> str:
         return hashlib.sha256(f"{self.scope.names.path}{index}".encode()).hexdigest()[:32]
@@ -127,8 +140,7 @@ class _Try:
         _current_try.set(self)
         var_child_runnable_config.set(self.config)
         try:
-            with calls:
-                outcome = {"result": (result := await work(self.config))}
+            outcome = {"result": (result := await work(self.config))}
             if isinstance(result, ToolMessage) and result.status == "error":
                 self._span.error = str(result.text)
         except ParentCommand as error:
@@ -143,10 +155,9 @@ class _Try:
                 self._forget_last_response()
             raise
         await calls.record_remaining()
-        used = self._interrupts if self._shares_answers else 0
         return {
             **turn.codec.encode(outcome),
-            **present(events=self._events or None, responses=calls.streamed_responses or None, used_answers=used or None),
+            **present(events=self._events or None, responses=calls.streamed_responses or None),
         }
 
     def _forget_last_response(self) -> None:
@@ -154,13 +165,17 @@ class _Try:
         engine = self.scope.engine
         with engine.lock:
             inner = (it for it in reversed(engine.history.records.values()) if it.name.startswith(self.scope.names.path))
-            last = None if self._interrupts else next(inner, None)
+            last = None if self._interrupts else next((it for it in inner if not it.is_adopted), None)
             if last and last.status == "completed" and last.metadata.get("span", {}).get("type") == "model":
                 engine.history.reset_steps[last.name] = last
                 engine.forget(last)
 
     def _claim_interrupt(self, error: Exception) -> None:
-        if not self._turn.uses_inbox or not self._interrupts:
+        if not self._interrupts:
+            return
+        if not self._turn.uses_inbox:
+            if isinstance(error, GraphInterrupt):
+                self._answers.questions += [(it, self._asker) for it in error.args[0]]
             return
         id = self._interrupt_id(self._interrupts - 1)
         if isinstance(error, GraphInterrupt) and id not in self._turn.answers:
@@ -179,8 +194,6 @@ def _result(value: dict[str, Any], turn: Turn, config: RunnableConfig, is_replay
         stream_responses(value.get("responses", []), config, turn.codec)
         for event in value.get("events", ()):
             _internals.runtime_of(config).stream_writer(turn.codec.decode(event))
-        for _ in range(value.get("used_answers", 0)):
-            interrupt(None)
     if "command" in value:
         command = turn.codec.decode(value["command"])
         raise ParentCommand(dataclasses.replace(command, graph=command.graph or config["configurable"]["checkpoint_ns"]))
@@ -250,7 +263,7 @@ class Node(Runnable[Any, Any]):
             return is_hopeless or self.has_error_handler or bool(self.policies)
 
         try:
-            value = await place.run.step(
+            step = place.run.step(
                 self.span_type,
                 self.label,
                 step_body(body),
@@ -260,6 +273,9 @@ class Node(Runnable[Any, Any]):
                 is_pause=is_pause,
                 is_handled=is_final,
             )
+            # The nodes of a graph that a node calls are a part of that node's progress.
+            is_own, key = place.run is turn.run, f"{self.label}:{index}"
+            value = await (turn.run_node(step, _internals.checkpoint_of(config), key) if is_own else step)
         except GraphInterrupt as error:
             if place.run is turn.run:
                 turn.paused[identity] = turn.codec.encode(error.args[0])
@@ -281,20 +297,26 @@ class Subgraph(Runnable[Any, Any]):
     inner: Runnable[Any, Any]
     label: str
 
-    def _enter(self, config: RunnableConfig | None) -> tuple[Any, RunnableConfig | None]:
+    @contextlib.contextmanager
+    def _enter(self, config: RunnableConfig | None) -> Iterator[tuple[Any, RunnableConfig | None]]:
         if config is None or (place := place_of(config)) is None:
-            return self.inner, config
+            yield self.inner, config
+            return
         prefix = f"{place.prefix or ''}{_position(config)[0]}.{self.label}."
-        graph = with_recorded_cache(self.inner, place.run, place.turn.codec)
-        return graph, patch_config(config, configurable={PLACE: dataclasses.replace(place, prefix=prefix)})
+        graph = with_recorded_cache(with_checkpoints(self.inner), place.run, place.turn.codec)
+        try:
+            yield graph, patch_config(config, configurable={PLACE: dataclasses.replace(place, prefix=prefix)})
+        except GraphInterrupt as error:
+            error.args = (tuple(sorted(error.args[0], key=place.turn.rank)),)
+            raise
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        graph, config = self._enter(config)
-        return graph.invoke(input, config, **kwargs)
+        with self._enter(config) as (graph, config):
+            return graph.invoke(input, config, **kwargs)
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        graph, config = self._enter(config)
-        return await graph.ainvoke(input, config, **kwargs)
+        with self._enter(config) as (graph, config):
+            return await graph.ainvoke(input, config, **kwargs)
 
 
 # Tools and tasks

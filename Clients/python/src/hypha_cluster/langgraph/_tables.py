@@ -26,13 +26,13 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.types import Interrupt, Overwrite
 
-from .._transport import logger
 from .._values import present
 from ._branches import Branches, Writer
 from ._codec import Codec, is_encoded_as, short_digest
 from ._deltas import as_writes, is_overwrite, with_writes, without_stale_edits
 from ._histories import completion, identity, is_message
-from ._internals import INTERRUPT, delta_channels, is_state_channel, snapshot_value, transcript_change
+from ._internals import INTERRUPT, delta_channels, is_snapshot, is_state_channel, snapshot_value, transcript_change
+from ._progress import after_edit
 
 #: The name of a table, the parts of a key, and a value.
 Row = list[Any]
@@ -90,6 +90,8 @@ class Tables(Saver):
         self._successors: dict[str, tuple[str, ...]] = {}
         #: For a checkpoint at which an unfinished turn was saved, the results of that turn's tools.
         self._results: dict[Address, Any] = {}
+        #: For such a checkpoint, the finished operations of each unfinished node.
+        self._progress: dict[Address, dict[str, Any]] = {}
         self.load(rows)
         #: The rows that have yet to be saved.
         self.added: Rows = []
@@ -118,6 +120,8 @@ class Tables(Saver):
                 self._writes[namespace, id] = self._writes.get((namespace, id), {}) | {(task, index): value}
             case "results", namespace, id, value:
                 self._results[namespace, id] = value
+            case "progress", namespace, id, node, value:
+                self._progress[namespace, id] = self._progress.get((namespace, id), {}) | {node: value}
             case "checkpoint", namespace, id, value, replaced:
                 self.checkpoints[namespace, id] = value
                 self._heads[namespace] = [it for it in self._heads.get(namespace, ()) if it not in (id, *replaced)] + [id]
@@ -249,8 +253,11 @@ class Tables(Saver):
                 self._add("value", namespace, channel, str(version), shared)
             rest = {key: it for key, it in checkpoint.items() if key != "channel_values"}
             stored = {"checkpoint": rest, "metadata": get_checkpoint_metadata(config, metadata), "parent": parent}
-            origin = present(merged=merged or None, writer=self.writer and [*self.writer])
-            origin |= present(parent_deltas=self._merged_deltas.get((namespace, parent or "")) or None)
+            # Pruning stores a merge in one of its heads. The others return if that pruning is undone.
+            pruned = self.checkpoints.get((namespace, parent or ""), {})
+            merged += pruned.get("absorbed", ())
+            deltas = pruned.get("deltas", {}) | self._merged_deltas.get((namespace, parent or ""), {})
+            origin = present(merged=merged or None, writer=self.writer and [*self.writer], parent_deltas=deltas or None)
             self._add(
                 "checkpoint",
                 namespace,
@@ -289,6 +296,15 @@ class Tables(Saver):
         self.put_writes(config, writes, task_id, task_path)
 
     # Delta channels
+
+    def _delta_channels(self, address: Address) -> Iterator[str]:
+        parent = self.checkpoints.get((address[0], self.checkpoints[address]["parent"]))
+        for stored in filter(None, (self.checkpoints[address], parent)):
+            yield from delta_channels(stored["metadata"])
+        for name, key in self._channels(address).items():
+            value = self._values[key]
+            if isinstance(value, dict) and value.get("$") == "serde" and is_snapshot(self._codec.decode(value)):
+                yield name
 
     def _updates(self, address: Address, channel: str, *, for_merge: bool) -> Row:
         """Those since the last snapshot. A merge looks behind each snapshot that the stored writes explain."""
@@ -334,13 +350,6 @@ class Tables(Saver):
 
     def _store_merged_updates(self, namespace: str, channel: str, merged: Row) -> Any:
         branches = [self._updates((namespace, it), channel, for_merge=True) for it in self._heads[namespace]]
-        resets = [it for it in merged if is_overwrite(it.get("write"))]
-        if any(it not in branch for it in resets[-1:] for branch in branches):
-            logger.warning(
-                "a branch of the thread %s has overwritten %s, which drops the other's earlier updates",
-                self._thread,
-                channel,
-            )
         return self._chain(without_stale_edits(merged, branches))
 
     # Branches
@@ -353,6 +362,7 @@ class Tables(Saver):
             ),
             lambda id, channel, history: self.completion((namespace, id), channel, history),
             self.recorded_passes,
+            deltas,
         )
 
     def competing_tasks(self) -> set[str]:
@@ -372,10 +382,7 @@ class Tables(Saver):
                 return namespace, id
         if not heads:
             return None
-        recent = (
-            self.checkpoints.get((namespace, it)) for id in heads for it in (id, self.checkpoints[namespace, id]["parent"])
-        )
-        deltas = sorted({name for it in recent if it for name in delta_channels(it["metadata"])})
+        deltas = sorted({name for it in heads for name in self._delta_channels((namespace, it))})
         merged = self._branches(namespace, deltas).merge(heads)
         address = namespace, merged.head
         own, versions = self._state(address), dict(self._checkpoint(address)["channel_versions"])
@@ -410,6 +417,28 @@ class Tables(Saver):
         with self._lock:
             if (address := self.latest()) is not None:
                 self._add("results", *address, self._chain(results))
+
+    def put_progress(self, address: Address, node: str, items: Row) -> None:
+        with self._lock:
+            if (shared := self._chain(items)) != self._progress.get(address, {}).get(node):
+                self._add("progress", *address, node, shared)
+
+    def progress(self, address: Address) -> dict[str, Row]:
+        """By node. It outlasts `update_state`, but time travel to an older checkpoint starts afresh."""
+        found: dict[str, Row] = {}
+        with self._lock:
+            namespace, successor, is_edited = address[0], None, False
+            while (stored := self.checkpoints.get(address)) is not None:
+                own, source = self._progress.get(address, {}), stored["metadata"].get("source")
+                children = (id for (_, id), it in self.checkpoints.items() if it["parent"] == address[1])
+                if own and any(it != successor for it in children):
+                    break
+                for node, items in own.items():
+                    found.setdefault(node, after_edit(self._expand(items)) if is_edited else self._expand(items))
+                if source not in ("update", "fork"):
+                    break
+                address, successor, is_edited = (namespace, stored["parent"]), address[1], is_edited or source == "update"
+        return found
 
     def stopped(self, config: RunnableConfig) -> Address | None:
         """The checkpoint from which a call continues, if a turn has stopped there or was interrupted."""
@@ -481,7 +510,11 @@ class Tables(Saver):
             rows += [["write", *address, *place, write] for place, write in self._writes.get(address, {}).items()]
             if address in self._results:
                 rows.append(["results", *address, self._results[address]])
+            rows += [["progress", *address, node, self._chain(it)] for node, it in self.progress(address).items()]
             merged = present(checkpoint=self._checkpoint(address), deltas=self._merged_deltas.get(address))
+            if address in self._merges:
+                others = [it for it in self._heads[address[0]] if it != address[1]]
+                merged["absorbed"] = [*self.checkpoints[address].get("absorbed", ()), *others]
             rows.append(["checkpoint", *address, self.checkpoints[address] | merged, heads.get(address[0], [])])
             heads[address[0]] = [address[1]]
         return [["item", id, *self._items[id]] for id in self._item_ids(rows)] + rows

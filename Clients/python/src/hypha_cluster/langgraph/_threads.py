@@ -2,6 +2,9 @@
 
 Pruning writes an entry that `covers` the older ones, and `stands_for` the last of them. Each entry repeats the rows that it
 needs and that pruning would remove. So it stays valid if another process or node prunes at the same time, without a lock.
+
+An entry from the other side of a partition may build on an older state than the pruned one. So pruning first moves the rows
+that it removes to a `backup` under `pruned/`. A reader that meets such an entry undoes the pruning in memory, and merges.
 """
 
 from __future__ import annotations
@@ -9,24 +12,29 @@ from __future__ import annotations
 import collections
 import contextlib
 import secrets
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypedDict
 
 from .._client import AsyncClient, conversation_place
 from .._frameworks import ConversationLog, on_io_loop
 from .._frameworks.conversations import Position
-from .._transport import logger
+from .._frameworks.media import pack, unpack
 from .._values import segment
 from ..errors import Forbidden, NonRetryableError, NotFound
 from ._codec import Codec
-from ._tables import Rows, Tables
+from ._tables import Row, Rows, Tables
 
 #: No turn begins in a thread of this length. The log's own limit is higher, so that a running turn can end.
 MAX_ENTRIES = 4000
 _MAX_CACHED = 16
+#: Ten times the default of `--forget-after`. Only pruning deletes a backup, because it has merged the entries that need it.
+BACKUP_DAYS = 30
 
 #: By thread, the ids of the entries that were read last, and their tables. Only the I/O loop uses it.
 _cache: collections.OrderedDict[str, tuple[list[str], Tables]] = collections.OrderedDict()
+#: For those threads, the backups that readers need until the next pruning, by name.
+_backups: dict[str, dict[str, list[Any]]] = {}
 
 
 class Snapshot(TypedDict):
@@ -49,8 +57,33 @@ async def thread_ids(client: AsyncClient) -> AsyncIterator[str]:
                     yield item["value"]
 
 
+def _connect(stored: list[Any]) -> tuple[dict[str, Any], set[str]]:
+    """The entries to load, and the ids of the orphans, whose predecessor was pruned or deleted."""
+    entries, covered, bases, orphans = dict[str, Any](), set[str](), set[str | None]([None]), set[str]()
+    for it in sorted(stored, key=lambda it: (-it.get("generation", 0), -len(it.get("covers", ())))):
+        if it["id"] in covered or ("covers" in it and covered.issuperset(it["covers"])):
+            if it.get("stands_for") and it["stands_for"] in bases:
+                bases.add(it["id"])
+            covered.add(it["id"])
+        elif it["after"] in bases:
+            entries[it["id"]] = it
+            bases |= {it["id"], it.get("stands_for")}
+        else:
+            orphans.add(it["id"])
+        covered.update(it.get("covers", ()))
+    return entries, orphans
+
+
+def _content_key(row: Row) -> tuple[Any, ...] | None:
+    """Items and values never change, so a backup omits those that its pruning keeps."""
+    return tuple(row[:-1]) if row[0] in ("item", "value") else None
+
+
 class Thread(ConversationLog):
     """Except for `begin_turn`, its own methods run on the I/O loop."""
+
+    #: It omits the entries that can no longer be merged, instead of failing.
+    skips_orphans = False
 
     async def begin_turn(self) -> Any:
         """Returns a snapshot, and an id for the turn, which its retries and forks keep."""
@@ -70,19 +103,41 @@ class Thread(ConversationLog):
         stored = await self.read(position)
         if not all(isinstance(it, dict) and "rows" in it for it in stored):
             raise NonRetryableError(f"the conversation {self.id} belongs to another framework; use another thread_id")
-        entries, covered, bases = dict[str, Any](), set[str](), set[str | None]([None])
-        for it in sorted(stored, key=lambda it: (-it.get("generation", 0), -len(it.get("covers", ())))):
-            if it["id"] in covered or ("covers" in it and covered.issuperset(it["covers"])):
-                if it.get("stands_for") and it["stands_for"] in bases:
-                    bases.add(it["id"])
-                covered.add(it["id"])
-            elif it["after"] in bases:
-                entries[it["id"]] = it
-                bases |= {it["id"], it.get("stands_for")}
-            elif it["after"] in covered:
-                logger.warning("the thread %s lacks a concurrent write, because pruning has removed its checkpoint", self.id)
-            covered.update(it.get("covers", ()))
-        return entries
+        entries, orphans = _connect(stored)
+        prunings = sum("covers" in it for it in entries.values())
+        if not prunings or (prunings == 1 and not orphans):
+            _backups.pop(self.id, None)
+            return entries
+        restored = _connect(await self._access(self._unpruned(stored)))[0]
+        if orphans - restored.keys() and any("covers" in it for it in restored.values()) and not self.skips_orphans:
+            raise NonRetryableError(
+                f"the thread {self.id} has a write that cannot be merged, because it builds on a state that was pruned over "
+                f"{BACKUP_DAYS} days ago. To continue without it, use Checkpointer().copy_thread({self.id!r}, NEW_ID)"
+            )
+        return restored if prunings > 1 or orphans & restored.keys() else entries
+
+    async def _unpruned(self, stored: list[Any]) -> list[Any]:
+        """The entries as if there had been no pruning, as far as the backups reach."""
+        known, backups = _backups.get(self.id, {}), dict[str, list[Any]]()
+        generations, queue = dict[str, int](), list(stored)
+        for it in queue:
+            if (name := it.get("backup")) is None or name in generations:
+                continue
+            generations[name] = it["generation"]
+            if name in known:
+                backups[name] = known[name]
+            elif found := await self._client.get_context(f"{self.prefix}pruned/{name}", namespace=self.namespace):
+                backups[name] = unpack(found.value)
+            queue += backups.get(name, ())
+        if self.id in _cache:
+            _backups[self.id] = backups
+        entries: dict[str, Any] = {}
+        for group in [*(backups[it] for it in sorted(backups, key=generations.__getitem__)), stored]:
+            for it in sorted(group, key=lambda it: "covers" not in it):
+                if it.get("backup") in backups:
+                    it = {"id": it["id"], "after": None, "pass": None, "rows": [*filter(_content_key, it["rows"])]}
+                entries.setdefault(it["id"], it)
+        return list(entries.values())
 
     def _tables(self, entries: dict[str, Any]) -> Tables:
         """The result belongs to the cache."""
@@ -94,7 +149,7 @@ class Thread(ConversationLog):
             tables.load(entries[id]["rows"], id)
         _cache[self.id] = ids, tables
         if len(_cache) > _MAX_CACHED:
-            _cache.popitem(last=False)
+            _backups.pop(_cache.popitem(last=False)[0], None)
         return tables
 
     async def snapshot(self, position: Position | None = None) -> Snapshot:
@@ -149,8 +204,20 @@ class Thread(ConversationLog):
             "covers": [it["id"] for it in old],
             "generation": max(it.get("generation", 0) for it in old) + 1,
             "stands_for": snapshot["last_entry"] if has_latest else None,
+            "backup": (name := f"{int(time.time())}.{secrets.token_hex(8)}"),
         }
+        kept = set(map(_content_key, rows)) - {None}
+        backup = [it | {"rows": [row for row in it["rows"] if _content_key(row) not in kept]} for it in old]
+        await self._access(self._client.set_context(f"{self.prefix}pruned/{name}", pack(backup), namespace=self.namespace))
         await self.replace([entry], position=snapshot["position"])
+
+    async def delete_old_backups(self) -> None:
+        entries, orphans = _connect(await self.read())
+        if orphans or sum("covers" in it for it in entries.values()) > 1:
+            return
+        for name in await self._access(self._names("pruned")):
+            if int(name.partition(".")[0]) < time.time() - BACKUP_DAYS * 86_400:
+                await self._access(self._client.delete_context(f"{self.prefix}pruned/{name}", namespace=self.namespace))
 
     async def rewrite(self, rows: Rows) -> None:
         await self.replace([await self._entry(rows, None)])

@@ -14,27 +14,32 @@ not steps, which would count as cleanup and prevent a retry. A replay never read
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from langchain_core.runnables import RunnableConfig
 from langgraph.types import Command, Interrupt
 
 from .._durable.history import Record
+from .._durable.operation import Operation
 from .._durable.retry import Retry
 from .._durable.scope import current_scope
 from .._frameworks import AgentRun, Span, rejection_reason, unpack
 from .._task import current_task
 from .._values import Duration, present
 from ..errors import HyphaError, NonRetryableError
+from ._answers import Answers
 from ._branches import Writer
 from ._checkpointer import Checkpointer
 from ._codec import short_digest
 from ._histories import tool_results
 from ._io import request, step_body
-from ._tables import Rows, Tables
+from ._progress import adopt_progress, after_edit, export_progress
+from ._tables import Address, Rows, Tables
 from ._threads import Snapshot, Thread
 
 
@@ -62,6 +67,8 @@ class Turn:
     _snapshot: Snapshot
     #: The graph's context object, once LangGraph has converted it.
     context: Any = None
+    #: Its input is a `Command` with an update.
+    edits_state = False
 
     def __init__(self, run: AgentRun, options: Options, thread_id: object, uses_inbox: bool = False) -> None:
         self.run, self.options, self.uses_inbox = run, options, uses_inbox
@@ -82,6 +89,11 @@ class Turn:
         self.answers: dict[str, Any] = {}
         #: By node, the encoded interrupts of this pass. A replay knows them in advance, and does not run those nodes.
         self.paused: dict[str, Any] = {}
+        #: By the name of its step, the checkpoint of each unfinished node, and its key there.
+        self._unfinished: dict[str, tuple[Address, str]] = {}
+        #: By the namespace of a node, the answers from the caller.
+        self._given_answers: dict[str, Answers] = {}
+        self._scope = current_scope.get()
         #: The refusals by models, which another try would not change.
         self.refusals: list[BaseException] = []
 
@@ -130,9 +142,31 @@ class Turn:
         record = self._engine.history.records.get(f"{self.run.name}/checkpoint#{self._passes}")
         self.paused = unpack(record.entry["value"].get("paused", {})) if record and record.status == "completed" else {}
 
+    def answers_of(self, config: RunnableConfig) -> Answers:
+        namespace = config["configurable"]["checkpoint_ns"]
+        return self._given_answers.get(namespace) or self._given_answers.setdefault(namespace, Answers(self.tables, config))
+
+    def rank(self, interrupt: Interrupt) -> str:
+        """Orders interrupts by their nodes. LangGraph's order depends on timing, and would differ in a replay."""
+        nodes = (
+            name for name, it in self.paused.copy().items() if any(own.id == interrupt.id for own in self.codec.decode(it))
+        )
+        return re.sub(r"\d+", lambda it: it[0].zfill(9), next(nodes, ""))
+
+    async def run_node(self, step: Operation[Any], address: Address, key: str) -> Any:
+        """Lets a node continue the work of an earlier call, and notes its own for a later one."""
+        if self._thread is None:
+            return await step
+        progress = self.tables.progress(address).get(key, [])
+        adopt_progress(self._scope, step._name, self.seed, after_edit(progress) if self.edits_state else progress)
+        self._unfinished[step._name] = address, key
+        value = await step
+        del self._unfinished[step._name]
+        return value
+
     def _finished_steps(self) -> list[Record]:
         with self._engine.lock:
-            records = self._engine.history.records.values()
+            records = sorted(self._engine.history.records.values(), key=lambda it: not it.is_adopted)
             return [it for it in records if it.status == "completed" and it.name.startswith(f"{self.run.name}/")]
 
     def _note_results(self) -> list[Any]:
@@ -140,6 +174,12 @@ class Turn:
         tools = [it for it in self._finished_steps() if it.metadata.get("span", {}).get("type") == "tool"]
         results = [found for it in tools for found in unpack(tool_results(it.entry.get("value"))[-1:])]
         self.tables.put_results(results)
+        for answers in list(self._given_answers.values()):
+            answers.save(list(self.tables.interrupts.values()))
+        # Parallel tools must not replace a later export with an earlier one.
+        with self._engine.lock:
+            for name, (address, key) in self._unfinished.copy().items():
+                self.tables.put_progress(address, key, export_progress(self._scope, name, self.seed))
         return results
 
     async def _append(self, idempotency_key: str | None = None) -> None:
