@@ -242,8 +242,8 @@ def test_the_calls_of_a_node_that_stops_cost_their_usage(world, gateways, provid
         provider.plan, began = [stream, lambda _: is_gone.wait(60) and completion(output=9_000)], time.monotonic()
         with post(victim, {"stream": True}, key=f"hypha:{reader}", stream=True), contextlib.closing(begin(victim, waiter)):
             poll(lambda: not provider.plan and budget(a, waiter)["tokens_reserved"], 10, "the calls run")
-            victim.process.send_signal(number)
-            victim.process.wait(30)
+            victim.child.send_signal(number)
+            victim.child.wait(30)
         is_gone.set()
         if victim is b:
             b.start()
