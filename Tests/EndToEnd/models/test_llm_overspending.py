@@ -35,7 +35,7 @@ def test_hosted_tools_are_capped_or_refused_near_the_end_of_a_budget(one, gatewa
         tool = body.get("tools", [{}])[0]
         calls = tool.get("max_uses", 10) if request.path == MESSAGES else body.get("max_tool_calls", 40)
         usage = {"input_tokens": calls * (128_000 if "web_search" in tool.get("type", "") else 200_000), "output_tokens": 5}
-        return message([], **usage) if request.path == MESSAGES else responses(body, usage=usage)
+        return message([], **usage) if request.path == MESSAGES else responses(body | {"tools": []}, usage=usage)
 
     provider = providers(default=greedy)
     gateways([one], providers={"p": {"url": provider.url, "context_tokens": 200_000}})
@@ -46,10 +46,11 @@ def test_hosted_tools_are_capped_or_refused_near_the_end_of_a_budget(one, gatewa
         (MESSAGES, told | {"tools": [{"type": "web_search_20250305", "name": "web_search", "max_uses": 8}]}, True),
         (MESSAGES, told | {"mcp_servers": [{"url": "u"}]}, False),
     ]:
-        assert post(one, body, path, f"hypha:{agent_with(one, tokens=10**7)}").ok and provider.seen[-1].body == body | {"model": "big"}
-        agent = agent_with(one, tokens=900_000)
+        response = post(one, body, path, f"hypha:{agent_with(one, tokens=10**7)}")
+        assert response.ok and provider.seen[-1].body == body | {"model": "big"}, response.text
+        agent, before = agent_with(one, tokens=900_000), len(provider.seen)
         first, *_, last = (post(one, body, path, f"hypha:{agent}") for _ in range(8))
-        assert charged(one, agent) <= 900_000
+        assert charged(one, agent) <= 900_000 if can_be_capped else len(provider.seen) == before
         assert first.ok == ("Hypha-Max-Tool-Calls" in first.headers) == can_be_capped
         assert last.status_code == 429 and "hosted tool" in last.text
 
