@@ -211,8 +211,7 @@ extension Cluster {
             } else if let ending = gateway.links[node.index]?.streams.removeValue(forKey: attempt) {
                 reply([.end(ending)])
             }
-        case .start(let caps):
-            let cap = caps.outputTokens
+        case .start(let cap):
             guard let call = gateway.links[node.index]?.calls.removeValue(forKey: attempt) else { return }
             func usage(_ output: Int) -> TokenUsage {
                 TokenUsage(promptTokens: call.promptTokens, completionTokens: min(output, cap ?? call.maximumTokens))

@@ -70,8 +70,7 @@ struct Adaptation: Equatable, Sendable {
             if isMaximum { findings.insert(.writesAtMost(tokens: tokens)) }
             return true
         }
-        if let field = choices.lengthField, lengthField == nil,
-            error.isAboutUnknownField || error.mentions("same time", "both", "only one", "mutually exclusive"),
+        if let field = choices.lengthField, lengthField == nil, error.isAboutUnknownField,
             error.mentions(field.rawValue), error.mentions("max_completion_tokens")
         {
             return assume(.needsLengthField(field == .maxTokens ? .maxCompletionTokens : .maxTokens))

@@ -139,6 +139,8 @@ struct Provider: JSONRecord {
     private(set) var maxOutputTokens = 128_000
     /// The context size of a model for which the provider states none.
     private(set) var contextTokens = 1_050_000
+    /// The input that one call of a hosted tool is assumed to add.
+    private(set) var hostedToolTokens = 20_000
 
     fileprivate(set) var name: Name = "", key = ""
     /// The `objects` of each tenant that the gateway serves.
@@ -162,6 +164,7 @@ struct Provider: JSONRecord {
         .field("priority", \.status.priority, .integer(-1_000...1_000)),
         .field("max_output_tokens", \.maxOutputTokens, .integer(16...10_000_000)),
         .field("context_tokens", \.contextTokens, .integer(16...100_000_000)),
+        .field("hosted_tool_tokens", \.hostedToolTokens, .integer(0...100_000_000)),
         .ifSet("length_field", \.declaredLengthField, .choice),
     ]
 

@@ -4,71 +4,51 @@ import ModelAPI
 
 /// The tools of a request that the provider runs.
 ///
-/// After each call of such a tool, the model reads its whole context again, and the provider may bill that as input.
-/// A request cannot limit the size of the results, and only some requests can limit the number of calls.
+/// The provider bills their results as input, and a request cannot limit their size. The worst case would exceed most
+/// budgets, so each call counts as a fixed amount, and a stream reserves it when the call begins.
 struct HostedToolUse: Sendable {
-    private enum Control: Sendable {
-        case maxToolCalls
-        /// `max_uses` of the tool with this index.
-        case maxUses(Int)
-    }
-
-    /// Anthropic pauses a turn after this many iterations.
-    private static let iterations = 10
-    /// The calls that are reserved for in the Responses API, which has no limit by default.
-    private static let assumedCalls = 15
-    private static let highestLimit = 10_000
-    /// OpenAI's limit on the context of a web search.
-    private static let searchTokens = 128_000
+    /// The most calls to reserve for a request's own limit. Anthropic pauses a turn after this many iterations.
+    private static let highestLimit = 10
     /// Prefixes of the types of tools that the client runs.
     private static let clientTools = [
         "function", "custom", "bash", "text_editor", "computer", "memory", "local_shell", "apply_patch", "namespace",
     ]
 
-    /// Whether all of them search the web or the request's own tools, so that a client cannot supply large results.
-    let onlySearch: Bool
-    private var control: Control?
-    private var loop = GatewayFrame.ToolLoop()
+    private var tokensPerCall = 0
+    /// The calls to reserve for at the start.
+    private var calls = 0
+    /// Whether the response shows each call as it begins.
+    private var showsCalls = false
 
-    /// Returns nil if the request has none.
-    init?(of request: JSONValue, at endpoint: ModelEndpoint) {
+    var reservedTokens: Int { tokens(of: calls) }
+
+    init() {}
+
+    init(_ request: JSONValue, at endpoint: ModelEndpoint, of provider: Provider) {
         // LiteLLM lets `extra_body` override the request's own fields.
         let extra = request["extra_body"] ?? .null
-        let types = Self.types(in: request) + Self.types(in: extra)
-        guard endpoint.generatesText, endpoint != .compact, !types.isEmpty else { return nil }
-        onlySearch = types.allSatisfy { $0.hasPrefix("web_search") || $0.hasPrefix("tool_search") }
-        loop.calls =
-            endpoint == .responses ? Self.assumedCalls : types == ["web_search_options"] ? 1 : Self.iterations
-        guard extra["tools"] == nil, extra["max_tool_calls"] == nil else { return }
-        let tools = request["tools"]?.elements ?? []
-        if endpoint == .responses {
-            let own = Self.limit("max_tool_calls", in: request)
-            (control, loop.calls, loop.limit) = (.maxToolCalls, own ?? loop.calls, own == nil ? .assumed : .requested)
-        } else if endpoint == .messages, types.count == 1, types[0].hasPrefix("web_"),
-            let index = tools.firstIndex(where: { $0["type"]?.string == types[0] })
-        {
-            let own = Self.limit("max_uses", in: tools[index])
-            (control, loop.calls, loop.limit) = (.maxUses(index), min(own ?? .max, loop.calls), .requested)
+        // Coding agents offer web search even to local servers, which bill none.
+        let tools = (Self.tools(in: request) + Self.tools(in: extra)).filter {
+            !provider.isLocalKind || !$0.type.hasPrefix("web_search")
+        }
+        guard endpoint.generatesText, endpoint != .compact, !tools.isEmpty else { return }
+        tokensPerCall = provider.hostedToolTokens
+        showsCalls = request["stream"] == true && (endpoint == .responses || endpoint == .messages)
+        let choices = Self.values("tool_choice", in: request) + Self.values("tool_choice", in: extra)
+        if !choices.isEmpty, choices.allSatisfy({ $0 == "none" || Self.values("type", in: $0) == ["none"] }) {
+            calls = tools.count { $0.type == "web_search_options" }
+        } else if showsCalls {
+            calls = tools.count
+        } else {
+            calls = max(tools.reduce(0) { $0 + $1.uses }, Self.limit("max_tool_calls", in: request))
         }
     }
 
-    func loop(promptTokens: Int, contextTokens: Int) -> GatewayFrame.ToolLoop {
-        var loop = loop
-        loop.tokensPerCall = onlySearch ? min(contextTokens, promptTokens + Self.searchTokens) : contextTokens
-        return loop
-    }
+    /// The input that the tools are assumed to have added once a response has shown this many calls.
+    func usedTokens(shownCalls: Int) -> Int { tokens(of: showsCalls ? shownCalls : calls) }
 
-    /// The fields that make the provider stop after `calls`.
-    func capping(_ request: JSONValue, at calls: Int) -> [String: JSONValue] {
-        switch control {
-        case nil: return [:]
-        case .maxToolCalls: return ["max_tool_calls": .number(calls)]
-        case .maxUses(let index):
-            var tools = request["tools"]?.elements ?? []
-            tools[index] = tools[index].setting(["max_uses": nil, "max_uses": .number(calls)])
-            return ["tools": .array(tools)]
-        }
-    }
+    /// Leaves room for the prompt in the range of valid counts.
+    private func tokens(of calls: Int) -> Int { min(calls * tokensPerCall, TokenUsage.range.upperBound / 2) }
 
     /// Whether an event of a stream begins the call of a hosted tool.
     static func beginsCall(_ event: JSONValue, type: String) -> Bool {
@@ -89,18 +69,20 @@ struct HostedToolUse: Sendable {
         }
     }
 
-    private static func types(in object: JSONValue) -> [String] {
-        var found = ["mcp_servers", "web_search_options"].filter { ![.null, .array([])].contains(object[$0] ?? .null) }
+    private static func tools(in object: JSONValue) -> [(type: String, uses: Int)] {
+        let keys = ["mcp_servers", "web_search_options"].filter { ![.null, .array([])].contains(object[$0] ?? .null) }
+        var found = keys.map { (type: $0, uses: 1) }
         for tool in object["tools"]?.elements ?? [] {
-            found += values("type", in: tool).compactMap(\.string).filter { isHosted(tool, type: $0) } + types(in: tool)
+            if let type = values("type", in: tool).compactMap(\.string).first(where: { isHosted(tool, type: $0) }) {
+                found.append((type, limit("max_uses", in: tool)))
+            }
+            found += tools(in: tool)
         }
         return found
     }
 
-    private static func limit(_ key: String, in object: JSONValue) -> Int? {
-        let all = values(key, in: object)
-        guard all.count == 1, let limit = all[0].wholeNumber, limit > 0 else { return nil }
-        return min(limit, highestLimit)
+    private static func limit(_ key: String, in object: JSONValue) -> Int {
+        max(1, min(object[key]?.wholeNumber ?? 1, highestLimit))
     }
 
     /// Servers disagree about which of two fields with one name counts.

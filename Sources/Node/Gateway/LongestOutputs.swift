@@ -4,8 +4,6 @@ import ModelAPI
 struct LongestOutputs: Sendable {
     /// No model writes this much. A higher limit means "no limit", and a higher usage is a provider's mistake.
     static let ceiling = 2_000_000
-    /// The length that a model of unknown maximum might reach: about three times the default of `max_output_tokens`.
-    static let conceivable = 400_000
 
     private var tokens: [ModelRoute: Int] = [:]
 

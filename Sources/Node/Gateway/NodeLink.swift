@@ -133,7 +133,7 @@ actor NodeLink {
                 await self.finishPreparing(prepared, number)
             }
             attempts[number] = .preparing(task)
-        case (.start(let caps), .prepared(let request)?): start(request.capped(by: caps), number)
+        case (.start(let cap), .prepared(let request)?): start(request, cap: cap, number)
         case (.cancel, .running(let task)?):
             task.cancel()
             attempts[number] = .running(task)
@@ -164,7 +164,7 @@ actor NodeLink {
             }
             return try ProviderRequest(
                 offer, body: body, for: provider, quirks: quirks, longestOutput: longest,
-                stated: stated
+                contextTokens: stated.contextTokens ?? provider.contextTokens
             ) { id in
                 gateway.responseSizes.withLock { $0.tokens(of: id, at: offer.route.provider) }
             }
@@ -207,7 +207,7 @@ actor NodeLink {
         recentEndings.append((ending, .now))
     }
 
-    private func start(_ request: ProviderRequest, _ number: UInt64) {
+    private func start(_ request: ProviderRequest, cap: Int?, _ number: UInt64) {
         // The task takes the request out of this box, so that nothing else keeps its body in memory.
         let box = Handoff(request)
         let unstoppable = budgeted[number]?.outlivesConnection == true ? 1 : 0
@@ -215,7 +215,7 @@ actor NodeLink {
             gateway.unstoppableCalls.add(unstoppable, ordering: .relaxed)
             defer { gateway.unstoppableCalls.subtract(unstoppable, ordering: .relaxed) }
             var call = ProviderCall(box.take(), gateway) { await self.send($0, number) }
-            let (frames, ending) = await call.run()
+            let (frames, ending) = await call.run(cap: cap)
             return (frames, ending, call.contact)
         }
     }

@@ -39,7 +39,9 @@ struct PromptSize {
     /// Whether the request refers to input that only the model's context size limits. `upper` is then no bound.
     private(set) var hasReference = false
 
-    /// The count to reserve.
+    /// The count that budgets reserve.
+    var worst: Int { max(size.worst, upper) }
+    /// The count for rate limits, and for a call without a reported usage.
     var upper: Int { min(size.upper, TokenUsage.range.upperBound) }
     /// The most likely count.
     var typical: Int { min(size.typical, upper) }

@@ -30,7 +30,7 @@ struct ProviderCall {
         "openai-version", "x-should-retry",
     ]
     /// The headers that a stream has even if it begins with a keep-alive, after which its route may still change.
-    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens", "Hypha-Max-Tool-Calls"]
+    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens"]
 
     private var request: ProviderRequest
     private let gateway: ModelGateway
@@ -39,6 +39,7 @@ struct ProviderCall {
     private var meter: ResponseMeter
     /// The output of all choices that the node has reserved, if a budget covers the call.
     private var reservedOutput = 0
+    private var reservedToolTokens = 0
     /// The stream's usage so far, as the node knows it.
     private var progress = TokenUsage()
     private var translator: ResponseTranslator?
@@ -57,15 +58,16 @@ struct ProviderCall {
         send: @escaping @Sendable ([GatewayFrame]) async -> Void
     ) {
         (self.request, self.gateway, self.send) = (request, gateway, send)
-        meter = ResponseMeter(request.target, request.estimate, began: began)
+        meter = ResponseMeter(request, began: began)
     }
 
     private var deadline: ContinuousClock.Instant { .now + .milliseconds(gateway.configuration.timeoutMs) }
 
     /// Returns the rest of the response, and how the attempt has ended.
-    mutating func run() async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
+    mutating func run(cap: Int?) async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
         var ending = GatewayFrame.Ending()
-        reservedOutput = (request.caps.outputTokens ?? request.estimate.outputTokens) * request.estimate.choices
+        reservedOutput = (cap ?? request.estimate.outputTokens) * request.estimate.choices
+        (request.cap, reservedToolTokens) = (cap, request.hostedTools.reservedTokens)
         do { try await relay() } catch {
             var failure = Self.failure(for: error)
             // An error before the first token is not billed. A timeout or a lost connection may be.
@@ -112,7 +114,9 @@ struct ProviderCall {
         if Self.timeoutStatuses.contains(failure.status), !hasBegun {
             guard Self.timeoutStatuses.contains(lastStatus) else { return nil }
             let length = OutputTally.behindTimeout(after: .now - began)
-            return request.estimate.tokens(length: min(length, limit / request.estimate.choices))
+            var estimate = request.estimate
+            estimate.marginTokens = meter.toolTokens
+            return estimate.tokens(length: min(length, limit / estimate.choices))
         }
         let mayContinue = request.estimate.outlivesConnection && !request.isStream && Task.isCancelled
         return mayContinue ? nil : meter.bound(limit: limit, isComplete: false)
@@ -125,12 +129,17 @@ struct ProviderCall {
             && meter.upperOutputTokens > reservedOutput
     }
 
-    /// Requests more output for a stream that has no length limit. The node ends the call if its budget has none.
+    /// Requests input for the hosted calls that a stream has begun, and more output if it has no length limit. The node
+    /// ends the call if its budget cannot pay.
     private mutating func extendReservation() async {
+        if case let more = meter.toolTokens - reservedToolTokens, more > 0 {
+            reservedToolTokens += more
+            await send([.extend(tokens: TokenUsage(promptTokens: more, completionTokens: 0))])
+        }
         guard hasOutgrownReservation else { return }
         let more = min(meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
         reservedOutput += more
-        await send([.extend(tokens: more)])
+        await send([.extend(tokens: TokenUsage(promptTokens: 0, completionTokens: more))])
     }
 
     /// Tells the node the amount to charge if it loses this gateway, which stops the stream.
@@ -192,7 +201,7 @@ struct ProviderCall {
                 let (found, route) = (request.adaptation.findings, request.offer.route)
                 gateway.quirks.withLock { $0.confirm(found, of: route, now: .now) }
                 translator = request.finish()
-                meter = ResponseMeter(request.target, request.estimate, began: began)
+                meter = ResponseMeter(request, began: began)
                 return (response, start)
             }
             isBillable = Self.timeoutStatuses.contains(status)
@@ -244,8 +253,7 @@ struct ProviderCall {
     private mutating func noteHeaders(of response: ResponseReader) {
         head.headers = ["Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name]
         head.headers["Hypha-Dropped"] = request.dropped.header
-        head.headers["Hypha-Max-Tokens"] = (request.loweredLength ?? request.caps.outputTokens).map { "\($0)" }
-        head.headers["Hypha-Max-Tool-Calls"] = request.isTranslated ? nil : request.caps.toolCalls.map { "\($0)" }
+        head.headers["Hypha-Max-Tokens"] = (request.loweredLength ?? request.cap).map { "\($0)" }
         let relayed = response.headers.filter { name, value in
             Self.relayedHeaders.contains(where: name.hasPrefix) && name.utf8.count + value.utf8.count <= 256
                 && name.utf8.allSatisfy(\.isInIdentifier) && value.utf8.allSatisfy { (32..<127).contains($0) }
@@ -307,7 +315,7 @@ struct ProviderCall {
         guard let needed = request.translator(forUnexpected: value) else { return }
         let offer = request.offer
         gateway.quirks.withLock { $0.confirm([.lacks(offer.endpoint)], of: offer.route, now: .now) }
-        (translator, meter) = (needed, ResponseMeter(request.target, request.estimate, began: began))
+        (translator, meter) = (needed, ResponseMeter(request, began: began))
     }
 
     private mutating func relayEvents(_ response: ResponseReader, start: [UInt8]) async throws {

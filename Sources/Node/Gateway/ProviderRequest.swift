@@ -5,7 +5,7 @@ import Transport
 
 /// A client's request, checked and ready to be sent to one provider.
 ///
-/// If the provider speaks the request's dialect, only three things change: the model's name, the caps of a
+/// If the provider speaks the request's dialect, only three things change: the model's name, the length cap of a
 /// request under a budget, and `stream_options.include_usage`, without which a Chat stream has no token counts.
 /// All other bytes are kept. Otherwise the request is translated. If the provider refuses it for a reason that the
 /// gateway can remove, it is adapted and sent again.
@@ -18,6 +18,8 @@ struct ProviderRequest: Sendable {
     private(set) var estimate = GatewayFrame.Estimate()
     /// The model's context size if the request refers to input of unknown size, and otherwise 0.
     private var referredTokens = 0
+    /// See `PromptSize.worst`.
+    private var worstTokens = 0
     private(set) var isStream = false, includesUsage = false
     private(set) var adaptation: Adaptation
     private(set) var dropped = DroppedHints()
@@ -32,8 +34,9 @@ struct ProviderRequest: Sendable {
     /// Saves `encode` the work of the initializer. These trees are large, so they are not kept while the provider works.
     private var parsed: (json: JSONValue, translation: Translation?)?
     private var length = RequestedLength()
-    private var hostedTools: HostedToolUse?
-    private(set) var caps = GatewayFrame.Caps()
+    private(set) var hostedTools = HostedToolUse()
+    /// The length limit that the node has told the gateway to add.
+    var cap: Int?
     private var choices = Adaptation.Choices()
     private var encoder: (any CompletionEncoder)?
     /// The endpoint at the provider, unless the provider turns out to lack it.
@@ -47,12 +50,13 @@ struct ProviderRequest: Sendable {
     var reservation: GatewayFrame.Estimate {
         var reservation = estimate
         reservation.inputTokens = max(estimate.inputTokens, referredTokens)
+        reservation.marginTokens = max(0, worstTokens - reservation.inputTokens) + hostedTools.reservedTokens
         return reservation
     }
 
     init(
         _ offer: GatewayFrame.Offer, body: [UInt8], for provider: Provider, quirks: Set<Quirk>, longestOutput: Int,
-        stated: ModelLimits, sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
+        contextTokens: Int, sizeOfResponse: (_ id: String) -> Int? = { _ in nil }
     )
         throws
     {
@@ -61,7 +65,6 @@ struct ProviderRequest: Sendable {
         preferredTarget = try Self.target(of: offer.endpoint, at: provider)
         var json = JSONValue.null
         let size: PromptSize
-        let contextTokens = stated.contextTokens ?? provider.contextTokens
         if offer.endpoint.isMultipart {
             let model = try RequestedModel(in: body.span.bytes, offer.endpoint, contentType: offer.contentType)
             self.body =
@@ -97,6 +100,8 @@ struct ProviderRequest: Sendable {
             (estimate.inputTokens, estimate.typicalInputTokens) = (
                 body.count, json["input"]?.string?.unicodeScalars.count ?? 0
             )
+        } else {
+            worstTokens = size.worst
         }
         (isStream, includesUsage) = (json["stream"] == true, json["stream_options"]?["include_usage"] == true)
         if offer.endpoint.isOfResponses { tagger = try ResponseTagger(offer, at: provider, request: json) }
@@ -108,35 +113,14 @@ struct ProviderRequest: Sendable {
             // The server may have gained the endpoint.
             adaptation.quirks.remove(.lacks(preferredTarget))
         }
-        estimateHostedTools(of: json, contextTokens: contextTokens)
-        if estimate.needsCap {
-            // A stream is stopped when it outgrows its budget, and a translation into Messages always has a limit.
-            let conceivable = min(contextTokens, LongestOutputs.conceivable)
-            if !isStream, stated == ModelLimits(), translatedLength == nil { estimate.uncappedTokens = conceivable }
-        } else if offer.endpoint == .chat, !isTranslated, json["max_tokens"] ?? .null == .null,
+        if !isTranslated { hostedTools = HostedToolUse(json, at: target, of: provider) }
+        if hostedTools.reservedTokens > max(worstTokens, referredTokens) { estimate.basis = .tools }
+        if !estimate.needsCap, offer.endpoint == .chat, !isTranslated, json["max_tokens"] ?? .null == .null,
             provider.lengthField == .maxTokens, !provider.needsMaxTokens
         {
             // The server may not know `max_completion_tokens`.
             estimate.uncappedTokens = longestOutput
         }
-    }
-
-    private mutating func estimateHostedTools(of json: JSONValue, contextTokens: Int) {
-        // A translation has no hosted tools. Coding agents offer web search even to local servers, which bill none.
-        guard !isTranslated, let tools = HostedToolUse(of: json, at: target),
-            !(tools.onlySearch && provider.isLocalKind)
-        else { return }
-        // The descriptions of an MCP server's tools are input even before the first call.
-        if !tools.onlySearch { referredTokens = contextTokens }
-        (hostedTools, estimate.basis) = (tools, .tools)
-        estimate.tools = tools.loop(promptTokens: reservation.inputTokens, contextTokens: contextTokens)
-        if !tools.onlySearch || target == .chat { estimate.outlivesConnection = !provider.isLocalKind }
-    }
-
-    consuming func capped(by caps: GatewayFrame.Caps) -> ProviderRequest {
-        self.caps = caps
-        if let calls = caps.toolCalls { estimate.tools?.calls = calls }
-        return self
     }
 
     private static func parse(_ body: [UInt8]) throws(NodeError) -> JSONValue {
@@ -220,9 +204,9 @@ struct ProviderRequest: Sendable {
     /// Returns the body for the provider, with all adaptations so far.
     mutating func encode() throws -> [UInt8] {
         guard !target.isMultipart else { return body }
-        let wanted = caps.outputTokens ?? translatedLength ?? 0
+        let wanted = self.cap ?? translatedLength ?? 0
         loweredLength = adaptation.highestLength.flatMap { $0 < wanted ? $0 : nil }
-        let cap = (loweredLength ?? caps.outputTokens).map { min($0, length.limit ?? $0) }
+        let cap = (loweredLength ?? self.cap).map { min($0, length.limit ?? $0) }
         var (json, translated) = try parsed.take() ?? (Self.parse(body), nil)
         // A budget for thinking depends on the length.
         if translated == nil || cap != nil && target == .messages {
@@ -241,9 +225,6 @@ struct ProviderRequest: Sendable {
         }
         var changes = lengthChanges(to: json, cap: cap)
         if let cap, cap != length.limit { fitThinking(of: json, into: cap, in: &changes) }
-        if !isTranslated, let calls = caps.toolCalls, let hostedTools {
-            changes.merge(hostedTools.capping(json, at: calls)) { $1 }
-        }
         setModel(of: json, in: &changes)
         changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
         if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
@@ -312,12 +293,9 @@ struct ProviderRequest: Sendable {
             let adapted = try encode()
             if adapted != refused || target != refusedTarget { return adapted }
         }
-        // A model that refuses its assumed maximum as a limit cannot exceed it. `min_tokens` could force that refusal.
-        guard estimate.needsCap, caps.outputTokens == estimate.outputTokens, error.isInvalidRequest,
-            error.mentions("\(estimate.outputTokens)", target.lengthField, "max_completion_tokens"),
-            !error.mentions("min_tokens")
-        else { return nil }
-        caps.outputTokens = nil
+        // This cap only repeats `max_completion_tokens`, and the request keeps that limit.
+        guard !estimate.needsCap, cap != nil, error.isInvalidRequest, error.mentions("max_tokens") else { return nil }
+        cap = nil
         return try encode()
     }
 

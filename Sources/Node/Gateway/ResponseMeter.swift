@@ -18,6 +18,7 @@ struct ResponseMeter {
 
     private let endpoint: ModelEndpoint
     private let estimate: GatewayFrame.Estimate
+    private let tools: HostedToolUse
     private var reported = TokenUsage()
     /// Whether `reported` is final. Anthropic's streams report the prompt first.
     private(set) var hasUsage = false
@@ -31,19 +32,19 @@ struct ResponseMeter {
 
     var upperOutputTokens: Int { max(usage.completionTokens, output.total.upper) }
     var hasOutput: Bool { output.total.upper > 0 }
+    /// The input that hosted tools are assumed to have added so far.
+    var toolTokens: Int { tools.usedTokens(shownCalls: toolCalls) }
 
-    init(_ endpoint: ModelEndpoint, _ estimate: GatewayFrame.Estimate, began: ContinuousClock.Instant) {
-        (self.endpoint, self.estimate, output) = (endpoint, estimate, OutputTally(began: began))
+    init(_ request: ProviderRequest, began: ContinuousClock.Instant) {
+        (endpoint, estimate, output) = (request.target, request.estimate, OutputTally(began: began))
+        tools = request.isTranslated ? HostedToolUse() : request.hostedTools
     }
 
     /// The most that the provider may bill for a response without a final usage. `limit` covers all choices.
     func bound(limit: Int, isComplete: Bool) -> TokenUsage {
         var usage = reported
         if usage.promptTokens == 0 { usage.promptTokens = estimate.inputTokens }
-        if let tools = estimate.tools {
-            usage.promptTokens +=
-                (estimate.outlivesConnection ? tools.calls : min(toolCalls, tools.calls)) * tools.tokensPerCall
-        }
+        usage.promptTokens = min(usage.promptTokens + toolTokens, TokenUsage.range.upperBound)
         var written = max(reported.completionTokens, output.visible(choices: estimate.choices))
         if !isComplete || !hasOutput { written += estimate.choices * output.unseen(at: .now) }
         usage.completionTokens = max(reported.completionTokens, min(written, limit, TokenUsage.range.upperBound))
@@ -171,7 +172,7 @@ struct ResponseMeter {
 
     private static func size(of value: JSONValue, key: String = "") -> TextSize {
         switch value {
-        case .string(let text) where textKeys.contains(key): TextSize(text)
+        case .string(let text) where textKeys.contains(key): text == " " ? TextSize(upper: 1) : TextSize(text)
         case .object where key == "input": TextSize(value.plain)
         case .array(let elements): elements.reduce(into: TextSize()) { $0 += size(of: $1, key: "element") }
         case .object(let fields): fields.reduce(into: TextSize()) { $0 += size(of: $1.value, key: $1.key) }

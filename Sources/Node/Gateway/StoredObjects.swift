@@ -82,11 +82,16 @@ struct StoredObjects: Sendable {
                     + "the whole id from a response, or have the operator add it to tenants.\(tenant).objects in the "
                     + "gateway's file")
         case .array(let elements):
+            if place == .item { try checkApprovals(in: elements) }
             return .array(
                 try elements.map { (element) throws(AttemptFailure) in try resolve(element, at: place, in: field) })
         case .object(var fields):
             let types = Set(fields.filter { VendorJSON.folded($0.key) == "type" }.map(\.value.string))
-            let isReference = types.contains("item_reference") || types.isSubset(of: [nil]) && value["role"] == nil
+            let isReference = place == .item && Self.isReference(value, types: types)
+            if place == .item, !isReference, value["encrypted_content"]?.string?.isEmpty == false {
+                // OpenAI binds this content to its id. It accepts the item without an id, but not with another one.
+                fields.removeAll { $0.key == "id" && $0.value.string.flatMap(original) == nil }
+            }
             for (index, (name, child)) in fields.enumerated() {
                 let key = VendorJSON.folded(name)
                 if place == .item, !isReference, key == "id" || key == "approval_request_id", let id = child.string {
@@ -100,6 +105,24 @@ struct StoredObjects: Sendable {
             }
             return .object(fields)
         case .null, .bool, .number, .string: return value
+        }
+    }
+
+    /// Whether an item lacks its content, so that the provider has to load it.
+    private static func isReference(_ item: JSONValue, types: Set<String?>) -> Bool {
+        guard types == ["reasoning"] || types == ["image_generation_call"] else {
+            return types.contains("item_reference") || types.isSubset(of: [nil]) && item["role"] == nil
+        }
+        let empty: [JSONValue] = [.null, .string(""), .array([])]
+        return ["encrypted_content", "summary", "content", "result"].allSatisfy { empty.contains(item[$0] ?? .null) }
+    }
+
+    /// An approval refers to a stored request, unless that is among the items.
+    private func checkApprovals(in items: [JSONValue]) throws(AttemptFailure) {
+        let included = Set(items.compactMap { $0["id"]?.string })
+        for item in items where item["type"] == "mcp_approval_response" {
+            guard let id = item["approval_request_id"]?.string, !included.contains(id) else { continue }
+            _ = try resolve(.string(id), at: .reference, in: "approval_request_id")
         }
     }
 

@@ -1,7 +1,7 @@
 /// The tokens of a text, estimated without the model's tokenizer.
 ///
-/// A token covers at least one byte. No lower bound on its size holds for every vocabulary, and a client can choose text
-/// that defeats any heuristic, so `upper` counts bytes. For `typical`, letters share a token if they form a frequent pair.
+/// Tokenizers merge characters that often occur together. So letters share a token only if they form a frequent pair,
+/// and random letters, Base64 or rare scripts count with up to a token for each byte.
 struct TextSize {
     /// For each letter, the letters that often follow it in English prose and in code, as a bit set.
     private static let followers: [UInt32] = [
@@ -10,20 +10,22 @@ struct TextSize {
         "u", "acdegikmnorstuy", "aehiopstu", "aehioprstuwy", "bcdeilmnprst", "aei", "aehior", "t", "ops", "",
     ].map { (letters: String) in letters.utf8.reduce(UInt32(0)) { $0 | 1 << UInt32($1 - 97) } }
 
-    /// The count to reserve.
+    /// An upper estimate, which only contrived text exceeds.
     private(set) var upper = 0
+    /// The count that no text exceeds, because a token covers at least one byte.
+    private(set) var worst = 0
     private var sixteenths = 0
 
     /// The most likely count.
     var typical: Int { (sixteenths + 15) / 16 }
 
-    init(upper: Int = 0, typical: Int = 0) { (self.upper, sixteenths) = (upper, 16 * typical) }
+    init(upper: Int = 0, typical: Int = 0) { (self.upper, worst, sixteenths) = (upper, upper, 16 * typical) }
 
     init(_ text: String) {
         var text = text
         self = text.withUTF8 { TextSize(utf8: $0) }
         guard text.withUTF8({ $0.contains { $0 >= 128 } }) else { return }
-        for scalar in text.unicodeScalars where !scalar.isASCII { upper += Self.growth(of: scalar) }
+        for scalar in text.unicodeScalars where !scalar.isASCII { worst += Self.growth(of: scalar) }
     }
 
     /// The most bytes that a character gains in a tokenizer that normalizes its input to NFC or NFKC.
@@ -37,24 +39,26 @@ struct TextSize {
     }
 
     private init(utf8: UnsafeBufferPointer<UInt8>) {
-        upper = utf8.count
+        worst = utf8.count
         let followers = Self.followers
         var (run, previous) = (0, UInt8(0))
         for byte in utf8 {
             let letter = Int(previous | 32) - 97
             if byte >= 97, byte <= 122, letter >= 0, letter < 26, followers[letter] >> UInt32(byte - 97) & 1 == 1 {
+                if run % 3 == 0 || run >= Self.longestWord { upper += 1 }
                 (sixteenths, run) = (sixteenths + (run < Self.longestWord ? 1 : 8), run + 1)
             } else if byte == 32 {
                 // A single space is part of the next word's token.
                 run = previous == 32 ? run + 1 : 0
-                if run % 3 == 1 { sixteenths += 3 }
+                if run % 3 == 1 { (upper, sixteenths) = (upper + 1, sixteenths + 3) }
             } else if byte < 128 {
                 let tokens = previous == 32 && (byte < 32 || byte >= 48 && byte <= 57) ? 2 : 1
-                (sixteenths, run) = (sixteenths + 12 * tokens, 1)
+                (upper, sixteenths, run) = (upper + tokens, sixteenths + 12 * tokens, 1)
                 // A chat template that writes JSON turns a control character into an escape of six bytes.
-                if byte < 32, byte != 9, byte != 10, byte != 13 { upper += 5 }
+                if byte < 32, byte != 9, byte != 10, byte != 13 { worst += 5 }
             } else {
-                sixteenths += 6 * Self.tokens(forCharacterBeginningWith: byte)
+                let tokens = Self.tokens(forCharacterBeginningWith: byte)
+                (upper, sixteenths) = (upper + tokens, sixteenths + 6 * tokens)
             }
             previous = byte
         }
@@ -74,6 +78,6 @@ struct TextSize {
     }
 
     static func += (a: inout TextSize, b: TextSize) {
-        (a.upper, a.sixteenths) = (a.upper + b.upper, a.sixteenths + b.sixteenths)
+        (a.upper, a.worst, a.sixteenths) = (a.upper + b.upper, a.worst + b.worst, a.sixteenths + b.sixteenths)
     }
 }

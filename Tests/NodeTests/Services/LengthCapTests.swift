@@ -1,4 +1,3 @@
-import ModelAPI
 import Spending
 import Testing
 
@@ -17,21 +16,4 @@ struct LengthCapTests {
         "is an equal part of the rest for calls that can wait no longer",
         arguments: [[9_000, 5, 8_000], [6_000, 2, 2_000], [6_000, 50, 1_024]])
     func part(row: [Int]) { #expect(LengthCap.part(maximum: 8_000, free: row[0], calls: row[1]) == row[2]) }
-}
-
-@Suite("The calls of hosted tools")
-struct ToolCapTests {
-    @Test(
-        "are lowered only if a field allows it and the budget requires it",
-        arguments: [[40, 10, 10, 10], [39, 10, 10, 9], [9, 10, 2, 2], [0, 10, 1, 1]])
-    func calls(row: [Int]) {
-        var loop = GatewayFrame.ToolLoop()
-        loop.calls = 10
-        let limits: [GatewayFrame.ToolLoop.Limit] = [.fixed, .requested, .assumed]
-        for (limit, expected) in zip(limits, row.dropFirst()) {
-            loop.limit = limit
-            let found = ToolCap.calls(of: loop) { $0 <= row[0] }
-            #expect(found == expected)
-        }
-    }
 }

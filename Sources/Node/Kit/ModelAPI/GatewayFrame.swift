@@ -19,7 +19,8 @@ package enum GatewayFrame: Sendable {
     // From the node.
     case offer(Offer)
     case body([UInt8])
-    case start(Caps)
+    /// `outputTokens` is the length cap to add to the request, if any.
+    case start(outputTokens: Int?)
     case cancel
     /// Requests an announcement with the models that providers list. Other gateways have calls at the `busy` servers.
     case listModels(busy: [Name])
@@ -33,8 +34,8 @@ package enum GatewayFrame: Sendable {
     /// The heartbeat, with the state of each provider by name.
     case status([Name: ProviderStatus])
     case estimate(Estimate)
-    /// Requests more output for a stream that has outgrown the model's assumed maximum.
-    case extend(tokens: Int)
+    /// Requests more output for a stream that has outgrown the model's assumed maximum, or input for its hosted tools.
+    case extend(tokens: TokenUsage)
     /// The most that a stream has used so far. The node charges it if it loses the gateway.
     case progress(TokenUsage)
     /// The headers are for the client if this frame begins its response.
@@ -60,7 +61,7 @@ package enum GatewayFrame: Sendable {
             switch self {
             case .offer(let offer): (1, offer.encoded())
             case .body(let bytes): (2, bytes)
-            case .start(let caps): (3, caps == Caps() ? [] : caps.encoded())
+            case .start(let tokens): (3, tokens?.encoded() ?? [])
             case .cancel: (4, [])
             case .listModels(let busy): (5, JSONType.list(of: .name).encoded(busy))
             case .announce(let announcement): (6, announcement.encoded())
@@ -100,7 +101,7 @@ package enum GatewayFrame: Sendable {
         switch type {
         case 1: self = .offer(try read(.record))
         case 2: self = .body(payload)
-        case 3: self = .start(payload.isEmpty ? Caps() : try read(.record))
+        case 3: self = .start(outputTokens: payload.isEmpty ? nil : try read(.count))
         case 4: self = .cancel
         case 5: self = .listModels(busy: try read(.list(of: .name)))
         case 6: self = .announce(try read(.record))
@@ -110,7 +111,7 @@ package enum GatewayFrame: Sendable {
         case 10: self = .head(try read(.record))
         case 11: self = .data(payload)
         case 12: self = .end(try read(.record))
-        case 13: self = .extend(tokens: try read(TokenUsage.count))
+        case 13: self = .extend(tokens: try read(.record))
         case 14: self = .progress(try read(.record))
         case 15: self = .listServers
         case 16: self = .serversInUse(try read(ServerTolerance.byServer))
@@ -155,45 +156,14 @@ extension GatewayFrame {
         package init() {}
     }
 
-    /// The limits to add to a request, so that it stays within its reservation.
-    package struct Caps: JSONRecord, Equatable {
-        package var outputTokens: Int?, toolCalls: Int?
-
-        package static let fields: [JSONField<Self>] = [
-            .ifSet("output", \.outputTokens, TokenUsage.count), .ifSet("tool_calls", \.toolCalls, TokenUsage.count),
-        ]
-
-        package init() {}
-    }
-
-    /// The further input of a request whose tools the provider runs.
-    package struct ToolLoop: JSONRecord {
-        package enum Limit: String, CaseIterable, Sendable {
-            /// No field can lower `calls`.
-            case fixed
-            /// The request allows that many, and a cap can lower it.
-            case requested
-            /// Only a cap would limit the calls.
-            case assumed
-        }
-
-        package var calls = 0, tokensPerCall = 0, limit = Limit.fixed
-
-        package static let fields: [JSONField<Self>] = [
-            .field("calls", \.calls, .integer(0...10_000)), .field("limit", \.limit, .choice),
-            .field("tokens", \.tokensPerCall, .integer(0...100_000_000)),
-        ]
-
-        package init() {}
-    }
-
     /// The most tokens that a request is expected to use.
     package struct Estimate: JSONRecord {
         /// The part of a request that decides its reservation.
         package enum Basis: String, CaseIterable, Sendable { case text, reference, compaction, tools }
 
         package var basis = Basis.text
-        package var tools: ToolLoop?
+        /// The input that budgets reserve beyond `inputTokens`, for the densest text and for hosted tools.
+        package var marginTokens = 0
         /// For each choice: the length that the provider may reach unless `outputTokens` is sent as a cap.
         package var uncappedTokens: Int?
         package var inputTokens = 0
@@ -211,9 +181,8 @@ extension GatewayFrame {
 
         /// The tokens of the call if each choice has this length.
         package func tokens(length: Int) -> TokenUsage {
-            let toolTokens = tools.map { $0.calls * $0.tokensPerCall } ?? 0
-            return TokenUsage(
-                promptTokens: min(inputTokens + toolTokens, TokenUsage.range.upperBound),
+            TokenUsage(
+                promptTokens: min(inputTokens + marginTokens, TokenUsage.range.upperBound),
                 completionTokens: length * choices)
         }
 
@@ -223,7 +192,7 @@ extension GatewayFrame {
             .field("choices", \.choices, .integer(1...maximumChoices)), .flag("needs_cap", \.needsCap),
             .field("typical", \.typicalInputTokens, TokenUsage.count), .flag("outlives", \.outlivesConnection),
             .ifSet("receipt", \.receipt, .name),
-            .field("basis", \.basis, .choice), .ifSet("tools", \.tools, .record),
+            .field("basis", \.basis, .choice), .field("margin", \.marginTokens, TokenUsage.count),
             .ifSet("uncapped", \.uncappedTokens, TokenUsage.count),
         ]
 

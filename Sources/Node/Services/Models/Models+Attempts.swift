@@ -54,7 +54,7 @@ extension Models {
             return
         }
         if case .extend(let tokens) = frame, let attempt = attempts[number], case .running = attempt.phase {
-            do throws(NodeError) { try tx.atomically { try extend(number, byTokens: tokens, &$0) } } catch {
+            do throws(NodeError) { try tx.atomically { try extend(number, by: tokens, &$0) } } catch {
                 // Even an attempt that would run on without its client has to stop.
                 send(.cancel, number, to: attempt.target.gateway, &tx)
                 if let id = attempt.call { fail(id, CallError(error), &tx) }
@@ -73,7 +73,7 @@ extension Models {
                 waiting.insert(id)
                 return isDirty = true
             }
-            var blocked: Set<[Name]> = []
+            var blocked: PassingSizes = [:]
             do throws(CallError) { try admit(number, &blocked, &tx) } catch { fail(id, error, &tx) }
         case (.keepAlive(let headers), .running):
             guard calls[id]?.head?.isStream ?? true else { return }
@@ -93,8 +93,12 @@ extension Models {
 
     // MARK: - Admission
 
+    /// If a call waits for a budget, so do later ones of the same agent and task, unless they have fewer tokens than this.
+    /// Calls without a length limit reserve far more, so they queue apart.
+    typealias PassingSizes = [[Name]: Int]
+
     /// Starts an attempt if its limits and budgets allow it, and otherwise leaves its call waiting.
-    mutating func admit(_ number: UInt64, _ blocked: inout Set<[Name]>, _ tx: inout Transaction) throws(CallError) {
+    mutating func admit(_ number: UInt64, _ blocked: inout PassingSizes, _ tx: inout Transaction) throws(CallError) {
         guard let id = attempts[number]?.call, case .admitting? = attempts[number]?.phase else { return }
         do throws(NodeError) {
             var isStarted = try hasPermit(number, id, &tx)
@@ -123,9 +127,9 @@ extension Models {
         guard let permit = attempt.permit else {
             let keys = limitKeys(of: call, attempt.target.route, tx)
             guard !keys.isEmpty else { return true }
-            // The worst case of hosted tools would exceed most rate limits. Their usage counts once it is reported.
+            // With the margin, a rate limit would refuse requests of a fraction of its size.
             var counted = estimate
-            counted.tools = nil
+            counted.marginTokens = 0
             attempts[number]?.permit = try limits.request(keys, for: counted, &tx)
             return false
         }
@@ -148,7 +152,7 @@ extension Models {
     }
 
     private mutating func reserveAndStart(
-        _ number: UInt64, _ id: RequestID, _ blocked: inout Set<[Name]>, _ tx: inout Transaction
+        _ number: UInt64, _ id: RequestID, _ blocked: inout PassingSizes, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         guard let attempt = attempts[number], let call = calls[id],
             case .admitting(let estimate, let shortSince) = attempt.phase
@@ -156,10 +160,11 @@ extension Models {
         let (route, payer) = (
             attempt.target.route, call.payers.names + [call.worker?.task ?? "", estimate.needsCap ? "open" : ""]
         )
-        guard !blocked.contains(payer) else { return false }
+        let size = estimate.tokens(length: estimate.outputTokens).total
+        guard size < blocked[payer] ?? .max else { return false }
         let allowances =
             !call.isCharged ? [] : try tx.allowances(for: call.payers, under: call.executions)
-        var (allowed, caps) = (estimate, GatewayFrame.Caps())
+        var (allowed, cap) = (estimate, Int?.none)
         if estimate.needsCap, case .granted(let tokens)? = attempt.permit.map(limits.decision) {
             allowed.outputTokens = (tokens - estimate.inputTokens) / estimate.choices
         }
@@ -168,12 +173,12 @@ extension Models {
         if !allowances.isEmpty {
             let (usable, problem) = try routes(of: call, allowances, &tx)
             if let problem, !usable.contains(where: { $0.candidate.target == attempt.target }) { throw problem }
-            let (ceiling, queuedMs, open) = (price?.ceiling, attempt.queuedMs ?? tx.nowMs, attempts.count)
+            let (ceiling, queuedMs) = (price?.ceiling, attempt.queuedMs ?? tx.nowMs)
             attempts[number]?.queuedMs = queuedMs
             func reserve(_ urgency: Spending.Urgency) throws(NodeError) -> Spending.Verdict {
                 try tx.atomically { tx in
                     let verdict = try tx.with(Spending.self) {
-                        try $0.reserve(allowed, at: ceiling, from: allowances, urgency, openCalls: open, &$1)
+                        try $0.reserve(allowed, at: ceiling, from: allowances, urgency, &$1)
                     }
                     if case .reserved(let reservation, _) = verdict { try record(reservation, of: number, &tx) }
                     return verdict
@@ -183,40 +188,43 @@ extension Models {
             let urgency: Spending.Urgency =
                 isOverdue ? .overdue(sinceMs: queuedMs, waiting: waiting.count) : .waiting(sinceMs: queuedMs)
             switch try reserve(urgency) {
-            case .reserved(_, let needed): caps = needed
+            case .reserved(_, let needed): cap = needed
             case .refused(let error): throw error
             case .awaitingPeers where tx.now.milliseconds(since: shortSince ?? tx.now) < Self.transferMs:
                 attempts[number]?.phase = .admitting(estimate, shortSince: shortSince ?? tx.now)
-                blocked.insert(payer)
+                blocked[payer] = 0
                 return false
-            case .awaitingRefunds where !isOverdue:
+            case .awaitingRefunds(_, let shortfall) where !isOverdue:
                 attempts[number]?.phase = .admitting(estimate, shortSince: nil)
-                blocked.insert(payer)
+                // Much smaller calls may pass, until those that have passed are all that this call waits for.
+                let passed = attempts.compactMap { $0.key > number ? $0.value.reservation : nil }
+                blocked[payer] = shortfall.isCovered(by: passed) ? 0 : size / 4
                 return false
-            case .awaitingPeers(let error), .awaitingRefunds(let error):
+            case .awaitingPeers(let error), .awaitingRefunds(let error, _):
                 guard case .reserved(_, let needed) = try reserve(.immediate(waiting: waiting.count)) else {
                     throw error
                 }
-                caps = needed
+                cap = needed
             }
         }
         attempts[number]?.phase = .running(estimate)
-        if allowed.outputTokens < estimate.outputTokens {
-            caps.outputTokens = caps.outputTokens ?? allowed.outputTokens
-        }
+        if allowed.outputTokens < estimate.outputTokens { cap = cap ?? allowed.outputTokens }
         // A reservation must survive a crash of this node before the provider can bill it.
-        send(.start(caps), number, to: attempt.target.gateway, waitsForDisk: !allowances.isEmpty, &tx)
+        send(.start(outputTokens: cap), number, to: attempt.target.gateway, waitsForDisk: !allowances.isEmpty, &tx)
         return true
     }
 
-    /// Reserves more output for a stream that has outgrown the model's assumed maximum.
-    private mutating func extend(_ number: UInt64, byTokens tokens: Int, _ tx: inout Transaction) throws(NodeError) {
-        guard let reservation = attempts[number]?.reservation else { return }
-        guard let extended = try tx.with(Spending.self, { try $0.extend(reservation, byTokens: tokens, &$1) }) else {
+    /// Reserves more for a stream that has outgrown the model's assumed maximum, or calls a hosted tool.
+    private mutating func extend(_ number: UInt64, by tokens: TokenUsage, _ tx: inout Transaction) throws(NodeError) {
+        guard let reservation = attempts[number]?.reservation, let sinceMs = attempts[number]?.queuedMs else { return }
+        let extended = try tx.with(Spending.self) { try $0.extend(reservation, by: tokens, sinceMs: sinceMs, &$1) }
+        guard let extended else {
             throw NodeError(
                 .budgetExceeded,
-                "the response has exceeded \(reservation.tokens.completionTokens) tokens, and its budget cannot pay for "
-                    + "more; set a length limit, or raise the budget")
+                tokens.completionTokens == 0
+                    ? "the budget cannot pay for another call of a hosted tool; limit these calls, or raise the budget"
+                    : "the response has exceeded \(reservation.tokens.completionTokens) tokens, and its budget cannot "
+                        + "pay for more; set a length limit, or raise the budget")
         }
         try record(extended, of: number, &tx)
     }

@@ -40,9 +40,7 @@ extension Models {
 
     /// Continues waiting calls in the order of their arrival.
     mutating func continueWaiting(_ ids: [RequestID], _ tx: inout Transaction) {
-        // If a call waits for a budget, so do later ones of the same agent and task. Calls without a length limit
-        // reserve far more, so they queue apart.
-        var blocked: Set<[Name]> = []
+        var blocked: PassingSizes = [:]
         let numbered = ids.map { (id: $0, number: calls[$0]?.number ?? 0) }
         for (id, _) in numbered.sorted(by: { $0.number < $1.number }) {
             guard let phase = calls[id]?.phase else { continue }

@@ -98,8 +98,8 @@ struct Remainder: Sendable {
                 + "reserves the model's context size. Send the input itself, set the provider's context_tokens"
         case .compaction: "a compaction reserves the model's maximum output, so set the provider's max_output_tokens"
         case .tools:
-            "each call of a hosted tool, such as web search or an MCP server, reserves up to the model's context size. "
-                + "Remove these tools, set the provider's context_tokens"
+            "each hosted tool, such as web search or an MCP server, reserves the provider's hosted_tool_tokens. "
+                + "Remove these tools, lower the call's length limit"
         }
     }
 }

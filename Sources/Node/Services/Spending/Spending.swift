@@ -76,6 +76,8 @@ package struct Spending: Service {
         fileprivate let allowances: [Allowance]
         fileprivate var charge: Charge
         package fileprivate(set) var tokens: TokenUsage
+        /// The input of hosted tools for which no share was free yet.
+        fileprivate var owedTokens = 0
         package let price: Price?
 
         package var hold: Hold { Hold(charge, in: allowances.map(\.key)) }
@@ -97,20 +99,31 @@ package struct Spending: Service {
 
     private typealias Limit = (allowance: Allowance, unit: Unit, shares: Shares)
 
+    /// The amount that a waiting call lacks in one ledger.
+    package struct Shortfall: Sendable {
+        fileprivate let ledger: Name, unit: Unit, amount: UInt64
+
+        package func isCovered(by reservations: [Reservation]) -> Bool {
+            let held = reservations.filter { $0.allowances.contains { $0.key == ledger } }
+            return held.reduce(Charge()) { $0 + $1.charge }[unit] >= amount
+        }
+    }
+
     package enum Verdict: Sendable {
-        case reserved(Reservation, GatewayFrame.Caps)
+        /// `cap` is the length limit to add to the request.
+        case reserved(Reservation, cap: Int?)
         /// Peers were asked for shares. The error applies if they do not respond.
         case awaitingPeers(NodeError)
         /// Running calls hold the rest, and may refund a part of it.
-        case awaitingRefunds(NodeError)
+        case awaitingRefunds(NodeError, Shortfall)
         case refused(NodeError)
     }
 
     /// Reserves a call in all of its budgets, or in none. `LengthCap` chooses the length if the request has no limit.
-    /// `openCalls` is the number of calls at this node, including this one.
+    /// `own` is the call's reservation so far, whose refund it cannot wait for.
     package mutating func reserve(
         _ estimate: GatewayFrame.Estimate, at price: Price?, from allowances: [Allowance], _ urgency: Urgency,
-        openCalls: Int = 1, _ tx: inout Transaction
+        beside own: Reservation? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> Verdict {
         if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
         try tx.cluster.checkWritable()
@@ -120,7 +133,6 @@ package struct Spending: Service {
                     "this node has no share of any budget yet, and needs a majority of the cluster to get one; retry, or "
                         + "use another node"))
         }
-        var (estimate, caps) = (estimate, GatewayFrame.Caps())
         func charge(_ length: Int) -> Charge { Charge(estimate.tokens(length: length), price) }
         var ledgers: [Ledger] = []
         var limits: [Limit] = []
@@ -147,17 +159,10 @@ package struct Spending: Service {
                 let reserved = try Ledger.running(in: allowance.key, at: present, tx)[unit]
                 let settled = shares.spent - min(shares.spent, reserved)
                 left[index] = min(free[index] + reserved, shares.amount - min(shares.amount, settled))
+                left[index] -= min(left[index], own?.charge[unit] ?? 0)
             }
         }
         var length = estimate.outputTokens
-        if let loop = estimate.tools {
-            let calls = ToolCap.calls(of: loop) { calls in
-                estimate.tools?.calls = calls
-                return firstShort(length, in: left) == nil
-            }
-            estimate.tools?.calls = calls
-            if calls < loop.calls { caps.toolCalls = calls }
-        }
         if estimate.needsCap {
             length =
                 switch urgency {
@@ -167,12 +172,7 @@ package struct Spending: Service {
                 case .immediate(let waiting): LengthCap.part(maximum: length, free: longest(in: free), calls: waiting)
                 }
         }
-        // Repeating a request's own limit cuts nothing, so that is done unless all open calls could overrun together.
-        let overruns = estimate.needsCap ? 1 : openCalls * max(1, present.count)
-        let worst = estimate.uncappedTokens.map { min($0 * overruns, TokenUsage.range.upperBound) }
-        if length < estimate.outputTokens || worst.flatMap({ firstShort($0, in: left) }) != nil {
-            caps.outputTokens = length
-        }
+        let mayOverrun = estimate.uncappedTokens.flatMap { firstShort($0, in: left) } != nil
         let wanted = charge(length)
         if let short = firstShort(length, in: left) {
             let (allowance, unit, _) = limits[short]
@@ -184,7 +184,7 @@ package struct Spending: Service {
                 free[index], queue.amount(before: request.ticket(of: me), wanting: request.total, now: now))
         }
         if let short = firstShort(length, in: free) {
-            let allowance = limits[short].allowance
+            let (allowance, unit, _) = limits[short]
             lastTickets = lastTickets.filter { now.milliseconds(since: $0.value) < Self.requestIntervalMs }
             if lastTickets[allowance.key] == nil {
                 lastTickets[allowance.key] = now
@@ -194,7 +194,8 @@ package struct Spending: Service {
                 NodeError(
                     .rateLimited,
                     "running calls have reserved the rest of \(allowance); retry when they have ended",
-                    retrySeconds: 5))
+                    retrySeconds: 5),
+                Shortfall(ledger: allowance.key, unit: unit, amount: wanted[unit] - free[short]))
         }
         let lacking = limits.filter { $0.shares.free(at: me) < wanted[$0.unit] }
         if let first = lacking.first {
@@ -219,20 +220,33 @@ package struct Spending: Service {
         }
         let reservation = Reservation(
             allowances: allowances, charge: wanted, tokens: estimate.tokens(length: length), price: price)
-        return .reserved(reservation, caps)
+        return .reserved(reservation, cap: length < estimate.outputTokens || mayOverrun ? length : nil)
     }
 
-    /// Adds output to the reservation of a running call. Returns nil if this node's share cannot pay for it.
-    package mutating func extend(_ reservation: Reservation, byTokens tokens: Int, _ tx: inout Transaction)
-        throws(NodeError) -> Reservation?
-    {
+    /// Adds to the reservation of a running call. Returns nil if its budgets cannot pay.
+    ///
+    /// Output must come from this node's free share. Hosted tools are too common for that, and a stream cannot wait. So
+    /// while peers or other calls hold the rest, it may owe as much as it has reserved, until its next extension.
+    package mutating func extend(
+        _ reservation: Reservation, by tokens: TokenUsage, sinceMs: UInt64, _ tx: inout Transaction
+    ) throws(NodeError) -> Reservation? {
         var (estimate, extended) = (GatewayFrame.Estimate(), reservation)
-        estimate.outputTokens = tokens
-        let verdict = try reserve(
-            estimate, at: reservation.price, from: reservation.allowances, .immediate(waiting: 1), &tx)
-        guard case .reserved(let added, _) = verdict else { return nil }
-        extended.charge = reservation.charge + added.charge
-        extended.tokens.completionTokens += tokens
+        estimate.inputTokens = reservation.owedTokens + tokens.promptTokens
+        estimate.outputTokens = tokens.completionTokens
+        let (price, mayOwe) = (reservation.price, tokens.completionTokens == 0)
+        let urgency: Urgency = mayOwe ? .waiting(sinceMs: sinceMs) : .immediate(waiting: 1)
+        switch try reserve(estimate, at: price, from: reservation.allowances, urgency, beside: reservation, &tx) {
+        case .reserved(let added, _):
+            (extended.charge, extended.owedTokens) = (reservation.charge + added.charge, 0)
+            extended.tokens.promptTokens += added.tokens.promptTokens
+            extended.tokens.completionTokens += added.tokens.completionTokens
+        case .awaitingPeers, .awaitingRefunds:
+            let owed = Charge(estimate.tokens(length: 0), price)
+            let units = reservation.allowances.flatMap { $0.budget.limits.map(\.unit) }
+            guard mayOwe, units.allSatisfy({ owed[$0] <= reservation.charge[$0] }) else { return nil }
+            extended.owedTokens = estimate.inputTokens
+        case .refused: return nil
+        }
         return extended
     }
 
