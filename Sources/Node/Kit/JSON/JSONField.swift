@@ -32,9 +32,19 @@ package struct JSONField<Record: Sendable>: Sendable {
     package static func field<Value>(
         _ name: String, _ path: Path<Value>, _ type: JSONType<Value>, _ about: String = ""
     ) -> Self {
-        computed(name, { $0[keyPath: path] }, type, about).changed { part in
+        computed(name, getter(of: path), type, about).changed { part in
             part.read = { (json, strictness, record) throws(NodeError) in
                 record[keyPath: path] = try type.reader(json, strictness)
+            }
+        }
+    }
+
+    /// Reads a stored property by its offset, because the runtime interprets a key path on each read.
+    private static func getter<Value>(of path: Path<Value>) -> @Sendable (Record) -> Value {
+        guard let offset = MemoryLayout<Record>.offset(of: path) else { return { $0[keyPath: path] } }
+        return { record in
+            withUnsafePointer(to: record) {
+                (UnsafeRawPointer($0) + offset).assumingMemoryBound(to: Value.self).pointee
             }
         }
     }
@@ -89,7 +99,7 @@ package struct JSONField<Record: Sendable>: Sendable {
 
     /// The fields of another record, as if they were declared here.
     package static func inline<Inner: JSONRecord>(_ path: Path<Inner>) -> Self {
-        var field = inline(computed: { $0[keyPath: path] })
+        var field = inline(computed: getter(of: path))
         for (index, inner) in Inner.parts.enumerated() {
             if let read = inner.read {
                 field.parts[index].read = { (json, strictness, record) throws(NodeError) in

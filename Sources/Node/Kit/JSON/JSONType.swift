@@ -49,6 +49,7 @@ package struct JSONType<Value: Sendable>: Sendable {
 
     package func encoded(_ value: Value) -> [UInt8] {
         var out: [UInt8] = []
+        out.reserveCapacity(56)
         writer(value, &out)
         return out
     }
@@ -186,7 +187,12 @@ extension JSONType where Value: FixedWidthInteger {
     package static func integer(_ range: ClosedRange<Int>) -> Self {
         let (least, most) = (range.lowerBound, range.upperBound)
         let limits = least == .min ? "" : most == .max ? " of at least \(least)" : " from \(least) to \(most)"
-        return Self(.integer(least == .min ? nil : range), "a whole number" + limits, write: { $1 += "\($0)".utf8 }) {
+        precondition(Value.bitWidth <= 64, "no integer in JSON has more than 64 bits")
+        @Sendable func write(_ value: Value, into out: inout [UInt8]) {
+            let bits = UInt64(truncatingIfNeeded: value)
+            if Value.isSigned { out.append(json: Int(truncatingIfNeeded: bits)) } else { out.append(json: bits) }
+        }
+        return Self(.integer(least == .min ? nil : range), "a whole number" + limits, write: write) {
             guard case .number(let text) = $0, let number = Int(text) ?? Double(text).flatMap({ Int(exactly: $0) })
             else { return nil }
             return range.contains(number) ? Value(exactly: number) : nil
@@ -276,9 +282,9 @@ extension JSONType {
             },
             writer: { values, out in
                 out.append(UInt8(ascii: "["))
-                for (index, value) in values.enumerated() {
+                for index in 0..<values.count {
                     if index > 0 { out.append(UInt8(ascii: ",")) }
-                    element.writer(value, &out)
+                    element.writer(values[index], &out)
                 }
                 out.append(UInt8(ascii: "]"))
             }, fromText: { .array($0.utf8.split(separator: 0x2c).map { element.fromText(Name(bytes: $0).text) }) })
@@ -336,9 +342,25 @@ extension JSONType {
     package static func map<Element>(
         of element: JSONType<Element>, atMost most: Int = .max, keyBytes: ClosedRange<Int>? = nil
     ) -> Self where Value == [Name: Element] {
-        JSONType<[(key: Name, value: Element)]>.entries(of: element, atMost: most, keyBytes: keyBytes).converting(
-            read: { $0.reduce(into: [:]) { all, entry in all[entry.key] = entry.value } },
-            write: { $0.sorted { $0.key < $1.key } })
+        let entries = JSONType<[(key: Name, value: Element)]>.entries(of: element, atMost: most, keyBytes: keyBytes)
+        // Generic algorithms on tuples look up metadata for each element, so these are plain loops.
+        return Self(
+            schema: entries.schema, expected: entries.expected,
+            reader: { (json, strictness) throws(NodeError) in
+                if case .object(let fields) = json, fields.isEmpty { return Value() }
+                var all = Value()
+                for entry in try entries.reader(json, strictness) { all[entry.key] = entry.value }
+                return all
+            },
+            writer: { all, out in
+                var (object, keys) = (JSONObjectWriter(&out), [Name]())
+                if !all.isEmpty { for key in all.keys { keys.append(key) } }
+                for key in keys.sorted() {
+                    object.key(key.text, into: &out)
+                    element.writer(all[key]!, &out)
+                }
+                object.close(into: &out)
+            })
     }
 
     /// An optional field. A missing or null field is read as nil, and nil is written as null.
