@@ -58,6 +58,7 @@ let consoleModules = [
 let features: [Target] = [
     service("Access"),
     service("Quarantine"),
+    service("Imports"),
     service("Blobs"),
     service("Events"),
     service("Queues", uses: ["Access", "Events"]),
@@ -137,6 +138,7 @@ let package = Package(
             name: "Server",
             dependencies: kit + [
                 "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "Blobs", "ModelAPI",
+                "Imports",
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(

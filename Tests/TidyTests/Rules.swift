@@ -136,7 +136,9 @@ enum Rules {
         ("Sources/Node/Commands/", system.union(programs)),
         (
             "Sources/Node/Server/",
-            kit.union(system).union(["NodeCore", "Access", "Blobs", "ModelAPI", "Console", "CLISupport", "Commands"])
+            kit.union(system).union([
+                "NodeCore", "Access", "Blobs", "Imports", "ModelAPI", "Console", "CLISupport", "Commands",
+            ])
         ),
         ("Simulations/", parts.union(["NodeCore"])),
         ("Simulations/Harness/Terminal.swift", ["Glibc"]),

@@ -14,6 +14,10 @@ extension DocumentMap {
         package init(name: String, value: [UInt8], stamp: HybridTimestamp, leads: Leads = Leads()) {
             (self.name, self.value, self.stamp, wallMs) = (name, value, stamp, leads.wallMs(of: stamp))
         }
+
+        package init(name: String, value: [UInt8], stamp: HybridTimestamp, wallMs: UInt64) {
+            (self.name, self.value, self.stamp, self.wallMs) = (name, value, stamp, wallMs)
+        }
     }
 
     /// Returns whether the document was created after its last removal or, for a container, has a field.

@@ -32,6 +32,9 @@ package struct Heads: Sendable {
     /// The writes that the state includes.
     package var context: CausalContext { CausalContext(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.time }) }
 
+    /// The hybrid time of the latest of those writes.
+    package var lastTime: UInt64 { logs.map(\.tip.time).max() ?? 0 }
+
     /// The entries that the state includes.
     package var included: VersionVector { VersionVector(logs.reduce(into: [:]) { $0[$1.replica] = $1.tip.sequence }) }
 

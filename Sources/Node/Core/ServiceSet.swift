@@ -28,6 +28,7 @@ struct ServiceSet: Sendable {
         hostsByType = Dictionary(hosts.map { ($0.type, $0) }) { first, _ in first }
         accessEntry = directory[Access.self]
         for type in router.services { type.configure(directory) }
+        directory[Imports.self].service.rules = router.exports
     }
 
     /// The earliest wake time of any service; nil for never.

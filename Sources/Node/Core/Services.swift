@@ -8,6 +8,7 @@ enum Services {
     static let all: [any Service.Type] = [
         Access.self,
         Quarantine.self,
+        Imports.self,
         Events.self,
         SoormaEvents.self,
         Queues.self,

@@ -30,6 +30,9 @@ package protocol Service: Sendable {
     /// The rules for the service's documents and topics that the engine enforces.
     static var declarations: Declarations { get }
 
+    /// How each of its kinds of documents is exported and imported.
+    static var exports: [ExportRule] { get }
+
     /// Configures other services that this one uses. Called once, before the first input.
     static func configure(_ services: ServiceDirectory)
 
@@ -71,6 +74,7 @@ extension Service {
     package static var reconcilers: [Reconciler<Self>] { [] }
     package static var background: [BackgroundWork<Self>] { [] }
     package static var declarations: Declarations { Declarations() }
+    package static var exports: [ExportRule] { [] }
     package static func configure(_ services: ServiceDirectory) {}
     // An array literal would go through unspecialized generic code, after every input and for every service.
     package var followedEvents: EventKinds { EventKinds(rawValue: 0) }

@@ -6,7 +6,7 @@ import Tasks
 import Workflows
 
 extension Aethermind {
-    private static let logsClearedAt = Stored(DocumentKind(rawValue: "dashboard"), "cleared", .stamp)
+    static let logsClearedAt = Stored(DocumentKind(rawValue: "dashboard"), "cleared", .stamp)
 
     static let historyRoutes: [Route<Workflows>] = [
         Route(.get, "/api/logs", "List log lines, newest first", tag: tag, needs: [.read(.task)]) {

@@ -93,6 +93,10 @@ package struct Aethermind: Service {
     /// For each running execution, the steps whose start has been sent.
     var started: [Name: Set<String>] = [:]
 
+    package static let exports: [ExportRule] = [
+        .omitted(logsClearedAt.kind, "it marks a position in the cluster's logs")
+    ]
+
     package init() {}
 
     private static func respelled<Native>(_ route: Route<Native>) -> Route<Self> {

@@ -51,6 +51,7 @@ package final class Router: Sendable {
     }
 
     package var declarations: Declarations { services.reduce(into: Declarations()) { $0.add($1.declarations) } }
+    package var exports: [ExportRule] { services.flatMap { $0.exports } }
 
     // MARK: - Routing
 

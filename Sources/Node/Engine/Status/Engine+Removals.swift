@@ -217,5 +217,5 @@ extension Member {
 
 extension DocumentKind {
     /// Documents that record changes to the roster, the list of members that count towards a majority.
-    static let roster = DocumentKind(rawValue: "roster")
+    package static let roster = DocumentKind(rawValue: "roster")
 }

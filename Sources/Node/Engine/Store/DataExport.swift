@@ -6,24 +6,39 @@ import JSON
 ///
 /// The log is recovered into memory, as at the start of a node. The archive is read one page at a time, and merged with
 /// the log in stamp order.
-package enum DataExport {
-    /// Calls `emit` with the JSON of each event that matches a pattern, oldest first. Duplicates, and purged or erased
-    /// events, are left out. No event expires by age, so that an old backup stays useful.
-    ///
-    /// - Returns: The documents, and one sentence for each damaged part, whose data may be missing.
-    package static func read(
-        _ directory: inout some DataDirectory, _ files: inout some ArchiveFiles, _ secrets: Cluster.Secrets?,
-        topics: [TopicPattern], emit: (EventKind, [UInt8]) throws -> Void
-    ) throws -> (documents: DocumentMap, damage: [String]) {
-        let recovery = try Recovery.offline(&directory, secrets)
+package final class DataExport {
+    /// One sentence for each damaged part of the log, whose data may be missing.
+    package let damage: [String]
+    private var engine: Engine
+    private let secrets: Cluster.Secrets?
+
+    package var documents: DocumentMap { engine.documents }
+    package var signals: SignalMap { engine.signals }
+    /// The hybrid time of the latest entry, in milliseconds.
+    package var lastWriteMs: UInt64 { engine.cluster.log.heads.lastTime >> 16 }
+
+    package init(_ directory: inout some DataDirectory, _ declarations: Declarations, _ secrets: Cluster.Secrets?)
+        throws
+    {
+        let recovery = try Recovery.offline(&directory, secrets, containers: declarations.containerKinds)
         guard !recovery.lacksKey else {
             throw StoreError(
                 .unreadable, "the data is encrypted with the cluster's key; provide it with HYPHA_KEY or --key-file")
         }
-        let damage = recovery.damage
-        var engine = recovery.takeEngine()
+        (damage, self.secrets) = (recovery.damage, secrets)
+        engine = recovery.takeEngine()
         engine.readRetentionRules()
+        let leads = engine.cluster.log.leads
+        engine.documents.leads = leads
+    }
 
+    /// Calls `emit` with the JSON of each event that matches a pattern, oldest first. Duplicates, and purged or erased
+    /// events, are left out. No event expires by age, so that an old backup stays useful.
+    ///
+    /// - Returns: One sentence for each damaged part of the archive.
+    package func readEvents(
+        _ files: inout some ArchiveFiles, topics: [TopicPattern], emit: ([UInt8]) throws -> Void
+    ) throws -> [String] {
         var matching: Set<Int> = []
         for topic in topics { matching.formUnion(engine.positions(matching: topic)) }
         var inLog: [StampOrder.Key] = []
@@ -44,10 +59,10 @@ package enum DataExport {
                     continue
                 }
                 let json = engine.readEvent(at: next.position) { $0.array }
-                try emit(engine.index.kind(at: next.position), json)
+                try emit(json)
             }
-            guard let archived else { return (engine.documents, damage + archive.damage) }
-            if recent.insert(archived.key, at: archived.stamp) { try emit(archived.view.kind, archived.json) }
+            guard let archived else { return archive.damage }
+            if recent.insert(archived.key, at: archived.stamp) { try emit(archived.json) }
         }
     }
 }

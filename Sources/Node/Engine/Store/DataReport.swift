@@ -112,7 +112,7 @@ package struct DataReport: Sendable {
 extension Recovery {
     /// Reads a directory for inspection, without changing it or starting a node.
     static func offline(
-        _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets?
+        _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets?, containers: [DocumentKind] = []
     ) throws(StoreError) -> Recovery {
         var cluster = ""
         for file in try directory.files() where file.kind == .segment {
@@ -120,7 +120,7 @@ extension Recovery {
             if let head = try head(of: file, size, &directory) { cluster = head.cluster }
         }
         // The log evicts nothing unless a service requests it, whatever the size limit of the directory's node was.
-        let declarations = Declarations(evictsBlocks: true)
+        let declarations = Declarations(containerKinds: containers, evictsBlocks: true)
         var opening = Engine.Opening(freshReplica: ReplicaID(1))
         opening.acceptsLoss = true
         var settings = NodeSettings(

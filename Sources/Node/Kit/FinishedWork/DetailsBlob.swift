@@ -44,7 +44,14 @@ struct DetailsBlob: JSONRecord {
     {
         let fields = tx.documents.fields(of: document, prefix: MovedDetails.prefix)
         tx.meter.charge(steps: fields.parseSteps)
-        return try fields.filter { $0.name != MovedDetails.pendingField }.map { (field) throws(NodeError) in
+        return try all(among: fields, of: document)
+    }
+
+    static func all(among fields: [DocumentMap.Field], of document: String) throws(NodeError)
+        -> [(field: DocumentMap.Field, blob: DetailsBlob)]
+    {
+        let summaries = fields.filter { MovedDetails.isBookkeeping($0.name) && $0.name != MovedDetails.pendingField }
+        return try summaries.map { (field) throws(NodeError) in
             (field, try jsonType.read(stored: field.value, at: "\(field.name) of \(document)"))
         }
     }

@@ -57,7 +57,13 @@ package struct MovedDetails: Sendable {
                 throw .unreadable("the details of \(document)", "\(error)")
             }
         }
-        if let removal = tx.documents.lastRemoval(of: document) { all.removeAll { $0.stamp <= removal } }
+        return Self.latest(all, after: tx.documents.lastRemoval(of: document))
+    }
+
+    /// The last write to each field, sorted by name.
+    static func latest(_ writes: [DocumentMap.Field], after removal: HybridTimestamp?) -> [DocumentMap.Field] {
+        var all = writes
+        if let removal { all.removeAll { $0.stamp <= removal } }
         let latest = Dictionary(all.map { (Name($0.name), $0) }) { $0.stamp < $1.stamp ? $1 : $0 }
         return latest.sorted { $0.key < $1.key }.map(\.value)
     }

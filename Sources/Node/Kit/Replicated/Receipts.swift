@@ -2,6 +2,11 @@ import CRDT
 import Engine
 import JSON
 
+extension DocumentKind {
+    /// The one document that holds the `ExpiredLogs`.
+    package static let logs = DocumentKind(rawValue: "logs")
+}
+
 /// The delivery receipts in one document. For each log, they record which entries a queue group or a mailbox has
 /// finished with (`Settled`).
 ///
@@ -17,7 +22,11 @@ package struct Receipts {
 
     /// Whether an entry belongs to a log that was declared expired.
     package static func isExpired(_ log: ReplicaID, _ sequence: UInt64, _ tx: borrowing Transaction) -> Bool {
-        tx.events.isRetired(log) && ExpiredLogs.last(of: log, tx).map { sequence <= $0 } == true
+        tx.events.isRetired(log) && isExpired(log, sequence, in: tx.documents)
+    }
+
+    package static func isExpired(_ log: ReplicaID, _ sequence: UInt64, in documents: borrowing DocumentMap) -> Bool {
+        ExpiredLogs.last(of: log, documents).map { sequence <= $0 } == true
     }
 
     /// Marks logs as expired if they have receipts here but no retained entries. Returns the changes that remove some
@@ -82,7 +91,7 @@ package struct Receipts {
 /// A field `<bucket>/<writer's log>` is a list of log ids and varints, and the union of all fields counts. A writer
 /// replaces the versions of a bucket's fields that it has read, so concurrent additions survive.
 private enum ExpiredLogs {
-    private static let document = "logs/expired"
+    private static let document = DocumentKind.logs.name("expired")
 
     private static func bucket(of log: ReplicaID) -> String { "\(log.rawValue % 16)/" }
 
@@ -96,9 +105,9 @@ private enum ExpiredLogs {
         }
     }
 
-    static func last(of log: ReplicaID, _ tx: borrowing Transaction) -> UInt64? {
+    static func last(of log: ReplicaID, _ documents: borrowing DocumentMap) -> UInt64? {
         var last: UInt64?
-        forEach(in: tx.documents.fields(of: document, prefix: bucket(of: log))) {
+        forEach(in: documents.fields(of: document, prefix: bucket(of: log))) {
             if $0 == log { last = max(last ?? 0, $1) }
         }
         return last

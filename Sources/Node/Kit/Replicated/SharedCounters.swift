@@ -23,7 +23,7 @@ extension DocumentMap {
 }
 
 extension BoundedCounter {
-    fileprivate init(_ name: String, of document: String, adding fields: [DocumentMap.Field]) throws(NodeError) {
+    package init(_ name: String, of document: String, adding fields: [DocumentMap.Field]) throws(NodeError) {
         var slots: [ReplicaID: BoundedCounter.Slot] = [:]
         for field in fields {
             let stored = try StoredSlot.jsonType.read(stored: field.value, at: "\(field.name) of \(document)")

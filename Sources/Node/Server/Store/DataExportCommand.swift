@@ -1,29 +1,33 @@
+import Access
 import CLISupport
 import CRDT
 import Commands
 import Engine
 import Glibc
 import Gossip
+import Imports
 import JSON
 import NodeCore
 import Transport
 
 struct DataExportCommand: Command {
     var directory = ""
+    var names: [String] = []
     var topics: [TopicPattern] = []
     var namespaces: [String] = []
     var tenant = ""
     var keyFile = ""
 
     static let page = HelpPage(
-        name: "data export", summary: "Print the events and context of a data directory, for hypha data import.",
+        name: "data export", summary: "Print the state in a data directory, for hypha data import.",
         detail: """
-            Prints one JSON object per line: events from the oldest to the newest, and then context keys. Without --topic
-            and --namespace, it prints all bus events outside `hypha.`, and all context. Changes nothing, and needs no
-            running node. If the data is damaged, it prints the readable part and exits with 1. The blobs that a line
-            refers to are printed before it.
+            Prints one JSON object per line. Without --only, --topic and --namespace, it prints all items and events
+            with their blobs, also those of tenants. The output is not encrypted. Changes nothing, and needs no running
+            node. If the data is damaged, it prints the readable part and exits with 1.
             """,
         examples: [
+            ("data export backups/monday > all.ndjson", "everything"),
+            ("data export backups/monday --only chat/planning > chat.ndjson", "a chat with its members and messages"),
             ("data export backups/monday --topic 'orders.>' > orders.ndjson", "the events of some topics"),
             ("data export backups/monday --namespace plans > plans.ndjson", "the keys of one namespace"),
         ])
@@ -31,12 +35,15 @@ struct DataExportCommand: Command {
     static var flags: [Flag<Self>] {
         [
             .list(
+                "only", "NAME", \.names, "Export this item or kind, such as chat/ID or agent", variable: false,
+                splits: false, Read.text),
+            .list(
                 "topic", "PATTERN", \.topics, "Export the events of these topics", variable: false, splits: false,
                 pattern),
             .list(
                 "namespace", "NAME", \.namespaces, "Export this context namespace", variable: false, splits: false,
                 Read.text),
-            .value("tenant", "NAME", \.tenant, "Export the data of this tenant", variable: false, Read.text),
+            .value("tenant", "NAME", \.tenant, "Export only the data of this tenant", variable: false, Read.text),
             .value("key-file", "FILE", \.keyFile, "File with the cluster's keys; or use HYPHA_KEY", Read.text),
         ]
     }
@@ -49,36 +56,50 @@ struct DataExportCommand: Command {
     }
 
     func run() throws {
-        var (path, secrets) = (directory, try KeyStore(directory: directory).secretsForReading(keyFile: keyFile))
-        if !tenant.isEmpty {
-            let realm = try newestRealm()
-            path = TenantDirectories.path(of: realm, in: directory)
-            secrets = TenantDirectories.secrets(of: realm, from: secrets)
+        let secrets = try KeyStore(directory: directory).secretsForReading(keyFile: keyFile)
+        let selection = Exporter.Selection(names: names + namespaces.map { "context/\($0)" }, topics: topics)
+        let header = JSONValue.members([
+            "kind": "header", "format": .number(ExportFormat.version),
+            "tenant": tenant.isEmpty ? .none : JSONValue.string(tenant),
+        ])
+        var (tenants, damage) = try export(tenant.isEmpty ? nil : newestRealm(), secrets, selection, after: header)
+        for identity in tenants where selection.isEverything {
+            guard try TenantDirectories.realms(in: directory).contains(identity.id) else {
+                damage.append("the files of the tenant \(identity.name) are missing")
+                continue
+            }
+            let heading: JSONValue = ["kind": "tenant", "name": .string(identity.name)]
+            damage += try export(identity.id, secrets, selection, after: heading).damage
         }
+        try Output.write(Array(line(["kind": "end", "complete": .bool(damage.isEmpty)]).utf8))
+        guard damage.isEmpty else {
+            for text in damage { printError("damaged: \(text)") }
+            throw Problem("the export may be incomplete; see \(programName) data check \(shellQuoted(directory))")
+        }
+    }
+
+    /// Prints the lines of the node's own directory, or of the tenant with the id `realm`.
+    private func export(
+        _ realm: String?, _ clusterSecrets: Cluster.Secrets?, _ selection: Exporter.Selection, after heading: JSONValue
+    ) throws -> (tenants: [TenantIdentity], damage: [String]) {
+        let path = realm.map { TenantDirectories.path(of: $0, in: directory) } ?? directory
+        let secrets = realm.map { TenantDirectories.secrets(of: $0, from: clusterSecrets) } ?? clusterSecrets
         let descriptor = try DirectoryPath.open(path)
         defer { close(descriptor) }
         var reader = try DirectoryReader(descriptor, path: path)
         guard !(try reader.files()).isEmpty else { throw Problem("\(path) is not a data directory") }
         var archive = ArchiveDirectory(parent: path, isReadOnly: true)
-
-        let exportsAll = topics.isEmpty && namespaces.isEmpty
-        var patterns = topics
-        if exportsAll, let all = TopicPattern(Name(">")) { patterns = [all] }
+        let data = try DataExport(&reader, Router.standard.declarations, secrets)
         var output = Output(blobs: .inData(path), promised: try BlobManifest(in: path).read(), ring: secrets?.ring)
-        let (documents, damage) = try DataExport.read(&reader, &archive, secrets, topics: patterns) { kind, json in
-            // The event is nested, because a client may have given it a field `kind` of its own.
-            var line = Array("{\"kind\":\"event\",\"event_kind\":\"\(kind)\",\"event\":".utf8)
-            line += json
-            line.append(UInt8(ascii: "}"))
-            try output.add(line)
+        do {
+            var exporter = try Exporter(data, Router.standard.exports, Router.standard.declarations, selection)
+            try output.add(heading.encoded(), blobs: [])
+            try exporter.write(&archive, to: &output)
+        } catch let error as NodeError {
+            throw Problem("\(path): \(error.message)")
         }
-        let wanted: [Name]? = exportsAll ? nil : namespaces.map { Name($0) }
-        try DataExport.context(of: wanted, from: documents) { try output.add($0.encoded()) }
         try output.flush()
-        guard damage.isEmpty, output.damage.isEmpty else {
-            for text in damage + output.damage { printError("damaged: \(text)") }
-            throw Problem("the export may be incomplete; see \(programName) data check \(shellQuoted(directory))")
-        }
+        return (Access.identities(data.documents), output.damage)
     }
 
     /// The id of the last tenant with the name `tenant`. Ids have the form `NAME.N`.
@@ -90,7 +111,7 @@ struct DataExportCommand: Command {
     }
 
     /// Buffers lines for standard output. Unlike `printOutput`, it throws if a write fails, as on a full disk.
-    private struct Output {
+    private struct Output: ExportOutput {
         let blobs: BlobFolder
         let promised: Set<BlobDigest>
         let ring: KeyRing?
@@ -98,9 +119,15 @@ struct DataExportCommand: Command {
         var seen: Set<BlobDigest> = []
         var damage: [String] = []
 
-        /// Adds a line, after the blobs that it is the first to refer to.
-        mutating func add(_ line: [UInt8]) throws {
-            for digest in BlobDigest.references(in: line.span.bytes) where seen.insert(digest).inserted {
+        mutating func noteDamage(_ text: String) { damage.append(text) }
+
+        func contents(of blob: BlobDigest) throws -> [UInt8] {
+            let reader = try BlobReader(path: blobs.path(of: blob), digest: blob, ring: ring)
+            return try (0..<reader.layout.chunkCount).flatMap { Array(try reader.chunk($0)) }
+        }
+
+        mutating func add(_ line: [UInt8], blobs digests: [BlobDigest]) throws {
+            for digest in digests where seen.insert(digest).inserted {
                 do {
                     try add(try BlobReader(path: blobs.path(of: digest), digest: digest, ring: ring))
                 } catch BlobError.missing where !promised.contains(digest) {
@@ -134,10 +161,14 @@ struct DataExportCommand: Command {
         }
 
         mutating func flush() throws {
-            guard writeFile(buffer, to: STDOUT_FILENO) else {
+            try Self.write(buffer)
+            buffer.removeAll(keepingCapacity: true)
+        }
+
+        static func write(_ bytes: [UInt8]) throws {
+            guard writeFile(bytes, to: STDOUT_FILENO) else {
                 throw Problem("cannot write to standard output: \(systemMessage(errno))")
             }
-            buffer.removeAll(keepingCapacity: true)
         }
     }
 }

@@ -12,7 +12,7 @@ import Kit
 extension Access {
     /// The number of tenants is limited because every node runs a separate `NodeCore` for each of them.
     static let maximumTenants = 64
-    private static let tenantPrefix = "tenant/"
+    static let tenantPrefix = "tenant/"
 
     private static func tenantDocument(_ name: Name) -> String {
         DocumentKind.access.name(Name(tenantPrefix + name.text))

@@ -112,7 +112,7 @@ package struct Accounts: Service {
             (self.kind, self.other, self.task) = (kind, other, task)
         }
 
-        fileprivate init(_ kind: Kind, other: Name?, _ terms: PaymentTerms, id: UUID?, unrecovered: Int = 0) {
+        init(_ kind: Kind, other: Name?, _ terms: PaymentTerms, id: UUID?, unrecovered: Int = 0) {
             (self.kind, self.other, note, payment, self.unrecovered) = (kind, other, terms.note, id, unrecovered)
         }
 

@@ -16,6 +16,11 @@ package struct Blobs: Service {
 
     private var uploads = ReconcileQueue(kind)
 
+    package static let exports: [ExportRule] = [
+        // The import has uploaded the blob before, which has begun a new grace period.
+        ExportRule(kind) { _, _, _ in .present }
+    ]
+
     package init() {}
 
     package static let declarations = Declarations(containerKinds: [kind], limits: [.blobs])

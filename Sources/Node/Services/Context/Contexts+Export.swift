@@ -4,24 +4,22 @@ import JSON
 import Kit
 
 extension Contexts {
-    /// Calls `emit` with a line of `hypha data export` for each key of these namespaces, or of all if `namespaces` is nil.
-    /// Keys that have expired but are still stored are included, with their `expires_at`.
-    package static func export(
-        _ namespaces: [Name]?, from documents: DocumentMap, emit: (JSONValue) throws -> Void
-    ) throws {
-        let all = documents.names(prefix: DocumentKind.context.prefix).map { Name(bytes: $0) }
-        for namespace in all.sorted() where namespaces?.contains(namespace) ?? true {
-            let fields = documents.fields(of: DocumentKind.context.name(namespace))
-            for stored in try entries.entries(in: fields) {
-                let entry = stored.value
-                let line = JSONValue.members([
-                    "kind": JSONValue.string("context"), "namespace": JSONValue.name(namespace),
-                    "key": JSONValue.name(stored.key), "value": entry.value,
-                    "agent_id": entry.agent.map(JSONValue.name), "updated_at": JSONValue.time(entry.atMs),
-                    "expires_at": entry.untilMs.map(JSONValue.time),
-                ])
-                try emit(line)
+    package static let exports: [ExportRule] = [
+        ExportRule(.context) { document, options, tx in
+            guard document.contents.count == 1, let stored = try entries.entries(in: document.stored).first else {
+                throw NodeError.invalid("expected one key; export it again")
             }
-        }
-    }
+            let (key, entry) = (Key(document.key, stored.key), stored.value)
+            guard entry.untilMs ?? .max > tx.nowMs else { return .omitted(reason: "it has expired") }
+            let old = try key.entry(tx)
+            return options.decide(exists: old != nil, isSame: old?.value == entry.value) { tx in
+                if key.stamp(tx) == nil { try tx.with(Self.self) { try $0.checkCapacity(for: key, $1) } }
+                try document.write(&tx)
+                if let untilMs = entry.untilMs { try note(key, expiresAt: untilMs, &tx) }
+                try publish(.set, key, from: old?.value, to: entry.value, by: entry.agent, &tx)
+            }
+        }.preparing { $0.split { $0.dropping(bytes: entries.prefix.utf8.count) } },
+        // The import of each key writes its expiry.
+        .whole(.contextExpiry).preparing { _ in [] },
+    ]
 }

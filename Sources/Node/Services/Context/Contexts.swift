@@ -233,7 +233,7 @@ package struct Contexts: Service {
     }
 
     /// Throws 507 if a new key would exceed the limit on keys.
-    private mutating func checkCapacity(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
+    mutating func checkCapacity(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
         do throws(NodeError) {
             try tx.checkCapacity(
                 of: key.document, prefix: "", limit: maximumKeys, unit: "keys in namespace \(key.namespace.shown)",

@@ -27,6 +27,8 @@ package struct Graph: Service {
     /// the check for retries does not parse it.
     private static let maximumPostedBytes = 2 << 20
 
+    package static let exports: [ExportRule] = [.whole(.node)]
+
     package init() {}
 
     /// A node as clients see it. Its data and edges are copied without being parsed.

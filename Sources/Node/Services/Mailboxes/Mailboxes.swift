@@ -230,6 +230,7 @@ package struct Mailboxes: Service {
         if receiver == MailboxIndex.broadcastName {
             agents = tx.clients.sessions.agentNames.filter { !json[view.agent].elementsEqual($0.canonical) }
         }
+        agents.removeAll { Self.isImportedHistory(at: event.position, for: $0, tx) }
         // Encode the message once for all WebSocket clients, and once for all clients of server-sent events.
         var frames: [Sessions.Form: Connections.Frame] = [:]
         for session in agents.flatMap({ tx.clients.sessions.ids(of: $0) }) {

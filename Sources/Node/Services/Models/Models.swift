@@ -67,6 +67,11 @@ package struct Models: Service {
         var calls = 0, fallbacks = 0, failed = 0, overBudget = 0, overLimit = 0
     }
 
+    package static let exports: [ExportRule] = [
+        .whole(.modelLimit), .whole(.lockedModelLimit), .omitted(.modelPermit, "they belong to running model calls"),
+        .omitted(.modelCharge, "the reservations of running model calls count as spent"),
+    ]
+
     package init() {}
 
     private var wake: Instant? { isDirty && !waiting.isEmpty || !arrived.isEmpty ? Instant(microseconds: 0) : nextTick }

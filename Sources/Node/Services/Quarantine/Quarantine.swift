@@ -30,6 +30,8 @@ package struct Quarantine: Service {
     private var retryAt: Instant?
     private var count = 0
 
+    package static let exports: [ExportRule] = [.omitted(.quarantine, "they record crashes of the cluster's nodes")]
+
     package init() {}
 
     /// Returns the unreleased crashes attributed to a document, each with its id and the name of the crashed node.

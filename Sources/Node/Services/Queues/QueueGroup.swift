@@ -16,6 +16,10 @@ struct QueueGroup: Sendable {
     struct Since: Equatable, Sendable {
         let read: VersionVector
         let stamp: HybridTimestamp
+
+        func precedes(_ key: EntryKey, timeMs: UInt64) -> Bool {
+            key.sequence > read[key.log] && timeMs + QueueGroup.clockDifferenceMs >= stamp.milliseconds
+        }
     }
 
     /// The entries that precede a group which is created now. Unlike the ordinary version vector, it lists the logs that have
@@ -65,9 +69,7 @@ struct QueueGroup: Sendable {
 
     /// Whether an entry came after the group's creation, from the creating node's point of view.
     func includes(_ key: EntryKey, timeMs: UInt64) -> Bool {
-        since.values.contains {
-            key.sequence > $0.read[key.log] && timeMs + Self.clockDifferenceMs >= $0.stamp.milliseconds
-        }
+        since.values.contains { $0.precedes(key, timeMs: timeMs) }
     }
 
     func awaits(_ key: EntryKey, timeMs: UInt64) -> Bool { !decider.isSettled(key) && includes(key, timeMs: timeMs) }

@@ -41,23 +41,7 @@ extension Queues {
         guard case (var options, let filter)? = Self.options(of: name, tx) else { return drop(name, &tx) }
         let sponsorship = sponsorship(of: name, options, filter, tx)
         if sponsorship == .lapsed { options.whenFull = .drop }
-        var since: [ReplicaID: QueueGroup.Since] = [:]
-        var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
-        var spilled = VersionVector()
-        for field in tx.documents.fields(of: Self.document(name)) {
-            let parts = field.name.split(separator: "/")
-            if parts.count == 2, parts[0] == "since", let maker = ReplicaID(text: parts[1]) {
-                var cursor = ByteCursor(field.value.span.bytes)
-                guard let read = try? VersionVector(&cursor, field.value.span.bytes) else { continue }
-                since[maker] = QueueGroup.Since(read: read, stamp: field.stamp)
-            } else if parts.count >= 3, parts[0] == "p", let log = ReplicaID(text: parts[1]),
-                let writer = ReplicaID(text: parts[2]), let settled = try? Settled(field.value.span.bytes)
-            {
-                progress[log, default: [:]][writer, default: Settled()].merge(settled)
-            } else if let last = Self.spilledEntry(parts) {
-                spilled.advance(last.log, to: last.sequence)
-            }
-        }
+        let (since, progress, spilled) = Self.positions(in: tx.documents.fields(of: Self.document(name)))
         // A group that was deleted and re-created keeps none of its earlier state.
         if let known = groups[name]?.since, !known.contains(where: { since[$0.key]?.read == $0.value.read }) {
             drop(name, &tx)
@@ -91,6 +75,34 @@ extension Queues {
         // Earlier entries may now belong to the group, or the buffered ones have left the memory. Discard them, and scan the log again.
         groups[name]?.decider.startOver()
         decide(name, .clusterChanged(view), &tx)
+    }
+
+    /// `progress` is by log and node.
+    typealias Positions = (
+        since: [ReplicaID: QueueGroup.Since], progress: [ReplicaID: [ReplicaID: Settled]], spilled: VersionVector
+    )
+
+    static func positions(in fields: [DocumentMap.Field]) -> Positions {
+        var since: [ReplicaID: QueueGroup.Since] = [:]
+        var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
+        var spilled = VersionVector()
+        for field in fields {
+            let parts = field.name.split(separator: "/")
+            if parts.count >= 2, parts[0] == "since", let maker = ReplicaID(text: parts[1]) {
+                var cursor = ByteCursor(field.value.span.bytes)
+                guard let read = try? VersionVector(&cursor, field.value.span.bytes) else { continue }
+                // An import adds the original stamp to the name.
+                let original = parts.count > 2 ? HybridTimestamp(text: String(parts[2])) : nil
+                since[maker] = QueueGroup.Since(read: read, stamp: original ?? field.stamp)
+            } else if parts.count >= 3, parts[0] == "p", let log = ReplicaID(text: parts[1]),
+                let writer = ReplicaID(text: parts[2]), let settled = try? Settled(field.value.span.bytes)
+            {
+                progress[log, default: [:]][writer, default: Settled()].merge(settled)
+            } else if let last = Self.spilledEntry(parts) {
+                spilled.advance(last.log, to: last.sequence)
+            }
+        }
+        return (since, progress, spilled)
     }
 
     /// Nil if there is no such group, or its options are unreadable.

@@ -138,6 +138,21 @@ struct Ledger: Sendable {
         }
     }
 
+    /// The change that counts the spending in an exported ledger as that of this node. Its field has a fixed name, so
+    /// concurrent imports count once.
+    static func change(importing fields: [DocumentMap.Field], _ tx: borrowing Transaction) throws(NodeError)
+        -> DocumentMap.Change
+    {
+        let changes = try entries.entries(in: Subtotals.counted(fields)).flatMap(\.value.changes)
+        let refunded = try refunds.entries(in: fields).reduce(Charge()) { $0 + $1.value }
+        var sum = Entry(node: tx.cluster.me)
+        for unit in Unit.allCases {
+            let spent = changes.filter { $0.unit == unit }.reduce(-Int64(refunded[unit])) { $0 &+ $1.stake.spent }
+            sum.add(Entry.Change(node: sum.node, unit: unit, stake: Shares.Stake(spent: min(max(0, spent), 1 << 60))))
+        }
+        return entries["imported"].set(sum)
+    }
+
     func shares(_ unit: Unit, amount: UInt64) -> Shares {
         Shares(stakes[unit] ?? [:], amount: amount, refunded: refunded[unit])
     }

@@ -95,7 +95,7 @@ extension Spending {
 ///
 /// Both sides of a partition may do this. Each result is a field of its own, and only the one with the highest stamp is
 /// read. It includes the others, because a stamp is used only after all members have applied all writes up to it.
-private struct EarlierCounts: JSONRecord {
+struct EarlierCounts: JSONRecord {
     var through = HybridTimestamp(time: 0, replica: ReplicaID(0)), counts: [SpendCount] = []
     static let fields: [JSONField<Self>] = [
         .required("through", \.through, .stamp), .required("counts", \.counts, .record),

@@ -37,6 +37,7 @@ package struct TaskState: Equatable, Sendable {
 
     /// Reads the document of a posted task; nil if it has no terms.
     init?(_ fields: [DocumentMap.Field], created: HybridTimestamp) throws(NodeError) {
+        let fields = OriginalTimes.applied(to: fields)
         guard let terms = try TaskField.terms.value(in: fields) else { return nil }
         let incarnation = try TaskField.incarnation.value(in: fields)
         self.init(terms, created: created, atMs: fields.wallMs(of: created), incarnation: incarnation)

@@ -54,7 +54,8 @@ extension Tasks {
             owner(at: $0.key) == state.terms.createdBy && $0.value.added == state.terms.reward
         }
         .keys.min()
-        let payer = state.record.retry?.node ?? firstPayer
+        // After an import, the node that has accepted a retry holds no share.
+        let payer = (state.record.retry?.node).flatMap { reserved[$0] == nil ? nil : $0 } ?? firstPayer
         let origins = (reward[me].spent < reward[me].added ? [me] : []) + reward[me].inherited.keys.sorted()
         let pays = payer.map(origins.contains) ?? false
         let worker = pays && state.record.paid == nil ? state.result?.agent : nil

@@ -36,6 +36,14 @@ package struct Votes: Service {
     /// The vote that has received the latest ballot at this node. Without it, each ballot would parse all earlier ones.
     private var latest: (state: VoteState, revision: DocumentMap.Revision)?
 
+    package static let exports: [ExportRule] = [
+        ExportRule(.vote) { document, _, tx in
+            guard !tx.documents.exists(document.name) else { return .present }
+            let endings = [VoteState.publishedField.name, VoteState.cancelledField.name]
+            return .work(hasEnded: document.contents.contains { endings.contains($0.name) }) { try document.write(&$0) }
+        }
+    ]
+
     package init() {}
 
     /// The key on which requests wait for a vote to end. Waiting on the document instead would wake them after every

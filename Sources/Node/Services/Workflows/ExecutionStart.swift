@@ -71,6 +71,7 @@ extension Execution {
     init(
         _ id: Name, starts: [ExecutionStart], created: HybridTimestamp, _ fields: [DocumentMap.Field], _ meter: Meter
     ) throws(NodeError) {
+        let fields = OriginalTimes.applied(to: fields)
         var (terms, workflow) = (starts[0].terms, starts[0].workflow)
         // An undo is rendered with the input that counts, so the steps of a different request are only reported.
         for lost in starts.dropFirst() where lost.terms.requestDigest == starts[0].terms.requestDigest {
@@ -87,6 +88,7 @@ extension Execution {
     func mayChangeStart(_ field: DocumentMap.Field) -> Bool {
         field.name.utf8.starts(with: ExecutionField.termsPrefix.utf8) || field.name == ExecutionField.incarnation.name
             || field.name.utf8.starts(with: ExecutionRetry.stored.prefix.utf8)
+            || field.name == OriginalTimes.field
             || !lostStarts.isEmpty && field.name.utf8.starts(with: ExecutionStart.ends.prefix.utf8)
     }
 

@@ -20,10 +20,14 @@ struct Ownership: JSONRecord {
     private var since: HybridTimestamp?
     /// The stamp of the owner's last definition.
     private(set) var definedAt = HybridTimestamp.none
+    /// Set by an export, because the import writes with a new stamp.
+    private var originalStamp: HybridTimestamp?
     /// The end of the names of the owner's fields; empty for a manager.
     private var suffix = ""
 
-    static let fields: [JSONField<Self>] = [.inline(\.author), .ifSet("since", \.since, .stamp)]
+    static let fields: [JSONField<Self>] = [
+        .inline(\.author), .ifSet("since", \.since, .stamp), .ifSet("defined", \.originalStamp, .stamp),
+    ]
 
     init() {}
 
@@ -47,13 +51,29 @@ struct Ownership: JSONRecord {
     static func all(_ kind: DocumentKind, _ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Self] {
         let stored = tx.documents.fields(of: kind.name(name), prefix: field)
         tx.meter.charge(steps: stored.parseSteps)
+        return try all(kind, in: stored)
+    }
+
+    static func all(_ kind: DocumentKind, in fields: [DocumentMap.Field]) throws(NodeError) -> [Self] {
         var all: [Self] = []
-        for one in stored {
+        for one in fields where one.name.utf8.starts(with: field.utf8) {
             guard var found = try Stored(kind, one.name, jsonType).value(in: [one]) else { continue }
-            (found.suffix, found.definedAt) = (one.name.dropping(prefix: field) ?? "", one.stamp)
+            (found.suffix, found.definedAt) = (one.name.dropping(prefix: field) ?? "", found.originalStamp ?? one.stamp)
             all.append(found)
         }
         return all
+    }
+
+    /// Stores the stamps of the owners' fields in their values. Otherwise the order of an import would decide who has taken
+    /// a name first (`checkIsExpected`).
+    static func fixingStamps(in document: ExportedDocument) throws(NodeError) -> ExportedDocument {
+        var document = document
+        for var owner in try all(document.kind, in: document.stored) {
+            owner.originalStamp = owner.definedAt
+            let at = document.contents.firstIndex { $0.name.isSame(as: field + owner.suffix) }
+            if let at { document.contents[at].value = owner.encoded() }
+        }
+        return document
     }
 
     /// Whether a document has an owner. That of a deleted workflow or schedule may stay for a while without one.

@@ -7,12 +7,12 @@ import Kit
 
 /// Scheduled runs of workflows.
 extension Workflows {
-    private static let plan = Stored(.schedule, "plan", Schedule.jsonType)
-    private static let stopped = Stored(.schedule, "stopped", .text)
-    private static let paused = Stored<Pause>(.schedule, "paused", .choice)
+    static let plan = Stored(.schedule, "plan", Schedule.jsonType)
+    static let stopped = Stored(.schedule, "stopped", .text)
+    static let paused = Stored<Pause>(.schedule, "paused", .choice)
     /// Each owner has a copy of these fields (`Ownership`).
-    private static let ownedFields = [plan.name, stopped.name, paused.name]
-    private static let ran = Table<UInt64>(.schedule, "ran", .count)
+    static let ownedFields = [plan.name, stopped.name, paused.name]
+    static let ran = Table<UInt64>(.schedule, "ran", .count)
 
     private struct NamedSchedule: JSONRecord {
         var name: Name = ""
@@ -151,7 +151,7 @@ extension Workflows {
     }
 
     /// Writes a new version of a schedule, and adds the change to its history and to the audit log.
-    private static func change(
+    static func change(
         _ name: Name, from old: Schedule?, _ kind: ScheduleChange.Kind, _ fields: [DocumentMap.Change],
         _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
@@ -218,7 +218,7 @@ extension Workflows {
         return schedule
     }
 
-    private static func findSchedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule? {
+    static func findSchedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule? {
         let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
         tx.meter.charge(steps: fields.parseSteps)
         guard let owner = try Ownership(of: .schedule, name, tx) else { return nil }

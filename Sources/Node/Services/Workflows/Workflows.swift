@@ -45,12 +45,12 @@ package struct Workflows: Service {
     static let maximumDescendants = 25_000
 
     /// Each owner has a copy of this field (`Ownership`).
-    private static let current = Stored(.workflow, "current", .text)
+    static let current = Stored(.workflow, "current", .text)
     /// When it was last deleted, in milliseconds since the Unix epoch.
     private static let deleted = Stored(.workflow, "deleted", JSONType<UInt64>.integer(0...1 << 48))
     /// The definitions, by `VERSION/ID`. Every write that sets `current` stores its definition under a new id, so a
     /// node that concurrently deletes the same version deletes only an older copy.
-    private static let versions = Table(.workflow, "v", .json)
+    static let versions = Table(.workflow, "v", .json)
 
     var documents = ReconcileQueue(.execution)
     var schedules = ReconcileQueue(.schedule)
@@ -134,7 +134,7 @@ package struct Workflows: Service {
         return (version, try parsed.parse(value, as: "\(name)/\(version)", of: name, tx.meter))
     }
 
-    private static func currentVersion(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
+    static func currentVersion(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
         try Ownership(of: .workflow, name, tx)?[current].value(of: name, tx)
     }
 
@@ -144,8 +144,7 @@ package struct Workflows: Service {
     }
 
     /// The definition with which an execution began.
-    private mutating func workflow(of terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) -> Workflow
-    {
+    mutating func workflow(of terms: ExecutionTerms, _ tx: borrowing Transaction) throws(NodeError) -> Workflow {
         guard let definition = terms.definition else {
             return try workflow(terms.workflow, version: terms.version, tx).1
         }
@@ -233,7 +232,7 @@ package struct Workflows: Service {
                 message: "Workflow \(isNew ? "created" : isCurrent ? "unchanged" : "reverted")"))
     }
 
-    private static func version(storedIn field: DocumentMap.Field) -> String {
+    static func version(storedIn field: DocumentMap.Field) -> String {
         String(field.name.dropping(bytes: 2).prefix { $0 != "/" })
     }
 

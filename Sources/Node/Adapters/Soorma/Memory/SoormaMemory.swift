@@ -53,6 +53,12 @@ package struct SoormaMemory: Service {
     var searchable = SearchableMemory()
     var embeddings = Embeddings()
 
+    package static let exports: [ExportRule] = kinds.map { kind in
+        guard kind == .working || kind == .episodes else { return .whole(kind) }
+        // The fields of one entry differ only before the first slash.
+        return .entries(kind) { String(decoding: $0.utf8.drop { $0 != UInt8(ascii: "/") }.dropFirst(), as: UTF8.self) }
+    }
+
     package init() {}
 
     // MARK: - Following documents

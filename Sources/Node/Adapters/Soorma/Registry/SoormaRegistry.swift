@@ -25,6 +25,8 @@ package struct SoormaRegistry: Service {
     /// The number of event types and schemas refused because of a limit.
     var refused = 0
 
+    package static let exports: [ExportRule] = [.entries(.schema), .entries(.eventType)]
+
     package init() {}
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {

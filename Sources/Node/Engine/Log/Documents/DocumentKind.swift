@@ -7,7 +7,7 @@ package struct DocumentKind: RawRepresentable, Hashable, Sendable {
 
     package init(rawValue: String) { self.rawValue = rawValue }
 
-    init(of document: String) {
+    package init(of document: String) {
         rawValue = String(decoding: document.utf8.prefix { $0 != UInt8(ascii: "/") }, as: UTF8.self)
     }
 

@@ -28,7 +28,7 @@ package struct EventView: Equatable {
     package let operation: SignalOperation
 
     /// The offset of `content`, after `{"id":"…"`.
-    static let contentStart = 44
+    package static let contentStart = 44
 
     /// A range with 32-bit bounds, which halves the bytes copied with every event.
     @propertyWrapper package struct Narrow: Equatable, Sendable {

@@ -1,0 +1,7 @@
+/// The constants that `hypha data export`, `hypha data import` and the nodes share (docs/reference/export.md).
+package enum ExportFormat {
+    /// A file holds stored fields, so a change of their meaning needs a new version, and a conversion in the import.
+    package static let version = 1
+    /// The limits of one request. Its writes must fit into one frame, so that peers apply them together.
+    package static let maximumLines = 256, maximumRequestBytes = 8 << 20
+}

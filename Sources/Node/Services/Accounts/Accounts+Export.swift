@@ -1,0 +1,49 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension Accounts {
+    /// The only field of an exported account. Its shares belong to nodes, and cannot be copied.
+    private static let exportedCredits = Stored<Int>(
+        .account, "credits", .integer(Int.min...1_000 * amounts.upperBound))
+
+    package static let exports = [
+        ExportRule(.account) { document, _, _ in
+            let credits = try exportedCredits.value(in: document.stored) ?? 0
+            guard credits > 0 else { return credits == 0 ? .present : .omitted(reason: "it is overdrawn") }
+            return .writeOnce(else: "its credits have been spent") { try grant(credits, to: document.key, &$0) }
+        }.with {
+            $0.selectedWith = { DocumentKind.agent.name($0) }
+            $0.prepare = { documents in { [try summary(of: $0, documents)] } }
+        },
+        ExportRule(.payment) { document, options, tx in
+            guard !tx.documents.exists(document.name) else { return .present }
+            guard !options.isFromThisCluster(document) else { return .omitted(reason: "its id has expired") }
+            // A second copy would be reversed.
+            let first = try PaymentRecord.copies.entries(in: document.stored).min { $0.field.stamp < $1.field.stamp }
+            return .write { try document.filter { $0.name == first?.field.name }.write(&$0) }
+        },
+    ]
+
+    /// The credits include the reserved rewards, which the import of each task reserves again.
+    private static func summary(of account: ExportedDocument, _ documents: DocumentMap) throws -> ExportedDocument {
+        func total(_ name: String) throws -> Int64 { try documents.counter(name, of: account.name)?.value ?? 0 }
+        guard var field = account.contents.min(by: { $0.stamp < $1.stamp }) else { return account }
+        let credits = try total("credits") + total(reservedName) - total(releasedName)
+        (field.name, field.value) = (exportedCredits.name, Array("\(credits)".utf8))
+        var summary = account
+        summary.contents = [field]
+        return summary
+    }
+
+    /// The grants have fixed ids, so one of two concurrent imports is reversed like any duplicate payment.
+    private static func grant(_ credits: Int, to agent: Name, _ tx: inout Transaction) throws(NodeError) {
+        for granted in stride(from: 0, to: credits, by: amounts.upperBound) {
+            let terms = PaymentTerms(payee: agent, amount: min(credits - granted, amounts.upperBound), note: "import")
+            let id = UUID(digestOf: ["import", agent.text, "\(granted)"])
+            try add(terms.amount, to: agent, Reason(.grant, other: nil, terms, id: id), &tx)
+            try remember(id, terms, &tx)
+        }
+    }
+}

@@ -1,0 +1,50 @@
+import CRDT
+import Chats
+import Engine
+import JSON
+import Kit
+import Tasks
+
+extension Agents {
+    /// An exported agent has a field with its role for each of its chats, because retiring ends those memberships.
+    private static let chatPrefix = "chat/"
+
+    package static let exports: [ExportRule] = [
+        .entries(.capability),
+        ExportRule(.agent) { document, options, tx in
+            let agent = document.filter { !$0.name.hasPrefix(chatPrefix) }
+            let times = [AgentField.registered, .heartbeat, .lastSeen, .updated].map { $0.name() }
+            let isSame = agent.isStored(tx, ignoring: times.contains)
+            return options.decide(exists: tx.documents.exists(agent.name), isSame: isSame) { tx in
+                try agent.replace(&tx)
+                for field in document.contents {
+                    guard let chat = field.name.dropping(prefix: chatPrefix) else { continue }
+                    try tx.with(Chats.self) { try $0.reinstate(agent.key, in: Name(chat), role: field.value, &$1) }
+                }
+            }
+        }.with {
+            $0.selectedWith = { DocumentKind.prompt.name($0) }
+            $0.prepare = { documents in
+                let roles = Chats.roles(in: documents)
+                return { agent in
+                    var agent = agent
+                    for (chat, role) in roles[agent.key] ?? [] {
+                        var field = ExportedDocument.Field(role)
+                        field.name = chatPrefix + chat.text
+                        agent.contents.append(field)
+                    }
+                    return [agent]
+                }
+            }
+        },
+        .whole(.prompt).with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+        .whole(.attention).part(of: .agent),
+        // The fields are named after the nodes that have counted, so they add to those of another cluster.
+        ExportRule(.reputation) { document, _, tx in
+            let missing = document.filter { tx.documents.value(of: $0.name, in: document.name) == nil }
+            guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
+            guard missing.contents.count == document.contents.count else { return .present }
+            return .writeOnce(else: "it was counted before") { try document.write(&$0) }
+        }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+    ]
+}

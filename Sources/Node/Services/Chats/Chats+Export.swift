@@ -1,0 +1,166 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// Deleting a chat leaves its messages in the log. The imported document has the original time of creation, so they belong
+/// to it again. Only missing messages are written, and those get new stamps, to which memberships and read marks are adapted.
+extension Chats {
+    package static let exports: [ExportRule] = [
+        ExportRule(.chat) { try decide($0, $1, $2) }.with {
+            var events = EventRule()
+            events.isWork = false
+            events.history = ("hypha.chats.>", { $0.address })
+            events.pending = { firstUnread(in: $0) }
+            events.omission = { event, tx in
+                event.view.kind == .chat ? try tx.with(Self.self) { $0.omission(of: event, $1) } : nil
+            }
+            events.begin = { events, tx in try tx.with(Self.self) { $0.begin(importing: events, &$1) } }
+            $0.events = events
+        },
+        ExportRule(.receipts) { document, _, tx in
+            tx.documents.exists(document.name) ? .present : .write { try document.write(&$0) }
+        }.part(of: .chat),
+        // The queue and the current turn belong to connected agents.
+        ExportRule(.turn) { document, _, _ in .write { try document.write(&$0) } }
+            .preparing { [$0.filter { $0.name == TurnState.rulesField.name }].filter { !$0.contents.isEmpty } }
+            .part(of: .chat),
+    ]
+
+    private static func decide(
+        _ document: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction
+    ) throws -> ImportDecision {
+        let exists = tx.documents.exists(document.name)
+        let creations = document.contents.filter { $0.name.hasPrefix(Chat.Field.bornPrefix) }
+        guard !exists || creations.contains(where: { tx.documents.value(of: $0.name, in: document.name) == $0.value })
+        else { return .omitted(reason: "another chat has this id; delete that one first") }
+        let former = try Chat.Field.members.entries(in: document.stored).filter { !$0.value.isIn }
+        // Exactly the current members have a role.
+        let isSame = document.isStored(tx) { $0.hasPrefix(Chat.Field.members.prefix) }
+        return options.decide(exists: exists, isSame: isSame) { tx in
+            // Members who have joined since stay, because their messages would be hidden without them.
+            try document.replace(&tx) { $0 != Chat.Field.topic.name && $0 != Chat.Field.processor.name }
+            for entry in former {
+                let membership = entry.value.adding(absence: entry.field.stamp.time, tx.cluster.uniqueStamp().time)
+                let changes = [Chat.Field.members[entry.key].set(membership), Chat.Field.roles[entry.key].unset]
+                try tx.put(document.name, changes, for: document.owner)
+            }
+            // Nodes then read the whole document, and not only the fields after the last membership that they know.
+            if exists { try tx.put(document.name, [.create], for: document.owner) }
+        }
+    }
+
+    // MARK: - Agents
+
+    /// By agent: its chats, with the fields that store its roles.
+    package static func roles(in documents: DocumentMap) -> [Name: [(chat: Name, role: DocumentMap.Field)]] {
+        var found: [Name: [(chat: Name, role: DocumentMap.Field)]] = [:]
+        let prefix = Chat.Field.roles.prefix
+        for chat in documents.names(prefix: DocumentKind.chat.prefix).map({ Name(bytes: $0) }) {
+            for field in documents.fields(of: DocumentKind.chat.name(chat), prefix: prefix) {
+                found[Name(field.name.dropping(bytes: prefix.utf8.count)), default: []].append((chat, field))
+            }
+        }
+        return found
+    }
+
+    /// Returns an imported agent to a chat that it has left by retiring. A new owner keeps that role.
+    package mutating func reinstate(_ agent: Name, in id: Name, role: [UInt8], _ tx: inout Transaction) throws {
+        refresh(tx)
+        guard let chat = index.chat(id), index[chat].membership(of: agent)?.absence == .retired else { return }
+        let role = try ChatRole.jsonType.read(stored: role, at: "the role in chat \(id.shown)")
+        _ = try bring(agent, into: chat, role: role == .owner && index[chat].owner != nil ? .admin : role, by: nil, &tx)
+    }
+
+    // MARK: - Messages
+
+    /// Returns, for each message, the members for whom it is the first unread one.
+    private static func firstUnread(in documents: DocumentMap) -> (ExportedEvent) throws -> [Name] {
+        var marks: [Name: [Name: UInt64]] = [:]
+        return { event in
+            guard event.view.kind == .chat, case let chat = event.address else { return [] }
+            if marks[chat] == nil { marks[chat] = try readMarks(of: chat, documents) }
+            let (sender, receiver) = (event.name(event.view.agent), event.name(event.view.receiver))
+            let readers = (marks[chat] ?? [:]).filter { reader, time in
+                time < event.stamp.time && reader != sender && (!event.view.isPrivate || reader == receiver)
+            }.keys.sorted()
+            for reader in readers { marks[chat]?[reader] = nil }
+            return readers
+        }
+    }
+
+    private static func readMarks(of chat: Name, _ documents: DocumentMap) throws -> [Name: UInt64] {
+        var marks: [Name: UInt64] = [:]
+        for entry in try Chat.Field.members.entries(in: documents.fields(of: DocumentKind.chat.name(chat)))
+        where entry.value.isIn { marks[entry.key] = entry.value.sinceMs << 16 }
+        let name = Array(DocumentKind.receipts.name(chat).utf8)
+        documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
+            guard let receipt = Receipt(field, value), receipt.isRead else { return }
+            let agent = Name(bytes: field.extracting(receipt.agent).array)
+            marks[agent] = marks[agent].map { max($0, receipt.time) }
+        }
+        return marks
+    }
+
+    private mutating func omission(of event: ExportedEvent, _ tx: borrowing Transaction) -> String? {
+        refresh(tx)
+        guard let chat = index.chat(event.address), index[chat].createdAt <= event.stamp.time else {
+            return "its chat was deleted, or has not been imported"
+        }
+        let sender = index[chat].participant(event.name(event.view.agent))
+        return sender.map { index[chat][$0].wasOut(at: event.stamp.time) } == false ? nil : "its sender was no member"
+    }
+
+    private mutating func begin(importing events: [ExportedEvent], _ tx: inout Transaction) -> EventRule.Finish {
+        refresh(tx)
+        // Only the marks of these members may advance, because a mark covers all earlier messages.
+        var upToDate: [Name: [Int]] = [:]
+        var changes: [Name: [Name: DocumentMap.Change]] = [:]
+        for event in events where event.view.kind == .chat {
+            let (id, sender) = (event.address, event.name(event.view.agent))
+            guard let chat = index.chat(id) else { continue }
+            if upToDate[id] == nil {
+                index[chat].readReceipts(id, tx)
+                upToDate[id] = index[chat].members.filter { index[chat].unread($0, tx.events) == 0 }
+            }
+            // A former member is absent from the stamp of its membership on, so that is written again after its messages.
+            guard changes[id]?[sender] == nil, let number = index[chat].participant(sender),
+                var membership = index[chat][number].membership, !membership.isIn
+            else { continue }
+            if index[chat].lateMessages(of: number) > 0 {
+                membership = membership.adding(absence: index[chat][number].changed.time, tx.cluster.uniqueStamp().time)
+            }
+            changes[id, default: [:]][sender] = Chat.Field.members[sender].set(membership)
+        }
+        return { written, tx in
+            let byChat = Dictionary(grouping: written.filter { $0.event.view.kind == .chat }) { $0.event.address }
+            for (id, messages) in byChat.sorted(by: { $0.key < $1.key }) {
+                try tx.with(Self.self) { chats, tx in
+                    if let all = changes[id] { try chats.put(id, all.sorted { $0.key < $1.key }.map(\.value), &tx) }
+                    try chats.markRead(messages, in: chats.chat(id), by: upToDate[id] ?? [], &tx)
+                }
+            }
+        }
+    }
+
+    private mutating func markRead(
+        _ messages: [(event: ExportedEvent, position: Int)], in chat: Int, by readers: [Int], _ tx: inout Transaction
+    ) throws {
+        let marks = readers.compactMap { reader in
+            let read = messages.prefix { !$0.event.isPending(for: index[chat].name(of: reader), of: .chat) }
+            return read.last.map { (reader, tx.events.stamp(at: $0.position).time) }
+        }
+        for start in stride(from: 0, to: marks.count, by: Self.receiptsPerPut) {
+            let times = Dictionary(uniqueKeysWithValues: marks[start...].prefix(Self.receiptsPerPut))
+            _ = try writeReceipts(chat, times, Receipt.readPrefix, &tx)
+        }
+    }
+}
+
+extension Participant.Membership {
+    fileprivate func adding(absence from: UInt64, _ to: UInt64) -> Self {
+        var membership = self
+        membership.away = (away + [(from, to)]).suffix(Self.maximumAway)
+        return membership
+    }
+}

@@ -1,0 +1,59 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+/// Consecutive lines of one kind from an export file.
+struct ImportRequest: JSONRecord {
+    struct Event: JSONRecord {
+        var text = "", pending: [Name: [Name]] = [:]
+
+        static let fields: [JSONField<Self>] = [
+            .required("event", \.text, .text), .field("pending", \.pending, .map(of: .list(of: .anyName))),
+        ]
+    }
+
+    struct Item: JSONRecord {
+        var documents: [ExportedDocument] = []
+
+        static let fields: [JSONField<Self>] = [
+            .required("documents", \.documents, .list(of: .record, count: 1...Int.max))
+        ]
+    }
+
+    enum Kind: String, CaseIterable { case item, event, signal }
+
+    var format = 0, kind = Kind.item, lines: [JSONValue] = [], options = ImportOptions()
+
+    static let fields: [JSONField<Self>] = [
+        .required("format", \.format, .integer(1...ExportFormat.version), "The format of the export file."),
+        .required("kind", \.kind, .choice, "The kind of all lines."),
+        .required(
+            "lines", \.lines, .list(of: .object, count: 0...ExportFormat.maximumLines),
+            "The lines without `kind` and `name`. The field `event` is sent as a string of JSON."),
+        .inline(\.options),
+    ]
+}
+
+struct ImportResult: JSONView {
+    enum Status: String, CaseIterable { case imported, present, omitted, refused }
+
+    let status: Status
+    var reason: String?
+
+    static let fields: [JSONField<Self>] = [
+        .computed("status", \.status, .choice), .computed("reason", \.reason, .optional(.text)).omittingNull,
+    ]
+
+    static let imported = Self(status: .imported), present = Self(status: .present)
+    static func omitted(_ reason: String) -> Self { Self(status: .omitted, reason: reason) }
+    static func refused(_ reason: String) -> Self { Self(status: .refused, reason: reason) }
+}
+
+struct ImportResults: JSONView {
+    let results: [ImportResult]
+
+    static let fields: [JSONField<Self>] = [
+        .computed("results", \.results, .record, "In the order of the lines. Send the lines without a result again.")
+    ]
+}

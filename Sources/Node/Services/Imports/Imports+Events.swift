@@ -1,0 +1,111 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension Imports {
+    /// The most pages of the archive that one request reads to find the events that are still stored.
+    private static let maximumPages = 32
+
+    func importEvents(_ lines: [JSONValue], _ options: ImportOptions, _ tx: inout Transaction) throws -> [ImportResult]
+    {
+        let parsed = lines.map { json in
+            Result {
+                let line = try ImportRequest.Event(json: json)
+                var event = try ExportedEvent(Array(line.text.utf8))
+                event.pending = line.pending
+                return event
+            }
+        }
+        let events = parsed.compactMap { try? $0.get() }
+        let archived = try Self.archived(among: events.map(\.key).filter { !Self.isHeld($0, tx) }, tx)
+        let missing = events.filter { !archived.contains($0.key) && !Self.isHeld($0.key, tx) }
+        let finishers = try rules.compactMap { try $0.events?.begin?(missing, &tx) }
+        var written: [(event: ExportedEvent, position: Int)] = []
+        let results = try Self.each(parsed, &tx) { line, tx in
+            let event = try line.get()
+            if archived.contains(event.key) || Self.isHeld(event.key, tx) { return .present }
+            if let reason = try omission(of: event, options, &tx) { return .omitted(reason) }
+            // The nodes' notifications do not keep blobs alive.
+            do throws(NodeError) { try Self.admitBlobs(in: event.json, tx) } catch {
+                guard event.isNotification(tx) else { throw error }
+            }
+            guard try event.post(&tx) == 201, let position = tx.events.position(of: event.key) else {
+                return .refused(
+                    "it was deleted, but still counts as a duplicate; import it again in ten minutes, or erase its id first"
+                )
+            }
+            written.append((event, position))
+            return .imported
+        }
+        for finish in finishers { try finish(written, &tx) }
+        var last: [Backlog: HybridTimestamp] = [:]
+        for (event, _) in written { for backlog in backlogs(of: event) { last[backlog] = event.stamp } }
+        for (backlog, stamp) in last.sorted(by: { $0.key < $1.key }) where try !backlog.includes(stamp, tx) {
+            try tx.set(backlog.stored, in: backlog.kind, to: stamp)
+        }
+        return results
+    }
+
+    /// The events of one log in the backlog of one consumer.
+    private struct Backlog: Hashable, Comparable {
+        let kind: Name, consumer: Name, log: ReplicaID
+
+        var stored: Stored<HybridTimestamp> { Stored(.imported, "\(log)/\(consumer)", .stamp) }
+
+        func includes(_ stamp: HybridTimestamp, _ tx: borrowing Transaction) throws -> Bool {
+            try stored.value(of: kind, tx).map { stamp <= $0 } ?? false
+        }
+
+        static func < (a: Self, b: Self) -> Bool { (a.kind, a.consumer, a.log) < (b.kind, b.consumer, b.log) }
+    }
+
+    private func backlogs(of event: ExportedEvent) -> [Backlog] {
+        guard !event.pending.isEmpty else { return [] }
+        return rules.filter { $0.events?.isWork == true }.map { Name($0.kind.rawValue) }.flatMap { kind in
+            (event.pending[kind] ?? []).map { Backlog(kind: kind, consumer: $0, log: event.stamp.replica) }
+        }
+    }
+
+    private func omission(of event: ExportedEvent, _ options: ImportOptions, _ tx: inout Transaction) throws -> String?
+    {
+        let isFromThisCluster = options.applied.covers(event.stamp)
+        if event.isNotification(tx) {
+            if [SystemTopic.audit, SystemTopic.cluster].contains(event.address.text) {
+                return "only the cluster itself writes this record"
+            }
+            if isFromThisCluster, !options.redelivers {
+                return "subscribers would take the notification for a new change; --redeliver imports it"
+            }
+        }
+        for rule in rules { if let reason = try rule.events?.omission?(event, &tx) { return reason } }
+        for backlog in backlogs(of: event) where !options.redelivers {
+            if try isFromThisCluster || backlog.includes(event.stamp, tx) {
+                return "\(backlog.kind) \(backlog.consumer.shown) may have finished it since the export; "
+                    + "--redeliver imports it into the backlog"
+            }
+            try Self.checkAllMembersArePresent(tx)
+        }
+        return nil
+    }
+
+    private static func isHeld(_ key: EventKey, _ tx: borrowing Transaction) -> Bool {
+        tx.events.position(of: key).map { tx.events.holds($0) } ?? false
+    }
+
+    /// Throws to wait for the archive.
+    private static func archived(among keys: [EventKey], _ tx: borrowing Transaction) throws -> Set<EventKey> {
+        guard !keys.isEmpty else { return [] }
+        if tx.retention.archivedThrough == nil, tx.retention.hasArchives, tx.events.hasEvicted(after: VersionVector()) {
+            throw NodeError.conflict("this node does not know the archived events; import at a node with --data")
+        }
+        var (found, start) = (Set<EventKey>(), HybridTimestamp?.none)
+        for _ in 0..<maximumPages {
+            let page = try tx.archived(ArchiveQuery(.ids(Set(keys.map(\.id))), before: start, most: 2 * keys.count))
+            found.formUnion(page.events.map(\.key))
+            start = page.next
+            if start == nil || found.isSuperset(of: keys) { return found }
+        }
+        throw NodeError(.tooMuchWork, "the search of the archive takes too long; send fewer events")
+    }
+}

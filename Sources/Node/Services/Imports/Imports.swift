@@ -1,0 +1,153 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension DocumentKind {
+    /// By kind: a field for each key that was imported under `ImportDecision.writeOnce`. For queue groups and mailboxes,
+    /// `LOG/KEY` has the stamp of the last event of another cluster's log that was imported into the backlog.
+    static let imported = DocumentKind(rawValue: "imported")
+}
+
+/// Writes the lines of an export file into the cluster (docs/reference/export.md).
+///
+/// Each line is compared with the current state, so an import has no session, and can be repeated from any point. The
+/// services decide about their own documents (`ExportRule`).
+package struct Imports: Service {
+    package static let declarations = Declarations(containerKinds: [.imported])
+
+    /// The kinds that belong to no other service.
+    package static let exports: [ExportRule] = [
+        .omitted(.roster, "each cluster has its own members"),
+        .omitted(.logs, "they describe the logs of the cluster's nodes"),
+        .omitted(.imported, "they record earlier imports into that cluster"),
+    ]
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .post, "/api/imports", "Import lines of an export file",
+            about: "`hypha data import` sends these requests. Only the cluster's operators may, also for a tenant.",
+            tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")]
+        ) { (service: inout Self, request: ImportRequest, tx) in .ok(try service.run(request, &tx)) }
+        .example(#"{"format":1,"kind":"item","lines":[]}"#)
+        .with { $0.maximumBodyBytes = ExportFormat.maximumRequestBytes }
+    ]
+
+    /// The rules of all services.
+    package var rules: [ExportRule] = []
+
+    package init() {}
+
+    private func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> ImportResults {
+        // Imported documents name their authors and owners, and include the caps of a tenant.
+        let isOfCluster = if case .key? = tx.caller.credential { true } else { tx.settings.tenant == nil }
+        guard tx.caller.isOperator, isOfCluster else {
+            throw NodeError.forbidden("only the cluster's operators may import; use --key-file or --data")
+        }
+        try tx.checkMemory()
+        var options = request.options
+        options.applied = tx.cluster.appliedWrites
+        var (results, names) = ([ImportResult](), [String]())
+        switch request.kind {
+        case .event: results = try importEvents(request.lines, options, &tx)
+        case .signal: results = try Self.each(request.lines, &tx) { try ExportedSignal(json: $0).write(&$1) }
+        case .item:
+            results = try Self.each(request.lines, &tx) { line, tx in
+                let documents = try ImportRequest.Item(json: line).documents
+                let result = try importItem(documents, options, &tx)
+                if result.status == .imported, names.last != documents[0].name { names.append(documents[0].name) }
+                return result
+            }
+        }
+        if case let count = results.count(where: { $0.status == .imported }), count > 0 {
+            let data: JSONValue = [
+                "kind": .string(request.kind.rawValue), "count": .number(count), "names": .texts(names),
+                "options": options.json,
+            ]
+            tx.audit("data.imported", data)
+        }
+        return ImportResults(results: results)
+    }
+
+    /// Imports lines until the request has done enough work, or an error would affect the later lines too. That error is
+    /// thrown only for the first line, so that the results of the others reach the client.
+    static func each<Line>(
+        _ lines: [Line], _ tx: inout Transaction, _ work: (Line, inout Transaction) throws -> ImportResult
+    ) throws(NodeError) -> [ImportResult] {
+        var results: [ImportResult] = []
+        let slice = tx.meter.slice()
+        for line in lines where results.isEmpty || !tx.meter.isOver(slice) {
+            do { results.append(try work(line, &tx)) } catch {
+                let error = NodeError(error)
+                if [429, 503, 507].contains(error.status) {
+                    if results.isEmpty { throw error }
+                    break
+                }
+                results.append(.refused(error.message))
+            }
+        }
+        return results
+    }
+
+    private func importItem(
+        _ documents: [ExportedDocument], _ options: ImportOptions, _ tx: inout Transaction
+    ) throws -> ImportResult {
+        var (writes, recorded) = ([ImportDecision.Write](), [ExportedDocument]())
+        for document in documents {
+            tx.meter.charge(steps: 20 * document.contents.count)
+            switch try decide(document, options, &tx) {
+            case .present: if writes.isEmpty { return .present }
+            case .omitted(let reason): return .omitted(writes.isEmpty ? reason : "\(document.name): \(reason)")
+            case .write(let write): writes.append(write)
+            case .writeOnce(let reason, let write):
+                let record = tx.documents.value(of: document.key.text, in: Self.record(of: document.kind))
+                guard record == nil, !options.isFromThisCluster(document) else {
+                    return writes.isEmpty && tx.documents.exists(document.name) ? .present : .omitted(reason)
+                }
+                try Self.checkAllMembersArePresent(tx)
+                writes.append(write)
+                recorded.append(document)
+            }
+        }
+        for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
+        let new = documents.filter { !tx.documents.exists($0.name) }
+        do { for write in writes { try write(&tx) } } catch {
+            for document in new where tx.documents.exists(document.name) { try tx.put(document.name, [.remove]) }
+            // The share of one owner does not stop the items of the others.
+            guard NodeError(error).code == .limitReached else { throw error }
+            return .refused(NodeError(error).message)
+        }
+        for document in recorded {
+            try tx.putOrCreate(Self.record(of: document.kind), [.set(field: document.key.text, value: [])])
+        }
+        return .imported
+    }
+
+    private func decide(
+        _ document: ExportedDocument, _ options: ImportOptions, _ tx: inout Transaction
+    ) throws -> ImportDecision {
+        guard let rule = rules.first(where: { $0.kind == document.kind }), !document.key.isEmpty else {
+            throw NodeError.invalid("\(document.name.shown) is of no kind that this node knows; upgrade the cluster")
+        }
+        switch rule.handling {
+        case .omitted(let reason): return .omitted(reason: reason)
+        case .imported(let decide): return try decide(document, options, &tx)
+        }
+    }
+
+    static func record(of kind: DocumentKind) -> String { DocumentKind.imported.name(Name(kind.rawValue)) }
+
+    static func checkAllMembersArePresent(_ tx: borrowing Transaction) throws(NodeError) {
+        guard !tx.cluster.isWholeRosterAlive else { return }
+        throw .unavailable("a member is away, and may have this already; bring it back or remove it")
+    }
+
+    /// Refuses a value whose blobs were not uploaded. Otherwise it ends the grace period of those uploads.
+    static func admitBlobs(in value: [UInt8], _ tx: borrowing Transaction) throws(NodeError) {
+        let digests = BlobDigest.references(in: value.span.bytes)
+        for digest in digests where !tx.blobs.table[digest].hasFile && tx.blobs.table[digest].references == 0 {
+            throw .invalid("this node lacks its blob \(digest); repeat the import, or export from another backup")
+        }
+        if !digests.isEmpty { try? tx.posting.checkReferences(in: value.span.bytes) }
+    }
+}

@@ -1,0 +1,48 @@
+import CRDT
+import Engine
+import JSON
+import Kit
+
+extension Spending {
+    package static let exports: [ExportRule] = [
+        .whole(.price), .whole(.lockedPrice), budgets(.budget), budgets(.lockedBudget),
+        ExportRule(.ledger) { document, _, tx in
+            guard !tx.documents.exists(document.name) else { return .present }
+            let spending = try Ledger.change(importing: document.stored, tx)
+            return .write { try $0.create(document.name, [spending]) }
+        }.with {
+            // A ledger without its budget or its execution would be deleted.
+            $0.parent = { ledger in
+                guard let (period, budget) = ledger.key.splitAtSlash else { return nil }
+                return period.text.dropping(prefix: "execution ").map { DocumentKind.execution.name(Name($0)) }
+                    ?? SettingDocument(.budgets, key: budget).name
+            }
+        },
+        .omitted(.budgetSlots, "each cluster divides the budgets among its own nodes"),
+        ExportRule(.earlierSpend) { document, _, tx in
+            guard tx.keys(of: .spend).isEmpty, !tx.documents.exists(document.name) else {
+                return document.isStored(tx) ? .present : .omitted(reason: "the cluster's costs may include these")
+            }
+            return .write { try document.write(&$0) }
+        },
+        // The fields are named after the logs that have counted, so they add to those of another cluster.
+        ExportRule(.spend) { document, _, tx in
+            let reason = "the sum of earlier days may include it"
+            let summed = try EarlierCounts.current(tx).through
+            guard !document.contents.contains(where: { $0.stamp <= summed }) else { return .omitted(reason: reason) }
+            return .writeOnce(else: reason) { try document.write(&$0) }
+        },
+    ]
+
+    /// An existing budget keeps its creations, because they decide which shares count.
+    private static func budgets(_ kind: DocumentKind) -> ExportRule {
+        ExportRule(kind) { document, options, tx in
+            let (exists, terms) = (tx.documents.exists(document.name), Budget.stored.name)
+            let isSame = document.isStored(tx) { $0 != terms }
+            return options.decide(exists: exists, isSame: isSame) { tx in
+                try Slots.createIfMissing(&tx)
+                try document.filter { !exists || $0.name == terms }.write(&tx)
+            }
+        }
+    }
+}
