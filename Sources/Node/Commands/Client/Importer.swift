@@ -38,6 +38,8 @@ struct Importer {
     private var stage = Stage.beforeHeader
     private var format = 0
     private var tenant: String?
+    /// The tenants whose own items were imported or present.
+    private var knownTenants: Set<String> = []
     private var batch: [Line] = [], bytesInBatch = 0
     private var blob: PartialBlob?
     private var counts: [Outcome: Int] = [:]
@@ -68,7 +70,7 @@ struct Importer {
                 report(.refused, "line \(number)", "the export has skipped damaged data")
             }
             stage = .ended
-        case (_, "tenant"): try await enter(tenant: name)
+        case (_, "tenant"): enter(tenant: name)
         case (.skippingTenant, _): break
         case (.importing(let client), "blob"): try await add(piece: json, line: number, client)
         case (.importing, "omitted"):
@@ -127,16 +129,16 @@ struct Importer {
         .forUser(command.settings.options.nodes, token: token, tenant: tenant, retryTimeout: .seconds(15))
     }
 
-    private mutating func enter(tenant name: String) async throws {
+    private mutating func enter(tenant name: String) {
         reportOmittedEvents()
         (tenant, stage) = (name, .skippingTenant)
         guard command.settings.tenant.isEmpty else {
             return report(.refused, "all data", "--tenant names one tenant; export that one with --tenant")
         }
-        guard
-            try await client(for: nil).items("/api/access/tenants").items.contains(where: { $0["name"]?.string == name }
-            )
-        else { return report(.omitted, "all data", "the cluster has no such tenant; create it, and import again") }
+        guard knownTenants.contains(name) else {
+            return report(
+                .omitted, "all data", "the tenant was not imported; create one, and export this one with --tenant")
+        }
         stage = .importing(client(for: name))
     }
 
@@ -210,6 +212,7 @@ struct Importer {
         if outcome == .refused { return report(outcome, "line \(line.number), \(line.name)", reason) }
         if outcome == .omitted, line.kind != "event" { return report(outcome, line.name, reason) }
         counts[outcome, default: 0] += 1
+        if line.kind == "item", let name = line.name.dropping(prefix: "access/tenant/") { knownTenants.insert(name) }
         if outcome == .omitted { omittedEvents["\(line.name)\(scope): \(reason)", default: 0] += 1 }
         if omittedEvents.count == Self.maximumTopics { reportOmittedEvents() }
         guard outcome == .imported, line.kind == "item", line.name.hasPrefix("access/token/"), !command.acceptsTokens

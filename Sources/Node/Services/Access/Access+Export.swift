@@ -11,7 +11,9 @@ extension Access {
         ExportRule(.access) { document, options, tx in
             let key = document.key.text
             if let id = key.dropping(prefix: Token.prefix) { return try decide(token: Name(id), document, options, tx) }
-            if let name = key.dropping(prefix: tenantPrefix) { return try decide(tenant: Name(name), document, tx) }
+            if let name = key.dropping(prefix: tenantPrefix) {
+                return try decide(tenant: Name(name), document, options, tx)
+            }
             if key.hasPrefix(Role.prefix) { return options.copy(document, tx) }
             guard document.name == SignerRecord.document else { throw NodeError.invalid("\(key.shown) is unknown") }
             // Only the removals of signers apply to other nodes. This cluster may have trusted its own ones again.
@@ -56,15 +58,18 @@ extension Access {
     }
 
     private static func decide(
-        tenant name: Name, _ document: ExportedDocument, _ tx: borrowing Transaction
+        tenant name: Name, _ document: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction
     ) throws -> ImportDecision {
         let tenant = Tenant(name: name)
         try tenant.validate()
-        if Tenant.all(tx.documents).contains(where: { $0.name == name }) { return .present }
         let number = document.contents.count { $0.name.hasPrefix("removed.") } + 1
-        guard !tx.documents.exists(document.name),
+        let exists = Tenant.all(tx.documents).contains { $0.name == name }
+        // A later tenant of the same name may be another customer.
+        let ownNumber = options.isFromThisCluster(document) ? number : 1
+        guard generation(name, tx.documents) == ownNumber,
             document.contents.contains(where: { $0.name.hasPrefix("created.\(number).") })
         else { return .omitted(reason: "the tenant was removed") }
+        guard !exists else { return .present }
         return .write { tx in _ = try tx.with(Access.self) { try $0.create(tenant, &$1) } }
     }
 }

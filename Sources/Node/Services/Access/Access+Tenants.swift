@@ -20,7 +20,7 @@ extension Access {
 
     /// Returns the lowest generation number of this tenant name that has not been removed: the number of the current
     /// tenant, or of the next one to be created.
-    private static func generation(_ name: Name, _ documents: DocumentMap) -> Int {
+    static func generation(_ name: Name, _ documents: DocumentMap) -> Int {
         documents.fields(of: tenantDocument(name), prefix: "removed.").count + 1
     }
 

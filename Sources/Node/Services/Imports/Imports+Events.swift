@@ -40,7 +40,7 @@ extension Imports {
         }
         for finish in finishers { try finish(written, &tx) }
         var last: [Backlog: HybridTimestamp] = [:]
-        for (event, _) in written { for backlog in backlogs(of: event) { last[backlog] = event.stamp } }
+        for (event, _) in written { for backlog in backlogs(of: event, tx) { last[backlog] = event.stamp } }
         for (backlog, stamp) in last.sorted(by: { $0.key < $1.key }) where try !backlog.includes(stamp, tx) {
             try tx.set(backlog.stored, in: backlog.kind, to: stamp)
         }
@@ -60,10 +60,12 @@ extension Imports {
         static func < (a: Self, b: Self) -> Bool { (a.kind, a.consumer, a.log) < (b.kind, b.consumer, b.log) }
     }
 
-    private func backlogs(of event: ExportedEvent) -> [Backlog] {
+    /// The backlogs of this cluster that an event would enter.
+    private func backlogs(of event: ExportedEvent, _ tx: borrowing Transaction) -> [Backlog] {
         guard !event.pending.isEmpty else { return [] }
-        return rules.filter { $0.events?.isWork == true }.map { Name($0.kind.rawValue) }.flatMap { kind in
-            (event.pending[kind] ?? []).map { Backlog(kind: kind, consumer: $0, log: event.stamp.replica) }
+        return rules.filter { $0.events?.isWork == true }.map(\.kind).flatMap { kind in
+            (event.pending[Name(kind.rawValue)] ?? []).filter { tx.documents.exists(kind.name($0)) }
+                .map { Backlog(kind: Name(kind.rawValue), consumer: $0, log: event.stamp.replica) }
         }
     }
 
@@ -79,7 +81,7 @@ extension Imports {
             }
         }
         for rule in rules { if let reason = try rule.events?.omission?(event, &tx) { return reason } }
-        for backlog in backlogs(of: event) where !options.redelivers {
+        for backlog in backlogs(of: event, tx) where !options.redelivers {
             if try isFromThisCluster || backlog.includes(event.stamp, tx) {
                 return "\(backlog.kind) \(backlog.consumer.shown) may have finished it since the export; "
                     + "--redeliver imports it into the backlog"
