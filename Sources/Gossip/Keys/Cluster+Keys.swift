@@ -16,6 +16,8 @@ extension Cluster {
         package var isOptional = false
         /// Whether each node derives these keys from those of another cluster. Derived secrets are never sent to peers.
         package var isDerived = false
+        /// Set until the cluster has accepted the key that this node was started with.
+        package var trial: KeyTrial?
         package let cipher: any DatagramCipher
 
         package init(_ ring: KeyRing, sealing: ClusterKey.ID, cipher: any DatagramCipher) {
@@ -70,13 +72,18 @@ extension Cluster {
     }
 
     /// Whether a key has been dropped since the last call of `confirmDrops`.
-    package var hasUnconfirmedDrops: Bool { seal?.hasUnconfirmedDrops ?? false }
+    package var hasUnconfirmedDrops: Bool { seal?.hasUnconfirmedDrops == true && secrets?.trial == nil }
 
     /// Records that a majority supports the drops so far. From now on, nodes that depend on those keys are locked out.
     package mutating func confirmDrops() { seal?.confirmDrops() }
 
-    /// Adopts newly derived keys after those of the parent cluster have changed.
+    /// Adopts newly derived keys after those of the parent cluster have changed, or the keys that end a trial.
     package mutating func follow(_ ring: KeyRing, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        // Merging could not undo the drops of a trial.
+        if secrets?.trial != nil, !ring.live.isEmpty {
+            secrets?.trial = nil
+            secrets?.ring = KeyRing()
+        }
         learn(ring, now: now, into: &effects, &out)
     }
 
@@ -103,7 +110,7 @@ extension Cluster {
         out.append(littleEndian: seal.salt.first)
         out.append(littleEndian: seal.salt.last)
         out.append(varint: seal.counter(at: now))
-        (secrets.isDerived ? secrets.ring.namesOnly : secrets.ring).encode(into: &out)
+        secrets.sharedRing.encode(into: &out)
         effects.append(.write(link, Frame.end(start, into: &out)))
     }
 
@@ -117,7 +124,13 @@ extension Cluster {
         seal?.introduce(salt, after: try cursor.varint(bytes), now: now)
         let theirs = try KeyRing(&cursor, bytes)
         holders.keys[peer] = theirs.live.map(\.id)
-        if !secrets.isDerived { learn(theirs, now: now, into: &effects, &out) }
+        if !secrets.isDerived, let trial = secrets.trial, endsTrial(trial, theirs) {
+            var accepted = KeyRing(secrets.ring.keys.filter { trial.stored[$0.id] == nil })
+            accepted.merge(theirs)
+            follow(trial.adopting(accepted), now: now, into: &effects, &out)
+        } else if !secrets.isDerived {
+            learn(theirs, now: now, into: &effects, &out)
+        }
         chooseKey(into: &effects)
     }
 

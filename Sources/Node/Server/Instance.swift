@@ -80,14 +80,11 @@ final class Instance {
 
     /// Derives a tenant's keys from the cluster's keys. Every node computes the same ones.
     static func secrets(of realm: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> Cluster.Secrets {
-        var derived = Cluster.Secrets(
-            ring(of: realm, from: secrets, library), sealing: secrets.sealing, cipher: secrets.cipher)
-        derived.isDerived = true
+        func derive(_ ring: KeyRing) -> KeyRing { ring.deriving { library.derive($0, for: "hypha tenant \(realm) 1") } }
+        var derived = Cluster.Secrets(derive(secrets.ring), sealing: secrets.sealing, cipher: secrets.cipher)
+        (derived.isDerived, derived.trial) = (true, secrets.trial)
+        if let stored = secrets.trial?.stored { derived.trial?.stored = derive(stored) }
         return derived
-    }
-
-    static func ring(of realm: String, from secrets: Cluster.Secrets, _ library: OpenSSL) -> KeyRing {
-        secrets.ring.deriving { library.derive($0, for: "hypha tenant \(realm) 1") }
     }
 }
 

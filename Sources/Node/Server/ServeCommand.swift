@@ -24,6 +24,8 @@ struct ServeCommand: Command, Equatable {
     /// first node generates.
     var lan = false
     var keyFile = ""
+    /// Drop the stored keys for the given one, although no peer has accepted it.
+    var replacesKeys = false
     /// Also accept peers without a key, during a rolling restart that introduces one.
     var isKeyOptional = false
     var discovers = false
@@ -115,6 +117,8 @@ struct ServeCommand: Command, Equatable {
             .toggle("insecure", \.isInsecure, "Accept other machines without authentication or TLS"),
             .toggle("lan", \.lan, "Listen on the network, secured by the cluster key"),
             .value("key-file", "FILE", \.keyFile, "File with the cluster key; or use HYPHA_KEY or --data", Read.text),
+            .toggle(
+                "replace-keys", \.replacesKeys, "Replace the keys in --data by the given key at once", variable: false),
             .toggle("key-optional", \.isKeyOptional, "Also accept peers without a key, while adding one"),
             .value(
                 "anonymous", "ROLE", \.anonymous, "Local role without a token",

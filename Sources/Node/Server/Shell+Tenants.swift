@@ -175,8 +175,8 @@ extension Shell {
                 tenant.wake = at.microseconds
                 setDeadline()
             case .log(let level, let text): log(level, "tenant \(tenant.tenant): \(text)")
-            case .disk(let job): tenant.store?.add(job)
-            case .archive(let job): tenant.store?.archive?.add(job)
+            case .disk(let job): submit(.disk(job), of: tenant)
+            case .archive(let job): submit(.archive(job), of: tenant)
             case .blob(let job): tenant.blobs.add(job)
             case .left:
                 tenant.close()

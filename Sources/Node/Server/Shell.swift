@@ -48,7 +48,7 @@ final class Shell {
     private var members: [String] = []
     var links: Links!
     var datagrams: DatagramSocket!
-    private let keys: KeyStore
+    var keyBarrier = KeyBarrier()
     let certificates: Certificates
     var warnings = WarningChecks()
     private var turns = Histogram(.seconds)
@@ -69,7 +69,7 @@ final class Shell {
         self.log = log
         (directory, acceptsLoss) = (options.data, options.acceptsLoss)
         let store = try options.data.isEmpty ? nil : DurableStore(options.data, log: log)
-        keys = KeyStore(directory: options.data)
+        let keys = KeyStore(directory: options.data)
         let found = try keys.open(options)
         try options.checkPeers(haveKey: found.secrets != nil)
         try options.checkClients(haveKey: found.secrets != nil)
@@ -142,6 +142,16 @@ final class Shell {
         settings.ackTimeoutMs = options.ackTimeoutMs
         prepareBlobs(options)
         own = try start(settings, store)
+        if let secrets = found.secrets {
+            try keys.save(secrets)
+            if secrets.trial != nil {
+                log(
+                    .warning,
+                    "the given key \(secrets.sealing) is not in \(directory)/keys, and is stored only once a member accepts it; if it "
+                        + "is wrong, restart without it; to change the key of a node without peers, restart with --replace-keys"
+                )
+            }
+        }
         noteAdmission()
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
             noteAdmission()
@@ -168,6 +178,7 @@ final class Shell {
             feed(.tick)
             for tenant in tenants.instances.values where tenant.wake <= now { feed(.tick, to: tenant) }
             announceMembers()
+            if keyBarrier.held != nil { saveKeys() }
             if certificates.isDue(now: now) { renewCertificate() }
             blobResources.connections.expire(now: now)
             if now >= warnings.due { checkWarnings() }
@@ -271,18 +282,14 @@ final class Shell {
     }
 
     private func use(_ secrets: Cluster.Secrets) {
-        do throws(Problem) { try keys.save(secrets) } catch {
-            log(
-                .error,
-                "cannot store the cluster's new keys, so this node must be given one by hand after a restart: \(error)")
-        }
+        saveKeys()
         certificates.secrets = secrets
-        own.blobs.store.secrets = secrets
-        if let library = try? OpenSSL.shared.get() {
+        if secrets.trial == nil, let library = try? OpenSSL.shared.get() {
             for (realm, tenant) in tenants.instances {
-                tenant.blobs.store.secrets = Instance.secrets(of: realm, from: secrets, library)
-                feed(.keys(Instance.ring(of: realm, from: secrets, library)), to: tenant)
+                feed(.keys(Instance.secrets(of: realm, from: secrets, library).ring), to: tenant)
             }
+            // A tenant may have failed to start for lack of a key that a peer has now sent.
+            if leavingUntil == nil { use(tenants: Array(tenants.current.values)) }
         }
         useLinkKeys()
         // Rebuild the TLS identity, so that client certificates signed with a dropped key are no longer accepted.
@@ -588,8 +595,8 @@ final class Shell {
             case .removed(let node): for tenant in tenants.instances.values { feed(.removed(node), to: tenant) }
             case .log(let level, let text): log(level, text)
             case .spans(let spans): traces?.add(spans)
-            case .disk(let job): own.store?.add(job)
-            case .archive(let job): own.store?.archive?.add(job)
+            case .disk(let job): submit(.disk(job), of: own)
+            case .archive(let job): submit(.archive(job), of: own)
             case .blob(let job): own.blobs.add(job)
             case .left:
                 own.hasLeft = true

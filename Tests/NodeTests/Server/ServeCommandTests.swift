@@ -101,7 +101,8 @@ struct ServeCommandTests {
     @Test("Every flag also works with =, as a variable and as a line of a file")
     func everyFlag() throws {
         let tested = Set(Self.rows.map(\.flag)).union([
-            "config", "accept-loss", "insecure", "lan", "key-optional", "discover", "obey-stdin", "test-echo",
+            "config", "accept-loss", "replace-keys", "insecure", "lan", "key-optional", "discover", "obey-stdin",
+            "test-echo",
             "tls-cert", "tls-key", "client-ca", "safe-mode",
         ])
         #expect(tested == Set(ServeCommand.flags.map(\.row.name)), "a flag without a row here")
@@ -201,7 +202,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),

@@ -49,6 +49,8 @@ package struct DataReport: Sendable {
     package var signals = 0
     /// One sentence for each damaged or missing part that recovery would find; empty if the data is intact.
     package var damage: [String] = []
+    /// Whether some data could not be decrypted. Its checksums were verified, but the counts may be too low.
+    package var lacksKey = false
     /// The part of `blobReferences` that has no file. The server fills it in, because only it reads those files.
     package var missingBlobs: Set<BlobDigest> = []
     /// The reports on the tenants' directories, by directory name. `DataReport.of` reads a single directory and leaves
@@ -61,10 +63,12 @@ package struct DataReport: Sendable {
         _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets? = nil
     ) throws(StoreError) -> DataReport {
         var report = DataReport()
-        for file in try directory.files() { report.files.append(try look(at: file, &directory, &report.cluster)) }
+        for file in try directory.files() { report.files.append(try File(file, &directory)) }
         guard !report.files.isEmpty else { return report }
         let recovery = try Recovery.offline(&directory, secrets)
-        let blobs = recovery.engine.blobs.table.page(after: nil, limit: .max)
+        (report.cluster, report.lacksKey) = (recovery.engine.settings.cluster, recovery.lacksKey)
+        // The entry that has removed a reference may be unreadable.
+        let blobs = report.lacksKey ? [] : recovery.engine.blobs.table.page(after: nil, limit: .max)
         let inEvents = recovery.engine.history.blobs.countsInMemory
         report.blobReferences = Set(blobs.map(\.digest))
         report.requiredBlobs = Set(blobs.filter { Int($0.references) > inEvents[$0.digest, default: 0] }.map(\.digest))
@@ -76,7 +80,13 @@ package struct DataReport: Sendable {
         report.documents = recovery.engine.documents.count
         report.signals = recovery.engine.signals.count
         (report.damage, report.isPartial) = (recovery.damage, recovery.isPartial)
-        report.missingHistory = EntrySet(log.gaps(behind: VersionVector()))
+        if !report.lacksKey { report.missingHistory = EntrySet(log.gaps(behind: VersionVector())) }
+        // A segment is never rewritten, so it keeps the bytes of repaired damage and of torn commits.
+        for (at, file) in report.files.enumerated() where report.damage.isEmpty {
+            guard let problem = file.problem, DataFile(name: file.name)?.kind == .segment else { continue }
+            report.files[at].problem = nil
+            report.files[at].note = "repaired: \(problem), which the node no longer needs"
+        }
         for (file, note) in recovery.notes {
             guard let at = report.files.firstIndex(where: { $0.name == file.name }) else { continue }
             report.files[at].note = note
@@ -84,25 +94,21 @@ package struct DataReport: Sendable {
         }
         return report
     }
+}
 
-    private static func look(
-        at file: DataFile, _ directory: inout some DataDirectory, _ cluster: inout String
-    ) throws(StoreError) -> File {
-        var found = File(name: file.name, size: try directory.size(of: file))
-        var reader = RecordReader(file, size: found.size)
-        if try reader.preamble(&directory) == .damaged { found.problem = "its header cannot be read" }
+extension DataReport.File {
+    /// Verifies the checksums of a segment or snapshot.
+    init(_ file: DataFile, _ directory: inout some DataDirectory) throws(StoreError) {
+        self.init(name: file.name, size: try directory.size(of: file))
+        var reader = RecordReader(file, size: size)
+        if try reader.preamble(&directory) == .damaged { problem = "its header cannot be read" }
         while true {
             switch try reader.next(&directory) {
-            case .end: return found
-            case .damage(let at, let bytes):
-                found.problem = found.problem ?? "\(bytes) bytes at offset \(at) are corrupt"
-            case .record(let kind, let body):
-                found.records += 1
-                if kind == .entry || kind == .sealed { found.entries += 1 }
-                guard kind == .head else { continue }
-                let window = reader.window
-                var cursor = ByteCursor(reader.place(body))
-                if let head = try? SegmentHead(&cursor, window.span.bytes) { cluster = head.cluster }
+            case .end: return
+            case .damage(let at, let bytes): problem = problem ?? "\(bytes) bytes at offset \(at) are corrupt"
+            case .record(let kind, _):
+                records += 1
+                if kind == .entry || kind == .sealed { entries += 1 }
             }
             reader.release()
         }

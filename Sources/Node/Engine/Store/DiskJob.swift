@@ -72,5 +72,11 @@ package struct StoreError: Error, Equatable, Sendable, CustomStringConvertible {
         self.message = message
     }
 
+    package static let missingKey = StoreError(
+        .unreadable,
+        "part of the data is encrypted with the cluster's key, or an earlier one, which is missing; pass a saved copy of the "
+            + "file `keys`, or that of any member, with --key-file (after a rotation, the current key in HYPHA_KEY is not enough)"
+    )
+
     package var description: String { message }
 }

@@ -32,7 +32,7 @@ package enum Record {
         /// that is recovering adds its version vector. The log entries that the snapshot covers (its history) follow.
         case merged
         /// Marks that the history of a snapshot is complete, and that any damage that the node had found at its
-        /// start was repaired or accepted.
+        /// start was repaired or accepted: the node's version vector.
         case settled = 7
         /// A log is forked: 8 bytes of its id.
         case forked

@@ -39,7 +39,7 @@ struct RecordSeal: Sendable {
 
     /// Seals the bytes from `start` to the end: a record's type and body.
     mutating func seal(_ bytes: inout [UInt8], from start: Int) {
-        guard let key = secrets.ring[secrets.sealing] else { return }
+        guard let key = secrets.ring[secrets.storageKey] else { return }
         counter += 1
         var head: [UInt8] = [Self.mark, UInt8(truncatingIfNeeded: key.id.rawValue)]
         head.append(littleEndian: salt.first)

@@ -68,7 +68,7 @@ struct Recovery: ~Copyable {
     package private(set) var notes: [(file: DataFile, text: String)] = []
     /// Decrypts sealed records; nil for a cluster without a key.
     private var seal: RecordSeal?
-    /// Set if there are sealed records but no key. Entries then only appear to be missing.
+    /// Set if a sealed record cannot be decrypted. Entries then only appear to be missing.
     private(set) var lacksKey = false
     /// The total number of bytes to read, and the number read so far.
     private var total: UInt64 = 0
@@ -170,6 +170,11 @@ struct Recovery: ~Copyable {
         for (file, size) in snapshots {
             guard first == nil else {
                 // Older snapshots are kept in case the newer one gets damaged.
+                if let problem = try DataReport.File(file, &directory).problem {
+                    notes.append((file, "\(file) is damaged (\(problem)); a newer snapshot replaces it"))
+                    damagedFiles.insert(file)
+                    continue
+                }
                 found.saved.insert(Journal.Saved(number: file.number, start: 0, bytes: Int(size)), at: 0)
                 continue
             }
@@ -221,12 +226,12 @@ struct Recovery: ~Copyable {
                         let part = try SnapshotPart(bytes.extracting(body))
                         if part.kind == .unserved { unserved.append(part) } else { merge.parts = [part] }
                         _ = try engine.step(&merge, now: now) { _ in }
-                    case .sealed where seal == nil: lacksKey = true
                     case .sealed:
-                        guard let text = seal?.open(bytes.extracting(body)), text.first == Record.Kind.part.rawValue
-                        else {
-                            return "it is encrypted with a key that this node does not have"
+                        guard let text = seal?.open(bytes.extracting(body)) else {
+                            lacksKey = true
+                            break
                         }
+                        guard text.first == Record.Kind.part.rawValue else { return "unexpected sealed record" }
                         unserved.append(try SnapshotPart(text.span.bytes.extracting(1..<text.count)))
                     case .merged:
                         _ = try cursor.varint(bytes)
@@ -402,10 +407,9 @@ struct Recovery: ~Copyable {
     }
 
     private mutating func applySealed(_ bytes: RawSpan) throws(DecodeError) {
-        guard seal != nil else { return lacksKey = true }
-        guard let text = seal?.open(bytes), let kind = text.first.flatMap(Record.Kind.init) else {
-            throw .badValue(field: "key, which this node does not have")
-        }
+        // The record's checksum is correct, so only the key can be wrong.
+        guard let text = seal?.open(bytes) else { return lacksKey = true }
+        guard let kind = text.first.flatMap(Record.Kind.init) else { throw .badValue(field: "sealed record") }
         try apply(kind, text.span.bytes.extracting(1..<text.count))
     }
 
@@ -430,6 +434,10 @@ struct Recovery: ~Copyable {
             let part = try SnapshotPart(bytes)
             parts = part.kind == .begin ? [] : parts
             parts.append(part)
+        case .merged where lacksKey: parts = []
+        case .settled where lacksKey:
+            // Without the entries, the repair cannot be verified. No node starts in this state.
+            if isBeforeSnapshot || node != damagedNode { damage = [] }
         case .merged:
             // Merging a snapshot without one of its parts would delete the contents of that part.
             guard try cursor.varint(bytes) == UInt64(parts.count) else { throw .badValue(field: "number of parts") }
@@ -458,7 +466,10 @@ struct Recovery: ~Copyable {
             // An ordinary merge ends with this record too, and may be older than the damage. A node that has found
             // damage takes a new id, and applies all blocked entries before it writes the record.
             blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
-            if isBeforeSnapshot || node != damagedNode && blocked.isEmpty { damage = [] }
+            // An entry on which no other depends may have been damaged after the repair.
+            let applied = try VersionVector(&cursor, bytes)
+            let isComplete = blocked.isEmpty && engine.cluster.log.hasRead(applied)
+            if isBeforeSnapshot || node != damagedNode && isComplete { damage = [] }
             if !isBeforeSnapshot { engine.settleHistory() }
             engine.replayNewEntries()
         case .forked: engine.cluster.restoreFork(of: try cursor.replica(bytes))
@@ -489,12 +500,7 @@ struct Recovery: ~Copyable {
     mutating func finish(
         _ directory: inout some DataDirectory, _ opening: Engine.Opening, now: Instant
     ) throws(StoreError) {
-        guard !lacksKey else {
-            throw StoreError(
-                .unreadable,
-                "the stored messages are encrypted with the cluster's key, which is missing; restore the file `keys` "
-                    + "in the directory, or provide the key with HYPHA_KEY or --key-file")
-        }
+        guard !lacksKey else { throw .missingKey }
         for file in damagedFiles.sorted() { try directory.quarantine(file) }
         let (name, address) = (engine.settings.name, engine.settings.advertise)
         func isEarlierSelf(_ member: Member) -> Bool { member.name == name && member.gossip == address }

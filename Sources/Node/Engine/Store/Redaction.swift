@@ -7,8 +7,6 @@ import JSON
 /// A log cannot have holes, so each such entry is replaced by a redacted one. Snapshots and the archive are sets,
 /// and simply omit them. All other records keep their order, so recovery reads the copy like the original.
 package struct Redaction {
-    private static let chunkBytes = 1 << 20
-
     private let rules: RetentionRules
     private let erasableKinds: [DocumentKind]
     /// The directory's final state, and the writes that it includes.
@@ -21,12 +19,7 @@ package struct Redaction {
         of directory: inout some DataDirectory, _ declarations: Declarations, _ secrets: Cluster.Secrets?
     ) throws(StoreError) {
         let recovery = try Recovery.offline(&directory, secrets)
-        guard !recovery.lacksKey else {
-            throw StoreError(
-                .unreadable,
-                "the data is encrypted with the cluster's key, without which erased events cannot be left out; restore "
-                    + "the file `keys` in the directory, or provide the key with HYPHA_KEY")
-        }
+        guard !recovery.lacksKey else { throw .missingKey }
         var rules = RetentionRules()
         rules.read(recovery.engine.documents)
         erasableKinds = declarations.erasableKinds
@@ -44,24 +37,8 @@ package struct Redaction {
     package mutating func copy(
         _ file: DataFile, of directory: inout some DataDirectory, write: ([UInt8]) throws -> Void
     ) throws {
-        var reader = RecordReader(file, size: try directory.size(of: file))
-        _ = try reader.preamble(&directory)
-        var (out, written) = (Array(reader.window.prefix(Record.preambleBytes)), UInt64(0))
-        while true {
-            switch try reader.next(&directory) {
-            case .end: return try write(out)
-            // Damage must stay detectable, but its bytes may be those of an erased event.
-            case .damage(_, let count): out += repeatElement(0xff, count: Int(count))
-            case .record(let kind, let range):
-                let body = Array(reader.window[reader.place(range)])
-                let start = Record.begin(kind, into: &out)
-                out += try redacted(kind, body.span.bytes) ?? body
-                Record.end(start, of: file.number, base: written, into: &out)
-            }
-            reader.release()
-            guard out.count >= Self.chunkBytes else { continue }
-            written += UInt64(out.count)
-            try write(exchange(&out, with: []))
+        try file.rewrite(from: &directory, to: write) { kind, body in
+            if let changed = try redacted(kind, body.span.bytes) { body = changed }
         }
     }
 

@@ -10,6 +10,11 @@ extension Engine {
         random: [UInt8], evicting name: String?, force: Bool, _ reaction: inout Reaction
     ) throws(NodeError) -> ClusterKey {
         try checkHasKeys()
+        guard cluster.secrets?.trial == nil else {
+            throw .conflict(
+                "no member has accepted the key that this node was started with; use another node, or restart this one "
+                    + "with the cluster's key or with --replace-keys")
+        }
         guard cluster.keys.count < KeyRing.limit || name != nil else {
             throw .conflict("the limit of \(KeyRing.limit) keys is reached; drop one first: hypha key drop ID")
         }

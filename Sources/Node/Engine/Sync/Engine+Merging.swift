@@ -127,7 +127,8 @@ extension Engine {
         if recovering == nil {
             settleHistory()
             noteEntries()
-            journal?.note(.settled) { _ in }
+            let applied = cluster.log.vector
+            journal?.note(.settled) { applied.encode(into: &$0) }
         }
         transfers.isMergingIntoState = false
         counters.droppedByMerges += done.documents.dropped + done.signals.dropped

@@ -294,7 +294,7 @@ package struct ClusterState: ~Copyable, EngineView {
     package var mayLackRevocations: Bool { engine.mayLackRevocations }
 
     /// The cluster's keys; nil if it has none.
-    package var keyRing: KeyRing? { engine.cluster.secrets?.ring }
+    package var keyRing: KeyRing? { engine.cluster.secrets?.authorizingRing }
 
     /// Replaces the keys that this node trusts from one source, and returns the previous ones.
     package mutating func trust(_ signers: Set<String>, from source: SignerSource) -> Set<String> {

@@ -140,7 +140,8 @@ final class BlobExecutor: Sendable {
     /// a limited number of dropped keys, and a blob may outlive many rotations.
     private func verify(_ reader: BlobReader) throws(BlobError) -> BlobResult {
         let (info, type) = (reader.header.info, reader.header.mediaType)
-        let isCurrent = store.secrets?.ring.live.contains { $0.id == reader.layout.keyID } ?? true
+        let ring = store.secrets.map { $0.trial?.stored ?? $0.ring }
+        let isCurrent = ring?.live.contains { $0.id == reader.layout.keyID } ?? true
         // If the new file fails, as on a full disk, the old one stays until the next verification.
         var writer =
             isCurrent ? nil : try? store.makeWriter(owner: info.owner, mediaType: type, expectedSize: info.size)

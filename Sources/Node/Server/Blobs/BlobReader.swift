@@ -17,6 +17,7 @@ final class BlobReader: @unchecked Sendable {
     private var loaded: Int?
 
     var header: BlobHeader { layout.header }
+    var lacksKey: Bool { layout.keyID != nil && key == nil }
 
     /// Opens a file, and checks its header and length. `onDamage` receives the errors of later reads.
     init(
@@ -74,7 +75,7 @@ final class BlobReader: @unchecked Sendable {
 
     /// Checks the contents against the digest. Without the file's key, it checks only the checksums.
     func audit() throws(BlobError) {
-        guard layout.keyID == nil || key != nil else {
+        guard !lacksKey else {
             for index in 0..<layout.chunkCount { _ = try loadStored(index) }
             return
         }

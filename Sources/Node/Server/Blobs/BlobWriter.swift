@@ -38,7 +38,7 @@ final class BlobWriter: @unchecked Sendable {
     init(in directory: BlobDirectory, owner: Owner, mediaType: String) throws(BlobError) {
         let secrets = directory.secrets
         let unknown = BlobInfo(digest: BlobDigest(bytes: Array(repeating: 0, count: 32)), size: 0, owner: owner)
-        let layout = BlobLayout(BlobHeader(info: unknown, mediaType: mediaType), keyID: secrets?.sealing)
+        let layout = BlobLayout(BlobHeader(info: unknown, mediaType: mediaType), keyID: secrets?.storageKey)
         guard layout.start <= BlobHeader.maximumBytes else { throw .failed("the uploader's name is too long") }
         let (hash, key) = (SHA256(try OpenSSL.forBlobs()), try layout.key(in: secrets?.ring))
         guard key != nil || secrets == nil else { throw .failed("the cluster's current key is missing") }

@@ -15,47 +15,66 @@ struct KeyStore {
     let directory: String
     private var path: String { "\(directory)/keys" }
 
-    /// The stored keys; nil if there are none, or they cannot be read.
-    var secrets: Cluster.Secrets? {
-        guard let text = try? ProcessEnvironment.current.readFile(path),
-            let (ring, sealing) = try? Self.read(text, path), let first = sealing,
-            let library = try? OpenSSL.shared.get()
-        else { return nil }
-        return Cluster.Secrets(ring, sealing: first, cipher: SystemCipher(library: library))
+    /// The stored keys; nil if there are none.
+    func stored() throws -> Cluster.Secrets? {
+        guard !directory.isEmpty, access(path, F_OK) == 0 else { return nil }
+        return try Self.secrets(inFile: path)
     }
 
-    /// The keys for reading stored data: all those in `keyFile`, or the stored ones if that is empty, and the one in
+    /// The keys in a copy of the file `keys`, or in a file with a single key; nil if it is empty.
+    static func secrets(inFile path: String) throws -> Cluster.Secrets? {
+        let (ring, first) = try read(ProcessEnvironment.current.text(of: path), path)
+        return try first.map { try secrets(ring, sealing: $0) }
+    }
+
+    private static func secrets(_ ring: KeyRing, sealing: ClusterKey.ID) throws -> Cluster.Secrets {
+        Cluster.Secrets(ring, sealing: sealing, cipher: SystemCipher(library: try OpenSSL.shared.get()))
+    }
+
+    /// The keys with which the `data` commands read the directory: the stored ones, those in `keyFile`, and the one in
     /// `HYPHA_KEY`. Nil if there are none. Nothing is saved.
-    func secretsForReading(keyFile: String) throws -> Cluster.Secrets? {
-        var ring = KeyRing()
-        let file = keyFile.isEmpty ? path : keyFile
-        if !keyFile.isEmpty || access(file, F_OK) == 0 {
-            ring = try Self.read(ProcessEnvironment.current.text(of: file), file).0
+    func secretsForReading(keyFile: String) throws -> Cluster.Secrets? { try offlineKeys(keyFile: keyFile).all }
+
+    /// Like `secretsForReading`. `primary` is the first of these sources that is a file, without the others, which may belong
+    /// to another cluster.
+    func offlineKeys(keyFile: String) throws -> (all: Cluster.Secrets?, primary: Cluster.Secrets?) {
+        var sources = try stored().map { [$0] } ?? []
+        if !keyFile.isEmpty {
+            guard let given = try Self.secrets(inFile: keyFile) else {
+                throw Problem("\(keyFile) contains no cluster key")
+            }
+            // Two files of one cluster complete each other.
+            if let own = sources.first, own.ring.keys.contains(where: { given.ring[$0.id] != nil }) {
+                sources[0].ring.merge(given.ring)
+            }
+            sources.append(given)
         }
+        let primary = sources.first
         if let given = try KeySource().key() {
             guard let key = ClusterKey(given) else {
                 throw Problem("HYPHA_KEY is not a cluster key: a key starts with hyk1_ and has 53 characters")
             }
-            ring.add(key)
+            sources.append(try Self.secrets(KeyRing([key]), sealing: key.id))
         }
-        guard let newest = ring.live.first else { return nil }
-        return Cluster.Secrets(ring, sealing: newest.id, cipher: SystemCipher(library: try OpenSSL.shared.get()))
+        var all = sources.first
+        for key in sources.flatMap(\.ring.keys) { all?.ring.add(key) }
+        return (all, primary)
     }
 
     /// The keys for a node with these options: its stored keys and those that were given. A LAN node without any
-    /// generates a key (`isNew`) or, if it joins a cluster, asks for that cluster's key.
+    /// generates a key (`isNew`) or, if it joins a cluster, asks for that cluster's key. Nothing is saved, because the data
+    /// may turn out to need other keys.
     func open(_ options: ServeCommand) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {
-        var ring = KeyRing()
-        var sealing: ClusterKey.ID?
-        if !directory.isEmpty, access(path, F_OK) == 0 {
-            (ring, sealing) = try Self.read(ProcessEnvironment.current.text(of: path), path)
-        }
+        var secrets = try stored()
         var source = KeySource()
         source.keyFile = options.keyFile
         var isNew = false
         let provided = try source.read()
         var given = provided?.key
-        if given == nil, ring.live.isEmpty, options.lan {
+        if options.replacesKeys, given == nil || directory.isEmpty {
+            throw ServeCommand.usageError("--replace-keys needs --data, and the new key in HYPHA_KEY or --key-file")
+        }
+        if given == nil, secrets == nil, options.lan {
             if options.join.isEmpty {
                 given = ClusterKey(random: SystemCipher.randomBytes(36), createdMs: WallClock.milliseconds()).text
                 isNew = true
@@ -73,38 +92,47 @@ struct KeyStore {
                     "invalid cluster key: a key starts with hyk1_ and has 53 characters; `hypha key show` prints it on "
                         + "a machine of the cluster")
             }
-            guard ring[key.id]?.isDropped != true else {
-                throw ServeCommand.usageError("the key \(key.id) was dropped; `hypha key show` prints the current one")
-            }
-            if ring[key.id] == nil {
-                // The given key is not among the stored ones, which means that the cluster has retired those. Mark them
-                // as dropped, or this node would admit evicted members that still have them. They can still decrypt
-                // this node's data.
-                if let old = ring.live.first {
-                    let cipher = SystemCipher(library: try OpenSSL.shared.get())
-                    ring = Cluster.Secrets(ring, sealing: old.id, cipher: cipher).ring
-                    for old in ring.live { ring.drop(old.id) }
-                }
-                sealing = key.id
-            }
-            ring.add(key)
+            var ring = KeyRing([key])
             // A copy of the file `keys` also has the earlier keys, which restored data may need.
-            if let provided, let (saved, _) = try? Self.read(provided.text, options.keyFile) { ring.merge(saved) }
-            if let id = sealing, ring[id]?.isDropped == true { sealing = key.id }
+            let hasVariable = ProcessEnvironment.current.environment["HYPHA_KEY"]?.isEmpty == false
+            let file = hasVariable ? try? ProcessEnvironment.current.readFile(options.keyFile) : provided?.text
+            if let file, let (saved, _) = try? Self.read(file, options.keyFile), saved[key.id] != nil {
+                ring.merge(saved)
+            }
+            secrets = try combine(secrets, with: key, in: ring, replaces: options.replacesKeys)
         }
-        guard let newest = ring.live.first else { return (nil, false) }
-        let library = try OpenSSL.shared.get()
-        var secrets = Cluster.Secrets(ring, sealing: sealing ?? newest.id, cipher: SystemCipher(library: library))
-        secrets.isOptional = options.isKeyOptional
-        try save(secrets)
+        secrets?.isOptional = options.isKeyOptional
         return (secrets, isNew)
     }
 
-    /// Saves the keys for the next start, synchronously.
+    private func combine(_ stored: Cluster.Secrets?, with key: ClusterKey, in given: KeyRing, replaces: Bool) throws
+        -> Cluster.Secrets
+    {
+        guard stored?.ring[key.id]?.isDropped != true, given[key.id]?.isDropped != true else {
+            throw ServeCommand.usageError("the key \(key.id) was dropped; `hypha key show` prints the current one")
+        }
+        guard let stored else { return try Self.secrets(given, sealing: key.id) }
+        guard let known = stored.ring[key.id] else {
+            return stored.replaced(by: given, sealing: key.id, isForced: replaces)
+        }
+        guard known.secret == key.secret else {
+            throw Problem(
+                "the given key \(key.id) differs from the key with that id in \(path); check it for a typing error, and if "
+                    + "it is correct, replace that file by a saved copy or by that of any member")
+        }
+        var ring = stored.ring
+        if replaces { for old in stored.ring.live where given[old.id] == nil { ring.drop(old.id) } }
+        ring.merge(given)
+        return try Self.secrets(ring, sealing: ring[stored.sealing]?.isDropped == false ? stored.sealing : key.id)
+    }
+
+    /// Saves the keys for the next start, synchronously. Keys on trial are not saved.
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
         let text = Self.heading + Self.text(secrets)
         // Skip the write if nothing has changed, so that a node can start on a full disk.
-        guard !directory.isEmpty, (try? ProcessEnvironment.current.readFile(path)) != text else { return }
+        guard !directory.isEmpty, secrets.trial == nil, (try? ProcessEnvironment.current.readFile(path)) != text else {
+            return
+        }
         let temporary = path + ".new"
         unlink(temporary)
         let file = Glibc.open(temporary, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
@@ -130,7 +158,7 @@ struct KeyStore {
     private static func read(_ text: String, _ path: String) throws(Problem) -> (KeyRing, ClusterKey.ID?) {
         var ring = KeyRing()
         var first: ClusterKey.ID?
-        for (number, line) in text.split(separator: "\n", omittingEmptySubsequences: false).enumerated() {
+        for (number, line) in text.split(omittingEmptySubsequences: false, whereSeparator: \.isNewline).enumerated() {
             let words = line.split(separator: " ").map { String($0) }
             guard let word = words.first, !word.hasPrefix("#") else { continue }
             let last = words.last ?? ""
@@ -147,7 +175,8 @@ struct KeyStore {
                 ring.evict(ReplicaID(member), number: order)
             } else {
                 throw Problem(
-                    "\(path):\(number + 1): invalid key; restore the file, or provide the key again with HYPHA_KEY")
+                    "\(path):\(number + 1): invalid key; replace the file by a saved copy, or by the file `keys` of any member"
+                )
             }
         }
         return (ring, first)

@@ -4,38 +4,54 @@ import Engine
 
 struct DataCheckCommand: Command {
     var directory = ""
+    var keyFile = ""
 
     static let page = HelpPage(
         name: "data check", summary: "Verify the records, archive and blobs of a data directory.",
         detail:
             "Changes nothing, and may run while the node runs. Exits with 0 if the data is intact, and with 1 if it is "
-            + "damaged.",
+            + "damaged, or if --key-file lacks one of its keys.",
         examples: [
             ("data check data/node-1", "a node's directory"), ("data check backups/monday", "a backup"),
         ])
+    static var flags: [Flag<Self>] {
+        [
+            .value(
+                "key-file", "FILE", \.keyFile, "Decrypt the data with this copy of the file `keys`", variable: false,
+                Read.text)
+        ]
+    }
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
 
     func run() throws {
-        let (report, _) = try DataReport.read(directory)
-        printOutput(checkText(report, directory: directory))
-        guard report.isComplete else { throw ExitCode.failure }
+        let (report, _) = try DataReport.read(directory, keyFile: keyFile)
+        printOutput(checkText(report, directory: directory) + report.keyNote)
+        guard report.isComplete, keyFile.isEmpty || !report.needsKey else { throw ExitCode.failure }
     }
 }
 
 struct DataShowCommand: Command {
     var directory = ""
     var json = false
+    var keyFile = ""
 
     static let page = HelpPage(
         name: "data show", summary: "Show which node a data directory belongs to, and its size.",
         detail: "Changes nothing, and may run while the node runs.",
         examples: [("data show data/node-1", "as a table"), ("data show --json data/node-1", "for scripts")])
-    static var flags: [Flag<Self>] { [.toggle("json", \.json, "Print JSON, one value per line")] }
+    static var flags: [Flag<Self>] {
+        [
+            .toggle("json", \.json, "Print JSON, one value per line"),
+            .value(
+                "key-file", "FILE", \.keyFile, "Decrypt the data with this copy of the file `keys`", variable: false,
+                Read.text),
+        ]
+    }
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
 
     func run() throws {
-        let (report, purpose) = try DataReport.read(directory)
-        printOutput(json ? line(showJSON(report, purpose)) : showText(report, purpose))
+        let (report, purpose) = try DataReport.read(directory, keyFile: keyFile)
+        printOutput(json ? line(showJSON(report, purpose)) : showText(report, purpose) + report.keyNote)
     }
 }
 
@@ -43,6 +59,7 @@ struct DataBackupCommand: Command {
     var directory = ""
     var target = ""
     var acceptsMissingBlobs = false
+    var keyFile = ""
 
     static let page = HelpPage(
         name: "data backup", summary: "Copy the data directory of a running or stopped node, and check the copy.",
@@ -54,7 +71,10 @@ struct DataBackupCommand: Command {
     static var flags: [Flag<Self>] {
         [
             .toggle(
-                "accept-missing-blobs", \.acceptsMissingBlobs, "Succeed even if the node lacks blobs", variable: false)
+                "accept-missing-blobs", \.acceptsMissingBlobs, "Succeed even if the node lacks blobs", variable: false),
+            .value(
+                "key-file", "FILE", \.keyFile, "Decrypt the data with this copy of the file `keys`", variable: false,
+                Read.text),
         ]
     }
     static var operands: [Operand<Self>] {
@@ -66,13 +86,14 @@ struct DataBackupCommand: Command {
 
     func run() throws {
         let report = try DirectoryCopy.make(
-            of: directory, at: target, as: .backup, acceptsLoss: false, requiresBlobs: !acceptsMissingBlobs)
+            of: directory, at: target, as: .backup, acceptsLoss: false,
+            .init(keyFile: keyFile, requiresBlobs: !acceptsMissingBlobs))
         report.warnIfPartial(directory)
         printOutput(
             """
             backed up \(directory) to \(target): \(report.size)
             to restore it: \(programName) data restore \(shellQuoted(target)) NEWDIR
-
+            \(report.keyNote)
             """)
     }
 }
@@ -82,6 +103,7 @@ struct DataRestoreCommand: Command {
     var directory = ""
     var acceptsLoss = false
     var foundsCluster = false
+    var options = DirectoryCopy.Options()
 
     static let page = HelpPage(
         name: "data restore", summary: "Create a node's data directory from a backup or a copied directory.",
@@ -98,25 +120,36 @@ struct DataRestoreCommand: Command {
         [
             .toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false),
             .toggle("new-cluster", \.foundsCluster, "Make the node the only voter of a new cluster", variable: false),
+            .toggle("replace", \.options.replaces, "Move the contents of DIR to DIR/replaced-N first", variable: false),
+            .value(
+                "key-file", "FILE", \.options.keyFile, "Give the node this saved copy of the file `keys`",
+                variable: false, Read.text),
+            .toggle(
+                "discard-unreadable", \.options.discardsUnreadable,
+                "With --accept-loss: leave out messages whose key is lost", variable: false),
         ]
     }
     static var operands: [Operand<Self>] {
         [
             Operand("SOURCE", \.source, "A backup, or a copy of a node's directory"),
-            Operand("DIR", \.directory, "The node's directory: new or empty"),
+            Operand("DIR", \.directory, "The node's directory: new or empty, unless --replace is given"),
         ]
     }
 
     func run() throws {
+        guard acceptsLoss || !options.discardsUnreadable else {
+            throw Self.usageError(
+                "--discard-unreadable loses messages; pass the keys with --key-file, or add --accept-loss")
+        }
         let report = try DirectoryCopy.make(
-            of: source, at: directory, as: foundsCluster ? .found : .renew, acceptsLoss: acceptsLoss)
+            of: source, at: directory, as: foundsCluster ? .found : .renew, acceptsLoss: acceptsLoss, options)
         report.warnIfPartial(source)
-        for damage in report.allDamage { printError("damaged: \(damage)") }
+        for damage in report.allDamage { printError("\(options.discardsUnreadable ? "lost" : "damaged"): \(damage)") }
         printOutput(
             """
             restored \(source) to \(directory): \(report.size)
             a node started on it \(foundsCluster ? "founds a new cluster" : "takes a new id"): \(programName) serve --data \(shellQuoted(directory))
-
+            \(report.keyNote)
             """)
     }
 }

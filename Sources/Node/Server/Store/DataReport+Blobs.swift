@@ -15,6 +15,7 @@ extension DataReport {
             do {
                 let reader = try BlobReader(path: folder.path(of: digest), digest: digest, ring: secrets?.ring)
                 try reader.audit()
+                if reader.lacksKey { lacksKey = true }
                 intact = (intact.count + 1, intact.bytes + reader.layout.fileBytes)
             } catch {
                 if case .failed = error { throw Problem("\(folder.path(of: digest)): \(error)") }

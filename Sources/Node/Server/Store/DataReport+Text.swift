@@ -8,14 +8,15 @@ import JSON
 
 extension DataReport {
     /// Reads a data directory and those of its tenants without locking them. Also returns the state in its lock file.
-    static func read(_ path: String) throws -> (DataReport, LockMark.State?) {
-        let secrets = KeyStore(directory: path).secrets
+    static func read(_ path: String, keyFile: String) throws -> (DataReport, LockMark.State?) {
+        let secrets = try KeyStore(directory: path).secretsForReading(keyFile: keyFile)
         var (report, purpose) = try readOne(path, secrets)
         for realm in try TenantDirectories.realms(in: path) {
             let keys = TenantDirectories.secrets(of: realm, from: secrets)
             let (tenant, _) = try readOne(TenantDirectories.path(of: realm, in: path), keys)
             report.tenants.append((realm: realm, report: tenant))
         }
+        try FileManifest(in: path).verify(&report)
         report.warnOfMissingBlobs(in: path)
         return (report, purpose)
     }
@@ -27,7 +28,7 @@ extension DataReport {
         guard !(try reader.files()).isEmpty else { throw Problem("\(path) is not a data directory") }
         var report = try DataReport.of(&reader, secrets)
         var archive = ArchiveDirectory(parent: path, isReadOnly: true)
-        try report.addArchive(&archive)
+        try report.addArchive(&archive, secrets)
         try report.addBlobs(in: path, promised: BlobManifest(in: path).read(), secrets)
         if !report.missingHistory.isEmpty, access(path + "/history", F_OK) == 0 {
             printError(
@@ -52,6 +53,12 @@ extension DataReport {
 
     /// Whether all files are present and intact.
     var isComplete: Bool { allDamage.isEmpty && allFiles.allSatisfy { $0.file.problem == nil } }
+
+    /// Whether the node or a tenant has data that could not be decrypted.
+    var needsKey: Bool { lacksKey || tenants.contains(where: \.report.lacksKey) }
+
+    /// A line for the output of a command that has worked without a key; otherwise empty.
+    var keyNote: String { needsKey ? "note: \(StoreError.missingKey)\n" : "" }
 
     /// A summary such as `2 files, 4096 bytes, 7 entries, including 1 tenant`.
     var size: String {
@@ -124,7 +131,7 @@ func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
         "archived": number(report.archivedEvents), "documents": number(report.documents),
         "signals": number(report.signals),
         "logs": .object(report.logs.map { ("\($0.replica)", number($0.head)) }), "files": .array(files),
-        "damage": .texts(report.allDamage),
+        "damage": .texts(report.allDamage), "lacks_key": .bool(report.needsKey),
         "tenants": .object(report.tenants.map { ($0.realm, showJSON($0.report, purpose)) }),
     ]
 }

@@ -9,37 +9,67 @@ enum DirectoryCopy {
     private static let chunk = 1 << 20
     private static let archivePasses = 100
 
+    struct Options {
+        var keyFile = ""
+        var requiresBlobs = false
+        /// Move the target's contents aside.
+        var replaces = false
+        /// Leave out the data that the keys cannot decrypt.
+        var discardsUnreadable = false
+    }
+
     /// Copies the current data files of `source` and its tenants to `target`, syncs them, and verifies the copy. The
     /// copy is removed if this fails, or if it is damaged and `acceptsLoss` is false. A backup omits erased data.
     static func make(
         of source: String, at target: String, as purpose: LockMark.State, acceptsLoss: Bool,
-        requiresBlobs: Bool = false
+        _ options: Options = Options()
     ) throws(Problem) -> DataReport {
         // Each step removes one path that the copy has created.
         var undo: [() -> Void] = []
         do {
-            let secrets =
-                try KeyStore(directory: source).secrets
-                ?? (purpose == .backup ? KeyStore(directory: source).secretsForReading(keyFile: "") : nil)
-            var report = try copyFiles(of: source, to: target, as: purpose, secrets, undo: &undo)
+            try checkSource(source)
+            let (secrets, nodeKeys) = try KeyStore(directory: source).offlineKeys(keyFile: options.keyFile)
+            let destination = try CopyTarget(target)
+            undo.append(destination.undo)
+            guard try options.replaces || destination.contents().isEmpty else {
+                let flag = purpose == .backup ? "" : ", or move its contents aside with --replace"
+                throw Problem("\(target) is not empty; name a directory that is new or empty\(flag)")
+            }
+            let origin = try destination.setAside(following: source)
+            var report = try copyFiles(of: origin, to: target, as: purpose, secrets, options, undo: &undo)
             var copies = [target]
-            let realms = try TenantDirectories.realms(in: source)
+            let realms = try TenantDirectories.realms(in: origin)
             if !realms.isEmpty { undo.append { rmdir("\(target)/\(TenantDirectories.name)") } }
             for realm in realms {
                 let to = TenantDirectories.path(of: realm, in: target)
                 let tenant = try copyFiles(
-                    of: TenantDirectories.path(of: realm, in: source), to: to, as: purpose,
-                    TenantDirectories.secrets(of: realm, from: secrets), undo: &undo)
+                    of: TenantDirectories.path(of: realm, in: origin), to: to, as: purpose,
+                    TenantDirectories.secrets(of: realm, from: secrets), options, undo: &undo)
                 report.tenants.append((realm: realm, report: tenant))
                 copies.append(to)
             }
-            if !report.isComplete, !acceptsLoss { throw refusal(report, source, target, purpose) }
-            if requiresBlobs { try report.requireBlobs(of: source) }
+            try FileManifest(in: origin).verify(&report)
+            if !report.isComplete, !acceptsLoss { throw refusal(report, source, target, purpose, options) }
+            if options.requiresBlobs { try report.requireBlobs(of: source) }
+            if purpose == .backup {
+                undo.append { unlink(FileManifest(in: target).path) }
+                try FileManifest(in: target).write(report)
+            } else {
+                if report.needsKey, !options.keyFile.isEmpty, !options.discardsUnreadable {
+                    throw StoreError.missingKey
+                }
+                undo.append { unlink("\(target)/keys") }
+                if let nodeKeys { try KeyStore(directory: target).save(nodeKeys) }
+                try destination.adoptOwner()
+            }
             // The node's own directory is marked last: until then, the whole copy counts as unfinished.
             for path in copies.reversed() {
                 let directory = try DirectoryPath.open(path)
                 defer { close(directory) }
                 try DirectoryLock.mark(directory, path, purpose)
+            }
+            if let folder = destination.aside?.folder {
+                printOutput("moved the earlier contents, with any file `keys`, to \(folder)\n")
             }
             return report
         } catch {
@@ -48,27 +78,28 @@ enum DirectoryCopy {
         }
     }
 
+    private static func checkSource(_ source: String) throws(Problem) {
+        let directory = try DirectoryPath.open(source)
+        defer { close(directory) }
+        if DirectoryLock.state(directory) == .copying {
+            throw Problem("the copy into \(source) was never finished; create a new backup")
+        }
+        guard try DirectoryPath.names(directory, source).contains(where: { DataFile(name: $0) != nil }) else {
+            throw Problem("\(source) is not a data directory")
+        }
+    }
+
     /// Copies the data files, archive and blobs of one directory, and reports on the copy. It stays marked as unfinished.
     private static func copyFiles(
         of source: String, to target: String, as purpose: LockMark.State, _ secrets: Cluster.Secrets?,
-        undo: inout [() -> Void]
+        _ options: Options, undo: inout [() -> Void]
     ) throws -> DataReport {
         let from = try DirectoryPath.open(source)
         defer { close(from) }
-        if DirectoryLock.state(from) == .copying {
-            throw Problem("the copy into \(source) was never finished; create a new backup")
-        }
-        guard try DirectoryPath.names(from, source).contains(where: { DataFile(name: $0) != nil }) else {
-            throw Problem("\(source) is not a data directory")
-        }
-
         if access(target, F_OK) != 0 { undo.append { rmdir(target) } }
         try DirectoryPath.make(target)
         let to = try DirectoryPath.open(target)
         defer { close(to) }
-        guard try DirectoryPath.names(to, target).isEmpty else {
-            throw Problem("\(target) is not empty; name a directory that is new or empty")
-        }
         // If this process dies half-way, the copy must not look complete.
         undo.append { unlink("\(target)/\(DirectoryLock.name)") }
         try DirectoryLock.mark(to, target, .copying)
@@ -85,7 +116,17 @@ enum DirectoryCopy {
             ? try Redaction(of: &reader, Router.standard.declarations, secrets) : nil
         for file in try reader.files() {
             undo.append { unlink("\(target)/\(file.name)") }
-            try copy(file, of: &reader, &redaction, to, target)
+            try create(file, in: to, target) { append in
+                if redaction != nil {
+                    try redaction?.copy(file, of: &reader, write: append)
+                } else if options.discardsUnreadable {
+                    try file.copyReadable(from: &reader, secrets, to: append)
+                } else {
+                    for offset in stride(from: 0, to: try reader.size(of: file), by: chunk) {
+                        try append(reader.read(file, from: offset, count: chunk))
+                    }
+                }
+            }
         }
         try blobs.copyNewFiles()
         // The archive is copied last. A node archives an event before it evicts it, so the archive now has every event
@@ -96,16 +137,17 @@ enum DirectoryCopy {
             rmdir("\(target)/\(ArchiveDirectory.name)")
         }
         try copyArchive(ArchiveDirectory(parent: source, isReadOnly: true), to: archive)
+        if options.discardsUnreadable { try archive.discardUnreadable(secrets) }
         var copied = try DirectoryReader(to, path: target)
         var report = try DataReport.of(&copied, secrets)
         if let redaction {
             // Rewriting a damaged segment would hide the damage.
             var original = report
-            try original.addArchive(&archive)
+            try original.addArchive(&archive, secrets)
             guard original.isComplete else { return original }
             try redaction.apply(to: &archive)
         }
-        try report.addArchive(&archive)
+        try report.addArchive(&archive, secrets)
         // Only a redacted copy was certainly read with the keys, without which some references are hidden.
         if redaction != nil { try blobs.keep(only: report.blobReferences) }
         try blobs.sync()
@@ -140,20 +182,29 @@ enum DirectoryCopy {
     }
 
     private static func refusal(
-        _ report: DataReport, _ source: String, _ target: String, _ purpose: LockMark.State
+        _ report: DataReport, _ source: String, _ target: String, _ purpose: LockMark.State, _ options: Options
     ) -> Problem {
         let inFiles = report.allFiles.compactMap { path, file in file.problem.map { "\(path): \($0)" } }
-        let damage = (inFiles.isEmpty ? report.allDamage : inFiles).map { "\n  \($0)" }.joined()
+        let damage = (report.allDamage.isEmpty ? inFiles : report.allDamage).map { "\n  \($0)" }.joined()
         let whole = "\(source) is damaged, so its copy would be too:" + damage
-        guard purpose != .backup else { return Problem(whole) }
+        guard purpose != .backup else {
+            return Problem(
+                whole
+                    + "\nback up another node, or repair this one: a node repairs its log and snapshots when it starts, "
+                    + "and history and blobs while it runs")
+        }
+        var words = [programName, "data", "restore", "--accept-loss"]
+        if purpose == .found { words.append("--new-cluster") }
+        if options.replaces { words.append("--replace") }
+        if !options.keyFile.isEmpty { words += ["--key-file", shellQuoted(options.keyFile)] }
+        words += [shellQuoted(source), shellQuoted(target)]
         return Problem(
-            whole
-                + "\nrestore the intact part with\n  \(programName) data restore --accept-loss "
-                + "\(purpose == .found ? "--new-cluster " : "")\(shellQuoted(source)) \(shellQuoted(target))")
+            whole + "\nuse another backup, or restore the intact part with\n  " + words.joined(separator: " "))
     }
 
-    private static func copy(
-        _ file: DataFile, of reader: inout DirectoryReader, _ redaction: inout Redaction?, _ to: Int32, _ target: String
+    /// Creates and syncs a file with the bytes that `fill` appends.
+    private static func create(
+        _ file: DataFile, in to: Int32, _ target: String, fill: (_ append: ([UInt8]) throws -> Void) throws -> Void
     ) throws {
         let path = "\(target)/\(file.name)"
         let descriptor = openat(to, file.name, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
@@ -171,13 +222,7 @@ enum DirectoryCopy {
             }
             offset += UInt64(bytes.count)
         }
-        if redaction != nil {
-            try redaction?.copy(file, of: &reader, write: append)
-        } else {
-            while case let bytes = try reader.read(file, from: offset, count: chunk), !bytes.isEmpty {
-                try append(bytes)
-            }
-        }
+        try fill(append)
         guard ftruncate(descriptor, off_t(offset)) == 0 else { throw DirectoryPath.refusal("write", path, errno) }
         guard fsync(descriptor) == 0 else { throw DirectoryPath.refusal("sync", path, errno) }
     }

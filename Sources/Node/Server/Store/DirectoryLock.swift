@@ -138,8 +138,8 @@ final class DirectoryLock {
                 "\(path) is a backup, which no node may change; restore it first:\n  \(restoreCommand(path))")
         case .copying:
             throw Problem(
-                "a copy into \(path) was never finished; remove it, and copy again:\n"
-                    + "  rm -r \(shellQuoted(path))")
+                "a copy into \(path) was never finished; restore the backup again:\n"
+                    + "  \(programName) data restore --replace BACKUP \(shellQuoted(path))")
         }
     }
 

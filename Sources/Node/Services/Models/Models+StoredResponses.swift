@@ -96,7 +96,7 @@ extension Models {
         (account.tenant, account.subject) = (tx.settings.tenant.map { Name($0) }, tx.caller.rights.account)
         guard let secrets = tx.settings.secrets else { return account }
         let keys = secrets.ring.keys.filter { !$0.content.isEmpty }
-        account.secrets = (keys.filter { $0.id == secrets.sealing } + keys.filter { $0.id != secrets.sealing })
+        account.secrets = (keys.filter { $0.id == secrets.storageKey } + keys.filter { $0.id != secrets.storageKey })
             .map { secrets.cipher.mac($0.content, Array("hypha stored responses 1".utf8)).hex }
         return account
     }

@@ -294,7 +294,9 @@ package struct Archive: Sendable {
         guard let plain = content.isSealed ? seal?.open(stored.span.bytes) : stored else {
             throw .files(
                 StoreError(
-                    .unreadable, "history/\(Self.fileName(number)) is encrypted with a key that this node does not have"
+                    .unreadable,
+                    "history/\(Self.fileName(number)) is encrypted with a key that this node does not have; "
+                        + "pass a saved copy of the file `keys` with --key-file"
                 ))
         }
         do { return try decode(plain) } catch { throw noteDamage(at) }
