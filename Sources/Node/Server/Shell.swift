@@ -70,7 +70,7 @@ final class Shell {
         (directory, acceptsLoss) = (options.data, options.acceptsLoss)
         let store = try options.data.isEmpty ? nil : DurableStore(options.data, log: log)
         let keys = KeyStore(directory: options.data)
-        let found = try keys.open(options)
+        let found = try keys.open(options, log: log)
         try options.checkPeers(haveKey: found.secrets != nil)
         try options.checkClients(haveKey: found.secrets != nil)
         certificates = Certificates(options, found.secrets, log: log)

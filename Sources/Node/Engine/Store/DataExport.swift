@@ -21,10 +21,7 @@ package final class DataExport {
         throws
     {
         let recovery = try Recovery.offline(&directory, secrets, containers: declarations.containerKinds)
-        guard !recovery.lacksKey else {
-            throw StoreError(
-                .unreadable, "the data is encrypted with the cluster's key; provide it with HYPHA_KEY or --key-file")
-        }
+        guard !recovery.lacksKey else { throw StoreError.missingKey }
         (damage, self.secrets) = (recovery.damage, secrets)
         engine = recovery.takeEngine()
         engine.readRetentionRules()

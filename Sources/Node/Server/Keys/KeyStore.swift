@@ -1,6 +1,7 @@
 import CRDT
 import CLISupport
 import Commands
+import Engine
 import Glibc
 import Gossip
 import Transport
@@ -64,7 +65,7 @@ struct KeyStore {
     /// The keys for a node with these options: its stored keys and those that were given. A LAN node without any
     /// generates a key (`isNew`) or, if it joins a cluster, asks for that cluster's key. Nothing is saved, because the data
     /// may turn out to need other keys.
-    func open(_ options: ServeCommand) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {
+    func open(_ options: ServeCommand, log: Log) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {
         var secrets = try stored()
         var source = KeySource()
         source.keyFile = options.keyFile
@@ -99,7 +100,15 @@ struct KeyStore {
             if let file, let (saved, _) = try? Self.read(file, options.keyFile), saved[key.id] != nil {
                 ring.merge(saved)
             }
-            secrets = try combine(secrets, with: key, in: ring, replaces: options.replacesKeys)
+            if secrets?.ring[key.id]?.isDropped == true, !options.replacesKeys {
+                // A container gets the same key at every start, also after a rotation.
+                log(
+                    .warning,
+                    "the given key \(key.id) was dropped, so the stored keys are used; replace it by the one that "
+                        + "`hypha key show` prints, because an empty node cannot join with it")
+            } else {
+                secrets = try combine(secrets, with: key, in: ring, replaces: options.replacesKeys)
+            }
         }
         secrets?.isOptional = options.isKeyOptional
         return (secrets, isNew)

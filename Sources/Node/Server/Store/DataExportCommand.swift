@@ -65,7 +65,7 @@ struct DataExportCommand: Command {
         var (tenants, damage) = try export(tenant.isEmpty ? nil : newestRealm(), secrets, selection, after: header)
         for identity in tenants where selection.isEverything {
             guard try TenantDirectories.realms(in: directory).contains(identity.id) else {
-                damage.append("the files of the tenant \(identity.name) are missing")
+                damage.append("damaged: the files of the tenant \(identity.name) are missing")
                 continue
             }
             let heading: JSONValue = ["kind": "tenant", "name": .string(identity.name)]
@@ -73,7 +73,7 @@ struct DataExportCommand: Command {
         }
         try Output.write(Array(line(["kind": "end", "complete": .bool(damage.isEmpty)]).utf8))
         guard damage.isEmpty else {
-            for text in damage { printError("damaged: \(text)") }
+            for text in damage { printError(text) }
             throw Problem("the export may be incomplete; see \(programName) data check \(shellQuoted(directory))")
         }
     }
@@ -119,7 +119,7 @@ struct DataExportCommand: Command {
         var seen: Set<BlobDigest> = []
         var damage: [String] = []
 
-        mutating func noteDamage(_ text: String) { damage.append(text) }
+        mutating func noteDamage(_ text: String) { damage.append("damaged: \(text)") }
 
         func contents(of blob: BlobDigest) throws -> [UInt8] {
             let reader = try BlobReader(path: blobs.path(of: blob), digest: blob, ring: ring)
@@ -133,8 +133,11 @@ struct DataExportCommand: Command {
                 } catch BlobError.missing where !promised.contains(digest) {
                     printError(
                         "warning: the export lacks the blob \(digest); its event has expired, or the node had no copy")
+                } catch BlobError.keyMissing(let id) {
+                    damage.append(
+                        "the blob \(digest) needs the cluster key \(id); pass the file `keys` with --key-file")
                 } catch let error as BlobError {
-                    damage.append("\(blobs.path(of: digest)): \(error)")
+                    damage.append("damaged: \(blobs.path(of: digest)): \(error)")
                 }
             }
             try append(line)
