@@ -123,6 +123,7 @@ struct DataExportCommand: Command {
 
         func contents(of blob: BlobDigest) throws -> [UInt8] {
             let reader = try BlobReader(path: blobs.path(of: blob), digest: blob, ring: ring)
+            guard !reader.lacksKey else { throw StoreError.missingKey }
             return try (0..<reader.layout.chunkCount).flatMap { Array(try reader.chunk($0)) }
         }
 

@@ -127,6 +127,7 @@ package struct Exporter {
                     return try preparers[document.kind]?(document) ?? [document]
                 }
             } catch {
+                if error is StoreError { throw error }
                 output.noteDamage("\(root): \((error as? NodeError)?.message ?? "\(error)")")
                 continue
             }
