@@ -119,7 +119,7 @@ struct DataExportCommand: Command {
         var seen: Set<BlobDigest> = []
         var damage: [String] = []
 
-        mutating func noteDamage(_ text: String) { damage.append("damaged: \(text)") }
+        mutating func noteDamage(_ text: String) { damage.append("not exported: \(text)") }
 
         func contents(of blob: BlobDigest) throws -> [UInt8] {
             let reader = try BlobReader(path: blobs.path(of: blob), digest: blob, ring: ring)
