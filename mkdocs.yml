@@ -171,6 +171,7 @@ nav:
       - Internals:
           - internals/replication.md
           - internals/store.md
+          - internals/versions.md
           - internals/archive.md
           - internals/blobs.md
           - internals/journal.md

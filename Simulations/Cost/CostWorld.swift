@@ -177,7 +177,7 @@ final class CostWorld {
         // Documents and snapshots belong to the node core, which does not run here.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .resumed,
-            .linked, .unlinked, .notice, .frame, .keys, .resolveSeeds, .left:
+            .linked, .unlinked, .notice, .frame, .keys, .version, .resolveSeeds, .left:
             break
         }
     }

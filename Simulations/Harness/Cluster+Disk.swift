@@ -146,7 +146,7 @@ extension Cluster {
                 "request \(call + 1) at node \(node.index), which needs commit \(clientPool.calls[call].commit) of "
                     + "\(node.commitsRequested), \(node.commitsSynced) are synced")
         case .notify, .close, .setChannel, .closeChannel, .resolveSeeds, .hangUp, .wake, .keys, .tenants, .removed,
-            .log, .spans, .disk, .archive, .blob,
+            .log, .spans, .disk, .archive, .blob, .requireVersion,
             .leaving,
             .left:
             return nil
@@ -183,6 +183,7 @@ extension Cluster {
         let wall = UInt64(Int64(startMs) + node.elapsedMs(at: now) + node.skewMs)
         var opening = Engine.Opening(freshReplica: node.replica)
         opening.source = node.diskDamage.source
+        opening.requiredVersion = node.disk!.requiredVersion
         opening.acceptsLoss = node.diskDamage.isAccepted
         var settings = settings
         node.disk!.mount()

@@ -103,6 +103,7 @@ extension Cluster {
             name: node.name, replica: node.replica, advertise: node.address,
             httpAddress: "10.0.0.\(node.index + 1):5000", seeds: seeds(of: node), profile: options.profile)
         settings.founding = .onRequest
+        settings.supportedVersions = node.versions
         // As long as votes are kept, so that the same jumps in time end both.
         settings.keepFinishedMs = 7 * 86_400_000
         if options.keptEntries > 0 {

@@ -266,6 +266,7 @@ final class Cluster {
         // A voter that takes a new id or joins another cluster may need the operator, who has left since its start.
         if wasVoter, node.core?.engine.admission != .voter { summonOperator() }
         if !node.isMember { checkJoining(node) }
+        if node.versions.upperBound > Frame.protocols.upperBound { checkVersion(of: node) }
         node.noteID()
         if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
         if node.disk != nil { inputTaken(input, node) }
@@ -352,6 +353,7 @@ final class Cluster {
         case .wake(let instant):
             node.wakeAt = max(now + 1, node.world(at: instant))
             schedule(node)
+        case .requireVersion(let version): node.disk?.requiredVersion = version
         case .keys(let secrets): use(secrets, node)
         case .log(let level, let text):
             if level >= .warning, warnings.count < 1_000 { warnings.append("n\(node.index): \(text)") }

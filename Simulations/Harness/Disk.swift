@@ -41,6 +41,8 @@ struct Disk: Sendable {
 
     var archive: ArchiveFolder
     var blobs = BlobFolder()
+    /// The version in the lock file, which is synced at once.
+    var requiredVersion = ClusterVersion.first
 
     /// The queued jobs. The first one is running while `isBusy` is true.
     private var jobs: [DiskJob] = []
@@ -355,6 +357,7 @@ struct Disk: Sendable {
         (held, removed, draft, current, quarantined) = ([:], [], nil, nil, [])
         archive.replace(with: [:])
         blobs = BlobFolder()
+        requiredVersion = ClusterVersion.first
     }
 
     /// Returns a crash-consistent copy: the state that a power failure at this moment would leave.
@@ -369,7 +372,7 @@ struct Disk: Sendable {
     /// Replaces all files with those of an image.
     mutating func adopt(_ image: Disk) {
         wipe()
-        (held, blobs) = (image.held, image.blobs)
+        (held, blobs, requiredVersion) = (image.held, image.blobs, image.requiredVersion)
         archive.replace(with: image.archive.segments)
         archive.flipped = image.archive.flipped
     }

@@ -46,6 +46,8 @@ final class Node {
     var name: String { "n\(index)" + (moves == 0 ? "" : "-\(moves)") }
     var address: Address { address(afterMoves: moves) }
     var seeding = Seeding.usual
+    /// The cluster versions that the installed release supports.
+    var versions = Frame.protocols
     /// Whether the machine is gone for good.
     var isRetired = false
     var standing = Standing.newcomer(Newcomer())

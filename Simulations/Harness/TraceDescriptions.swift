@@ -107,6 +107,7 @@ extension Effect {
         case .leaving: 37
         case .keys(let secrets): 39 ^ UInt64(secrets.sealing.rawValue) << 8
         case .resolveSeeds: 38
+        case .requireVersion(let version): 66 ^ UInt64(version) << 8
         case .removed: 47
         case .spans(let spans): 49 ^ UInt64(spans.count) << 8
         case .tenants(let names): 40 ^ UInt64(names.count) << 8
@@ -129,7 +130,7 @@ extension Effect {
             range
         case .stream, .relay, .notify, .close, .setChannel, .closeChannel, .dial, .spans, .resolveSeeds, .hangUp, .wake,
             .keys,
-            .tenants, .removed,
+            .tenants, .removed, .requireVersion,
             .log,
             .leaving,
             .left, .disk, .archive, .blob:
@@ -161,6 +162,7 @@ extension Effect {
         case .closeChannel(let channel): "channel \(channel.rawValue) ends"
         case .datagram(let to, let range): "datagram to \(to) \(range.count) B"
         case .dial(let address): "dial \(address)"
+        case .requireVersion(let version): "require version \(version)"
         case .resolveSeeds: "look for the seeds"
         case .write(let id, let range): "write to link \(id.rawValue) \(range.count) B"
         case .hangUp(let id, let flush): "hang up link \(id.rawValue)\(flush ? " after the last frame" : "")"

@@ -80,6 +80,7 @@ enum Scenarios {
                 StoppedProcess.self,
                 SuspendedMachine.self, StoppedWhileWaiting.self,
             ]),
+        Group("Upgrades", [UpgradeUnderFaults.self, UpgradeRace.self, OutdatedNodes.self, BackupsAcrossUpgrade.self]),
         Group(
             "Clocks",
             [ClockSkew.self, BrokenClock.self, FutureStamps.self]),

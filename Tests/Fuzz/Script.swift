@@ -143,7 +143,7 @@ struct Script: ~Copyable {
 
     /// The scenarios, and for each tag of the API a script with an example of each of its routes.
     static var seeds: [[UInt8]] {
-        let reference = Router.standard.reference
+        let reference = Router.standard.reference(release: "test")
         var examples: [String: [String]] = [:]
         for operation in reference.operations {
             let path = operation.path.split(separator: "/").map { $0.first == "{" ? "ada" : $0 }.joined(separator: "/")

@@ -13,7 +13,9 @@ extension Cluster {
 
     /// Handles a peer's hello. A restored node waits for the members that it was told to join, because any other one with
     /// its id may be a survivor of a generation that has been replaced.
-    mutating func greet(_ hello: Hello, on link: LinkID, now: Instant) {
+    mutating func greet(
+        _ hello: Hello, on link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
         let isRestored = !membership.me.admission.hasState && !log.everKnown.entries.isEmpty
         let dialled = mesh.links.first { $0.id == link }?.dialled
         if isRestored, hello.clusterID == id, hello.member.admission.hasState,
@@ -21,6 +23,7 @@ extension Cluster {
         {
             return mesh.close(link, now: now, into: &meshEffects)
         }
+        guard agreeOnVersion(with: hello, on: link, now: now, into: &effects, &out) else { return }
         mesh.greeted(link, hello, now: now, into: &meshEffects)
     }
 

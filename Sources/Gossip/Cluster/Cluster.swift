@@ -94,6 +94,8 @@ package struct Cluster: Sendable {
         /// Use these keys for links from now on, and store them for the next start. Links under dropped keys close
         /// after sending their queued frames.
         indirect case keys(Secrets)
+        /// This node's version has risen. Store it before any later effect takes place.
+        case version(ClusterVersion)
         /// A diagnostic message for operators.
         case log(Severity, String)
         /// This node has left the cluster.
@@ -178,6 +180,9 @@ package struct Cluster: Sendable {
     }
     /// Whether this process has already given up an id because it was replaced.
     var wasReplaced = false
+    /// The value of `memberChanges` for which `advanceUpgrade` has run.
+    var upgradeCheckedAt: Int?
+    var outdatedUntil: Instant?
     /// Frames ignored because this build does not know their type.
     package private(set) var unknownFrames = 0
     /// The number of malformed or unexpected frames, each of which closed its link. Replication counts its own
@@ -322,6 +327,7 @@ package struct Cluster: Sendable {
                 renewSalt(now: now, into: &effects, &out)
             }
             lastWake = nil
+            if let until = outdatedUntil, now >= until { outdatedUntil = nil }
             forwardToMembership(.tick, bytes, now: now, into: &effects, &out)
             keepNeighbours(now: now, into: &effects, &out)
             callRoll(now: now, into: &effects, &out)
@@ -371,6 +377,7 @@ package struct Cluster: Sendable {
         case .leave: beginLeaving(now: now, into: &effects, &out)
         }
         flush(now: now, into: &effects, &out)
+        advanceUpgrade(now: now, into: &effects, &out)
         finishLeaving(now: now, into: &effects)
         schedule(into: &effects)
     }
@@ -401,7 +408,7 @@ package struct Cluster: Sendable {
             guard let sender = mesh.otherEnd(of: link) else {
                 guard type == .hello else { throw .badValue(field: "first frame") }
                 let hello = try Hello(&cursor, bytes, speaking: membership.me.protocols)
-                return greet(hello, on: link, now: now)
+                return greet(hello, on: link, now: now, into: &effects, &out)
             }
             let peer = sender.replica
             forwardToMembership(.frame(from: peer, nonce: sender.nonce), bytes, now: now, into: &effects, &out)
@@ -422,6 +429,7 @@ package struct Cluster: Sendable {
                     noteTable(from: peer)
                     memberChanges += 1
                 }
+            case .version: receiveVersion(try cursor.u8(bytes), from: peer, on: link, now: now, into: &effects, &out)
             case .replaced: try receiveReplaced(cursor, bytes, into: &effects, &out)
             case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
             case .purpose: try receivePurpose(cursor, bytes, on: link)

@@ -47,6 +47,7 @@ public enum MemberState: UInt8, Comparable, Sendable, CaseIterable {
 package struct Member: Equatable, Sendable {
     package static let nameLimit = 64
     package static let httpLimit = 128
+    package static let releaseLimit = 32
     /// The maximum size of `extra`, in bytes.
     package static let extraLimit = 128
 
@@ -72,6 +73,9 @@ package struct Member: Equatable, Sendable {
     package var since: Instant
     /// The protocol versions that the member supports.
     package var protocols: Versions
+    package var version: ClusterVersion
+    /// The name of the member's release, for display, in at most `releaseLimit` bytes.
+    package var release = ""
     /// Attributes from a newer node, kept and forwarded unchanged.
     package var extra: [UInt8]
 
@@ -91,6 +95,7 @@ package struct Member: Equatable, Sendable {
         self.nonce = nonce
         self.since = since
         self.protocols = protocols
+        version = ClusterVersion(active: protocols.lowerBound)
         self.extra = extra.count > Self.extraLimit ? Array(extra.prefix(Self.extraLimit)) : extra
     }
 

@@ -14,12 +14,15 @@ package struct MemberDirectory: Sendable {
         let nonce: UInt64
         let cookie: UInt64
         let extra: [UInt8]
+        let release: String
         let protocols: Versions
+        let version: ClusterVersion
         let isDurable: Bool
 
         init(_ member: Member, cookie: UInt64) {
             (name, gossip, http, nonce, self.cookie) = (member.name, member.gossip, member.http, member.nonce, cookie)
             (extra, protocols, isDurable) = (member.extra, member.protocols, member.isDurable)
+            (version, release) = (member.version, member.release)
         }
     }
 

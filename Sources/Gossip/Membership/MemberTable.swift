@@ -88,6 +88,7 @@ struct MemberTable: RandomAccessCollection, Sendable {
                 incarnation: observedState.incarnation, state: observedState.state, isDurable: entry.isDurable,
                 nonce: entry.nonce,
                 since: observedState.since, protocols: entry.protocols, extra: entry.extra)
+            (member.version, member.release) = (entry.version, entry.release)
             (member.admission, member.isImpaired) = (observedState.admission, observedState.isImpaired)
             return Record(
                 member: member, finding: observedState.finding, accuser: observedState.accuser,

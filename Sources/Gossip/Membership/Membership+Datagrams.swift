@@ -131,6 +131,15 @@ extension Membership {
             return
         }
         switch reading {
+        case .datagram(let datagram) where datagram.protocols.upperBound < me.version.active:
+            // The sender can have no link, so it must not count as alive. It learns the reason from a handshake.
+            counters.foreignVersion += 1
+            responding = (from, datagram.protocols, 0, bytes.byteCount * limits.amplificationFactor)
+            switch datagram.message {
+            case .announce, .welcome:
+                handleUnauthenticated(datagram, from: from, isLinked: false, now: now, into: &effects)
+            case .ping, .ack, .pingRequest, .nack, .gossip, .rollCall, .recorded: break
+            }
         case .datagram(let datagram):
             let sender = index(of: datagram.sender).map { records[$0] }
             let isSameStart = sender?.member.nonce == datagram.start

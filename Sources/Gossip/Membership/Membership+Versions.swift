@@ -3,7 +3,7 @@ import CRDT
 /// Protocol version negotiation for datagrams.
 ///
 /// A member may have no version in common with this node, while other members support both. This node then neither
-/// pings nor dials it. Probes and entries travel through the other members.
+/// pings nor dials it. `ClusterVersion` keeps such nodes from exchanging entries through the others.
 extension Membership {
     /// The version for datagrams to an address: the highest common one, or this node's lowest for an unknown peer. Nil
     /// if there is no common version.

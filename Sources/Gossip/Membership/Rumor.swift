@@ -10,7 +10,7 @@ import CRDT
 /// | varint     | incarnation: counter, at most 2³² − 1                                                      |
 /// | 8          | nonce of that start                                                                        |
 /// | 1          | bits 0–2 state (alive, suspect, dead, left, removed); bit 3 durable; bit 4 with cookie;    |
-/// |            | bit 5 pending; bit 6 impaired                                                              |
+/// |            | bit 5 pending; bit 6 impaired; bit 7 with version                                          |
 /// | 1          | `Admission`; only with bit 5                                                               |
 /// | 2          | the lowest and the highest protocol version it supports                                    |
 /// | 18         | address for datagrams and links                                                            |
@@ -19,6 +19,7 @@ import CRDT
 /// | 8          | accuser; unless alive                                                                      |
 /// | varint     | milliseconds since it is dead, left or removed; only then                                  |
 /// | 8          | cookie: the member's `Membership.cookie`; only with bit 4                                  |
+/// | 3 + ≤ 32   | the active and the required `ClusterVersion`, and the release; only with bit 7             |
 /// | ≤ 128      | fields of a newer version, which are forwarded unchanged                                   |
 ///
 /// The age lets all nodes forget a dead member at about the same time, so that none learns of it again from another.
@@ -43,7 +44,8 @@ struct Rumor: Equatable, Sendable {
         out.append(varint: member.incarnation.epoch)
         out.append(varint: UInt64(member.incarnation.counter))
         out.append(littleEndian: member.nonce)
-        let standing: UInt8 = (member.isPending ? 32 : 0) | (member.isImpaired ? 64 : 0)
+        let standing: UInt8 =
+            (member.isPending ? 32 : 0) | (member.isImpaired ? 64 : 0) | (member.statesVersion ? 128 : 0)
         out.append(member.state.rawValue | (member.isDurable ? 8 : 0) | (cookie != 0 ? 16 : 0) | standing)
         if member.isPending { out.append(member.admission.byte) }
         out.append(versions: member.protocols)
@@ -53,6 +55,7 @@ struct Rumor: Equatable, Sendable {
         if member.state != .alive { out.append(replica: accuser) }
         if member.state >= .dead { out.append(varint: ageMs) }
         if cookie != 0 { out.append(littleEndian: cookie) }
+        if member.statesVersion { member.encodeVersion(into: &out) }
         out.append(contentsOf: member.extra)
         let length = out.count - start - 2
         assert(length <= Self.sizeLimit, "a rumor of \(length) bytes exceeds the size limit")
@@ -85,12 +88,13 @@ struct Rumor: Equatable, Sendable {
         accuser = state == .alive ? replica : try inner.replica(bytes)
         ageMs = state < .dead ? 0 : try inner.varint(bytes)
         cookie = flags & 16 == 0 ? 0 : try inner.u64(bytes)
-        guard inner.remaining <= Member.extraLimit else { throw .tooLong(limit: Member.extraLimit) }
-        let extra = bytes.extracting(inner.offset..<inner.end).withUnsafeBytes { Array($0) }
         member = Member(
             replica: replica, name: name, gossip: gossip, http: http,
             incarnation: Incarnation(epoch: epoch, counter: UInt32(counter)), state: state, isDurable: flags & 8 != 0,
-            nonce: nonce, protocols: protocols, extra: extra)
+            nonce: nonce, protocols: protocols)
         (member.admission, member.isImpaired) = (admission, flags & 64 != 0)
+        if flags & 128 != 0 { try member.decodeVersion(&inner, bytes) }
+        guard inner.remaining <= Member.extraLimit else { throw .tooLong(limit: Member.extraLimit) }
+        member.extra = bytes.extracting(inner.offset..<inner.end).withUnsafeBytes { Array($0) }
     }
 }

@@ -68,10 +68,12 @@ package enum Frame {
         package static let replaced = FrameType(rawValue: 69)
         /// The sender's `SkippedEntries`. It precedes any report that covers them.
         package static let skipped = FrameType(rawValue: 70)
+        /// One byte: the sender's new `ClusterVersion.active`. It precedes all frames in the formats of that version.
+        package static let version = FrameType(rawValue: 71)
     }
 
-    /// The protocol versions of this build, on links and in datagrams.
-    package static let protocols: Versions = 8...8
+    /// The cluster versions that this release supports, on links, in datagrams and on the disk (`ClusterVersion`).
+    package static let protocols: Versions = 10...10
     /// The maximum frame size. A larger frame closes the link.
     package static let maximumBytes = 16 << 20
 
@@ -165,7 +167,8 @@ package struct Hello: Sendable {
         out.append(littleEndian: cookie)
         let skippedFlag: UInt8 = hasSkipped ? 4 : 0
         let evictedFlag: UInt8 = evicted.entries.isEmpty ? 0 : 8
-        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | skippedFlag | evictedFlag)
+        let contents: UInt8 = skippedFlag | evictedFlag | (member.statesVersion ? 16 : 0)
+        out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | contents)
         out.append(member.admission.byte)
         out.append(text: member.name)
         out.append(text: member.http)
@@ -180,6 +183,7 @@ package struct Hello: Sendable {
         vector.encode(into: &out)
         for hash in hashes { out.append(littleEndian: hash) }
         if evictedFlag != 0 { evicted.encode(into: &out) }
+        if member.statesVersion { member.encodeVersion(into: &out) }
     }
 
     /// Decodes a hello for a node that supports the versions `mine`. Throws if the frame is malformed.
@@ -221,6 +225,7 @@ package struct Hello: Sendable {
         vector = try VersionVector(&cursor, bytes)
         for _ in vector.entries { hashes.append(try cursor.u64(bytes)) }
         if flags & 8 != 0 { evicted = try VersionVector(&cursor, bytes) }
+        if flags & 16 != 0 { try member.decodeVersion(&cursor, bytes) }
     }
 
     /// The hello that this node sends.

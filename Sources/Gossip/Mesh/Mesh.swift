@@ -121,7 +121,7 @@ package struct Mesh: Sendable {
 
     let me: ReplicaID
     let protocols: Versions
-    private let cluster: String
+    let cluster: String
     /// The cluster of this node and of all linked peers; nil if none of them belongs to one yet.
     let clusterID: ClusterID?
     let profile: Profile
@@ -350,11 +350,8 @@ package struct Mesh: Sendable {
                 into: &effects)
         }
         guard let version = protocols.highestCommon(with: hello.protocols) else {
-            incompatible += 1
-            let shouldLog = logThrottle.isDue(peer, now: now)
-            return refuse(
-                id, "\(peer) speaks protocol \(hello.protocols), this node \(protocols); upgrade the older one",
-                shouldLog ? .warning : .debug, now: now, into: &effects)
+            let why = "\(peer) speaks protocol \(hello.protocols), this node \(protocols); upgrade the older one"
+            return refuseVersion(of: peer, on: id, why, now: now, into: &effects)
         }
         guard peer != me else {
             // The peer has this node's id. Either this node dialled itself, because it is one of its own seeds, or, if
@@ -414,6 +411,16 @@ package struct Mesh: Sendable {
             refuse(
                 link.id, "the handshake timed out", link.dialled == nil ? .warning : .debug, now: now, into: &effects)
         }
+    }
+
+    /// Closes a link because of the peer's versions. Repetitions are logged at debug level.
+    mutating func refuseVersion(
+        of peer: ReplicaID, on id: LinkID, _ why: String, now: Instant, into effects: inout [Effect]
+    ) {
+        if let at = links.firstIndex(where: { $0.id == id && $0.peer == nil }) { links[at].handshake = .greeted }
+        incompatible += 1
+        let shouldLog = logThrottle.isDue(peer, now: now)
+        refuse(id, why, shouldLog ? .warning : .debug, now: now, into: &effects)
     }
 
     private mutating func refuse(

@@ -10,7 +10,7 @@ package struct CommandGroup {
 package enum Commands {
     package static let nodes: [any Command.Type] = [
         InitCommand.self, ClusterCommand.self, MembersCommand.self, MembersRemoveCommand.self, HealthCommand.self,
-        UsageCommand.self,
+        UsageCommand.self, UpgradeStatusCommand.self, UpgradeFinishCommand.self,
         DemoCommand.self,
     ]
     package static let events: [any Command.Type] = [

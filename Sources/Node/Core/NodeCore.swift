@@ -183,7 +183,9 @@ package struct NodeCore: ~Copyable, Sendable {
         case .linkClosed(let link): engine.receive(.linkClosed(link), bytes, &reaction)
         case .leave: engine.requestLeave(&reaction)
         case .removed(let node): engine.removeMembers(of: node, &reaction)
-        case .hosts(let roster): engine.follow(roster)
+        case .hosts(let roster):
+            engine.follow(roster)
+            engine.adopt(ClusterVersion(active: roster.clusterVersion), &reaction)
         case .prices(let prices): services.directory[Spending.self].service.clusterPrices = prices
         case .neighbours(let bytes, let blobBytes): engine.setNeighbourBytes(bytes, ofBlobs: blobBytes)
         case .keys(let ring): engine.follow(ring, &reaction)

@@ -64,7 +64,7 @@ extension NodeCore {
         [health("/health"), health("/api/health")] + memberRoutes + keyRoutes + [metrics, usageRoute] + presenceRoutes
     }
 
-    private mutating func audit(_ type: String, _ subject: String, _ reaction: inout Reaction) throws {
+    mutating func audit(_ type: String, _ subject: String, _ reaction: inout Reaction) throws {
         try withTransaction(&reaction) { $0.audit(type, ["name": .string(subject)] as JSONValue) }
     }
 
@@ -129,7 +129,7 @@ extension NodeCore {
 
     // MARK: - Members
 
-    private static let forOperator = "The operator's token is required; `hypha key show --token` prints it."
+    static let forOperator = "The operator's token is required; `hypha key show --token` prints it."
 
     private struct NamedMember: JSONRecord {
         var name = ""
@@ -190,7 +190,7 @@ extension NodeCore {
             guard let successor else { return .noContent() }
             return .ok(GivenUpDisk(successor: successor))
         }
-        return [list, found, remove]
+        return [list, found, remove] + upgradeRoutes
     }
 
     // MARK: - Keys

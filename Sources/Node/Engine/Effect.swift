@@ -62,6 +62,9 @@ package enum Effect: Sendable {
     /// Use these keys for links, store them for the next start, and accept them as operator credentials. Links that use
     /// a dropped key close after their pending output is sent.
     indirect case keys(Cluster.Secrets)
+    /// Mark the data directory so that only releases with this cluster version open it, and sync the mark before the next
+    /// effect. If that fails, end the process.
+    case requireVersion(UInt8)
     /// The current list of the cluster's tenants. Each tenant has its own core on every node.
     case tenants([TenantIdentity])
     /// An operator has removed this node. Its tenant cores must be removed too.

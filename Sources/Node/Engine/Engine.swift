@@ -20,9 +20,6 @@ import JSON
 ///   including absent ones that may return.
 /// - A *signal* is a score that decays over time. SEMP events reward or penalize it.
 package struct Engine: ~Copyable, Sendable {
-    /// The version that `/health` and `hypha --version` show.
-    package static let version = "0.2.0-dev"
-
     package var settings: NodeSettings
     /// The topics that services reserve, and the conflicts that they want reported.
     package let declarations: Declarations
@@ -112,7 +109,9 @@ package struct Engine: ~Copyable, Sendable {
         _ settings: NodeSettings, _ declarations: Declarations, wallMilliseconds: UInt64, now: Instant,
         rng: SeededRandom
     ) {
-        var rng = rng
+        var (settings, rng) = (settings, rng)
+        let affiliation = Affiliation(settings)
+        settings.version = ClusterVersion(active: settings.startingVersion(isFounder: affiliation.admission == .voter))
         self.settings = settings
         self.declarations = declarations
         documents = DocumentMap(containers: declarations.containerKinds.map(\.prefix))
@@ -125,7 +124,6 @@ package struct Engine: ~Copyable, Sendable {
         signals = SignalMap(lambda: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
         handover = Handover(settings.profile)
-        let affiliation = Affiliation(settings)
         cluster = Cluster(
             Cluster.Settings(settings, affiliation, nonce: rng.next()), wallMs: wallMilliseconds, now: now,
             rng: SeededRandom(seed: rng.next()))
@@ -332,6 +330,7 @@ package struct Engine: ~Copyable, Sendable {
                     store.recordSeal?.use(secrets)
                     reaction.effects.append(.keys(secrets))
                     notifications.occurrences.append(.keysChanged)
+                case .version(let version): storeVersion(version, &reaction)
                 case .wake(let at): wakes.cluster = at
                 case .log(let severity, let text): reaction.effects.append(.log(severity, text))
                 case .left:

@@ -9,7 +9,7 @@ import JSON
 ///                                              │            └────────── a long pause ──────────────┘  │           ▼
 ///                                              └─────────────────────── a peer's snapshot ────────────┘        diskFull
 ///
-///     any mode ──► leaving, removed or lockedOut
+///     any mode ──► leaving, removed, lockedOut or outdated
 ///
 /// A start skips the modes that do not apply, and `safe` lasts as long as the process. The causes are independent: a node
 /// in safe mode can fill its disk. The node may then do only what each of those modes allows, and shows the first.
@@ -20,6 +20,8 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case removed
     /// The cluster accepts none of the keys of the node, which reaches no majority with them.
     case lockedOut = "locked_out"
+    /// The cluster has finished an upgrade that this release does not support, and the node reaches no majority.
+    case outdated
     /// The disk has lost entries, which a peer may still have.
     case recovering
     /// The node is new, wiped or restored, and has not merged with a member yet (`Admission`).
@@ -62,6 +64,7 @@ package enum NodeMode: String, CaseIterable, Sendable {
         case (.leaving, .read), (.leaving, .delete): true
         case (.removed, .read), (.removed, .delete): true
         case (.lockedOut, .read), (.lockedOut, .delete): true
+        case (.outdated, .read), (.outdated, .delete): true
         case (.recovering, .delete), (.joining, .delete): true
         case (.catchingUp, .vote), (.catchingUp, .delete): true
         // Deleting is how such a node gets its space back.
@@ -118,6 +121,7 @@ extension Engine {
         if forbids(.leaving) { return .leaving }
         if forbids(.removed) { return .removed }
         if forbids(.lockedOut) { return .lockedOut }
+        if forbids(.outdated) { return .outdated }
         if forbids(.recovering) { return .recovering }
         if forbids(.joining) { return .joining }
         if forbids(.catchingUp) { return .catchingUp }
@@ -135,6 +139,7 @@ extension Engine {
         case .leaving: isLeaving
         case .removed: isRemoved
         case .lockedOut: cluster.isLockedOut && !outvotesLockout()
+        case .outdated: cluster.isOutdated && !outvotesUpgrade()
         case .recovering: recovering != nil
         case .joining: !admission.hasState
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
@@ -158,6 +163,7 @@ extension Engine {
                 .diskFull,
                 "the disk of this node is full, so it is read-only; free some space, or send the request to another node"
             )
+        case .outdated: .unavailable(HealthProblem.outdated.reason)
         case .throttled: throttling
         case .joining: NodeError(.catchingUp, joiningProblem.reason)
         case .recovering where recovering?.needsPeer == true: NodeError(.catchingUp, HealthProblem.recovering.reason)

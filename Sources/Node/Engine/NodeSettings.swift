@@ -29,6 +29,12 @@ package struct NodeSettings: Sendable {
     /// The number of times this node has started. It is part of the node's incarnation number in the membership
     /// protocol.
     package var epoch: UInt64
+    /// The name of this release, for display.
+    package var release = ""
+    /// The cluster versions that this node supports. Tests change them to run other releases.
+    package var supportedVersions = Frame.protocols
+    /// Kept by the engine, so that it outlasts a change of the node's id.
+    var version = ClusterVersion(active: Frame.protocols.lowerBound)
     /// Returns the TZif file of a time zone by its IANA name; nil if there is none. It must return the same for the whole run.
     package var timeZoneFile: @Sendable (String) -> [UInt8]? = { _ in nil }
     /// Whether the server has a collector for `Effect.spans`.

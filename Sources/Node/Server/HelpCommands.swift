@@ -29,6 +29,6 @@ struct ManCommand: Command {
         name: "man", summary: "Print the manual page.", examples: [("man > hypha.1", "then: man ./hypha.1")])
 
     func run() throws {
-        printOutput(ManPage.text(Invocation.groups, version: Engine.version))
+        printOutput(ManPage.text(Invocation.groups, version: Release.version))
     }
 }

@@ -39,7 +39,7 @@ enum Invocation {
         var rest = Array(arguments.dropFirst())
         switch word {
         case "--help", "-h": return .print(overview)
-        case "--version", "version": return .print("hypha \(Engine.version)\n")
+        case "--version", "version": return .print("hypha \(Release.version)\n")
         case "help":
             guard let subject = rest.first else { return .print(overview) }
             word = subject
@@ -78,5 +78,5 @@ enum Invocation {
 
     private static var names: [String] { Completions.groups(commands).map(\.name) }
 
-    private static var overview: String { HelpPage.overview(groups, version: Engine.version) }
+    private static var overview: String { HelpPage.overview(groups, version: Release.version) }
 }

@@ -69,6 +69,7 @@ struct ServeCommand: Command, Equatable {
     /// outlives it, and prefixes their log lines with their names.
     var obeysStdin = false
     var testEcho = false
+    var testsNextVersion = false
 
     static let page = HelpPage(
         name: "serve", summary: "Run one node.",
@@ -218,8 +219,15 @@ struct ServeCommand: Command, Equatable {
             .toggle(
                 "obey-stdin", \.obeysStdin, "Read commands from standard input; exit when it closes", hidden: true,
                 variable: false),
+            .toggle(
+                "test-next-version", \.testsNextVersion, "Claim the next cluster version, for tests", hidden: true,
+                variable: false),
             .toggle("test-echo", \.testEcho, "Serve /ws/echo, for tests", hidden: true, variable: false),
         ]
+    }
+
+    var supportedVersions: Versions {
+        Frame.protocols.lowerBound...Frame.protocols.upperBound + (testsNextVersion ? 1 : 0)
     }
 
     var clientAddresses: [HostPort] { http + nats + channels }

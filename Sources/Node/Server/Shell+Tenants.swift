@@ -40,7 +40,8 @@ extension Shell {
                     throw Problem("too many removed tenants are still stopping; restart this node")
                 }
                 let path = TenantDirectories.path(of: identity.id, in: directory)
-                let store = try directory.isEmpty ? nil : DurableStore(path, log: log)
+                let store =
+                    try directory.isEmpty ? nil : DurableStore(path, supporting: settings.supportedVersions, log: log)
                 settings.archiveBytes = (settings.archiveBytes + 15) / 16
                 let tenant = try start(settings, store, realm: identity.id, number: number)
                 tenants.add(tenant)
@@ -170,6 +171,8 @@ extension Shell {
                 marked.append(copying: bytes.extracting(range))
                 datagrams.send(marked.span.bytes, to: SocketAddress(to))
             case .keys: useLinkKeys()
+            // A tenant's link may bring the version before the node's own does.
+            case .requireVersion(let version): for store in [own.store, tenant.store] { store?.require(version) }
             case .dial(let address): links.dial(SocketAddress(address), realm: tenant.realm)
             case .wake(let at):
                 tenant.wake = at.microseconds

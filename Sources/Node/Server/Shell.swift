@@ -68,7 +68,8 @@ final class Shell {
     init(_ options: ServeCommand, descriptors: Int, log: Log) throws {
         self.log = log
         (directory, acceptsLoss) = (options.data, options.acceptsLoss)
-        let store = try options.data.isEmpty ? nil : DurableStore(options.data, log: log)
+        let store =
+            try options.data.isEmpty ? nil : DurableStore(options.data, supporting: options.supportedVersions, log: log)
         let keys = KeyStore(directory: options.data)
         let found = try keys.open(options, log: log)
         try options.checkPeers(haveKey: found.secrets != nil)
@@ -108,6 +109,7 @@ final class Shell {
             cluster: options.cluster,
             profile: options.profile, decay: options.decay, replication: options.replication,
             clockWaitMs: options.clockWaitMs)
+        (settings.release, settings.supportedVersions) = (Release.version, options.supportedVersions)
         settings.pubSubAddress = pubSubAddress
         settings.timeZoneFile = TimeZoneFiles.contents
         traces = try options.otlpEndpoint.isEmpty ? nil : TraceExporter(options.otlpEndpoint) { log(.warning, $0) }
@@ -585,6 +587,7 @@ final class Shell {
             case .datagram(let to, let range): datagrams.send(bytes.extracting(range), to: SocketAddress(to))
             case .keys(let secrets): use(secrets)
             case .dial(let address): links.dial(SocketAddress(address))
+            case .requireVersion(let version): own.store?.require(version)
             case .resolveSeeds: seeds.look()
             case .write(let link, let range): links.write(TransportLinkID(link.rawValue), bytes.extracting(range))
             case .hangUp(let link, let flush): links.hangUp(TransportLinkID(link.rawValue), flush: flush)

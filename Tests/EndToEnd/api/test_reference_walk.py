@@ -100,6 +100,8 @@ def founding(walk, make_cluster):
     node = make_cluster(1, extra=("--cluster-size", "3"))[0].start()
     poll(lambda: node.status() == "joining", 20, "the node waits for its cluster")
     walk("POST", "/api/cluster", at=node)
+    walk("GET", "/api/cluster/upgrade", at=node)
+    walk("POST", "/api/cluster/upgrade", at=node)
     walk.clocks.clear()
 
 

@@ -92,23 +92,23 @@ struct VersionTests {
         #expect(world.changes.allSatisfy { $0.now != .dead }, "the upgrade kills no member")
     }
 
-    @Test("Entries reach a peer without a common version through a third that supports both")
+    @Test("Entries in a later format do not reach an earlier release through a node that supports both")
     func entries() {
         var world = LinkWorld(0)
-        world.hasNetwork = true
         world.add(ReplicaID(10), protocols: 1...2)
         world.add(ReplicaID(5), protocols: 1...1)
         world.add(ReplicaID(20), protocols: 2...2)
-        world.run(milliseconds: 10_000)
-        #expect(world.isLinked(0, 1) && world.isLinked(0, 2) && !world.isLinked(1, 2) && !world.isLinked(2, 1))
-        #expect(world.clusters[0].mesh.link(to: ReplicaID(5)).flatMap(world.clusters[0].mesh.version) == 1)
-        #expect(world.clusters[0].mesh.link(to: ReplicaID(20)).flatMap(world.clusters[0].mesh.version) == 2)
-        #expect(world.clusters.allSatisfy { $0.mesh.refused == 0 }, "nobody dials in vain: \(world.lines)")
+        world.connect(0, 1)
+        world.settle()
         world.write(1, "old")
         world.write(2, "new")
-        world.run(milliseconds: 10_000)
-        #expect(world.agrees)
-        for i in 0..<3 { #expect(world.texts(i).sorted() == ["new", "old"]) }
+        world.settle()
+        world.connect(0, 2)
+        world.run(milliseconds: 2_000)
+        #expect(world.clusters.map(\.version.active) == [2, 1, 2])
+        #expect(!world.isLinked(0, 1) && world.clusters[1].isOutdated)
+        #expect(world.texts(0).sorted() == ["new", "old"])
+        #expect(world.texts(1) == ["old"])
     }
 
     @Test("A link to a peer without a common version is refused before the rest of its hello is read")
@@ -134,15 +134,15 @@ struct VersionTests {
     func foreignHello() throws {
         var bytes: [UInt8] = []
         bytes.append(littleEndian: Hello.magic)
-        bytes.append(versions: 9...10)
+        bytes.append(versions: 200...201)
         bytes.append(text: "garden")
         bytes.append(replica: ReplicaID(77))
         bytes += [0xff, 0xff, 0xff]
         var cursor = ByteCursor(bytes.span.bytes)
         let hello = try Hello(&cursor, bytes.span.bytes)
-        #expect(hello.protocols == 9...10 && hello.cluster == "garden" && hello.member.replica == ReplicaID(77))
+        #expect(hello.protocols == 200...201 && hello.cluster == "garden" && hello.member.replica == ReplicaID(77))
         var again = ByteCursor(bytes.span.bytes)
-        #expect(throws: DecodeError.self) { try Hello(&again, bytes.span.bytes, speaking: 1...9) }
+        #expect(throws: DecodeError.self) { try Hello(&again, bytes.span.bytes, speaking: 1...200) }
     }
 
     @Test("An incompatible peer is reported once in five minutes, and only the latest ones are remembered")

@@ -103,10 +103,10 @@ struct DatagramTests {
     @Test("A datagram that is not meant for this node is distinguished from a damaged one")
     func refusals() throws {
         var bytes = encode(.gossip)
-        bytes[6] = 9
+        bytes[6] = 200
         #expect(throws: DecodeError.badValue(field: "version")) { try read(resealed(bytes)) }
-        bytes[8] = 9
-        #expect(try read(resealed(bytes)) == .foreignVersion(from: ReplicaID(5), 8...9))
+        bytes[8] = 200
+        #expect(try read(resealed(bytes)) == .foreignVersion(from: ReplicaID(5), Frame.protocols.lowerBound...200))
         bytes[7] = 10
         #expect(throws: DecodeError.badValue(field: "protocol range")) { try read(resealed(bytes)) }
         #expect(try read(encode(.gossip, as: 1)) == .foreignCluster)

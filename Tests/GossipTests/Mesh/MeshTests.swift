@@ -141,7 +141,7 @@ struct MeshTests {
     mutating func refusals() {
         var (stranger, newer, mirror) = (low.hello, low.hello, high.hello)
         stranger.cluster = "other"
-        newer.protocols = 9...10
+        newer.protocols = 200...201
         mirror.clockMs = 2
         for (link, hello) in [(1, stranger), (2, newer), (3, mirror)] as [(UInt64, Hello)] {
             high.opened(link, dialled: nil, at: at(0))
@@ -152,13 +152,13 @@ struct MeshTests {
         #expect(high.mesh.linkedPeers == [])
         #expect(high.mesh.refused == 2, "a connection to itself does not count as refused")
         #expect(high.reasons.contains("cluster \"other\", this node to \"test\""))
-        #expect(high.reasons.contains("protocol 9...10"))
+        #expect(high.reasons.contains("protocol 200...201"))
     }
 
     @Test("accepts a peer that supports this protocol among others")
     mutating func newerPeer() {
         var hello = low.hello
-        hello.protocols = 1...9
+        hello.protocols = 1...200
         high.opened(1, dialled: nil, at: at(0))
         high.greeted(1, by: hello, at: at(1))
         #expect(high.ups == [1])

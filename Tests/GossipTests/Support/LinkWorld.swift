@@ -363,7 +363,7 @@ struct LinkWorld {
                 }
                 close(id, noticedBy: link.ends.filter { $0 != i })
             case .wake(let at): wakes[i] = at
-            case .resolveSeeds, .keys, .clusterFound: break
+            case .resolveSeeds, .keys, .clusterFound, .version: break
             case .log(let severity, let text): lines[i].append((severity, text))
             case .chunkDue(let id): sendChunk(i, id)
             case .snapshotEnded(let id): outgoing[i][id] = nil

@@ -24,17 +24,17 @@ struct DisplayTests {
             try json(
                 """
                 {"name":"node-1","replica":"aa","members":[
-                {"name":"node-1","replica":"aa","state":"alive","url":"h:1","gossip":"g:1","incarnation":"1.0","roster":"voter","read":{"aa":7,"bb":5}},
+                {"name":"node-1","replica":"aa","state":"alive","url":"h:1","gossip":"g:1","incarnation":"1.0","roster":"voter","version":"0.2.0","read":{"aa":7,"bb":5}},
                 {"name":"node-2","replica":"bb","state":"dead","url":null,"gossip":"g:2","incarnation":"1.2","found":"join","roster":"pending","read":{}},
                 {"name":"node-3","replica":"cc","state":"dead","url":null,"gossip":"g:3","incarnation":"1.0","roster":"none","read":{}}],
                 "reachable":1,"cluster":"hypha"}
                 """))
         #expect(
             text == """
-                NAME      STATE  URL  GOSSIP  INCARNATION  READ  REPLICA  FOUND BY  ROSTER
-                node-1 *  alive  h:1  g:1     1.0            12  aa                 voter
-                node-2    dead        g:2     1.2             0  bb       join      pending
-                node-3    dead        g:3     1.0             0  cc                 none
+                NAME      STATE  URL  GOSSIP  INCARNATION  READ  REPLICA  VERSION  FOUND BY  ROSTER
+                node-1 *  alive  h:1  g:1     1.0            12  aa       0.2.0              voter
+                node-2    dead        g:2     1.2             0  bb                join      pending
+                node-3    dead        g:3     1.0             0  cc                          none
                 1 of 2 reachable from node-1 (*)
 
                 """)

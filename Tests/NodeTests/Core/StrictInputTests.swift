@@ -16,7 +16,7 @@ struct StrictInputTests {
         }
     }
 
-    private let reference = Router.standard.reference
+    private let reference = Router.standard.reference(release: "test")
 
     /// The smallest request that fits the schemas of a route, with further parameters and fields.
     private func send(

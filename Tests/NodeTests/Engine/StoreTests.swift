@@ -281,11 +281,11 @@ import Testing
         world.post(1)
         let file = world.directory.contents.keys.max()!
         var newer: [UInt8] = Array("HYPHALOG".utf8)
-        newer.append(littleEndian: UInt32(10))
+        newer.append(littleEndian: UInt32(200))
         newer.append(littleEndian: CRC32C.sum(newer.span.bytes))
         world.directory.contents[file]!.replaceSubrange(0..<16, with: newer)
         var refused = world
-        #expect { try refused.restart() } throws: { ($0 as? StoreError)?.message.contains("version 10") == true }
+        #expect { try refused.restart() } throws: { ($0 as? StoreError)?.message.contains("version 200") == true }
         var older: [UInt8] = Array("HYPHALOG".utf8)
         older.append(littleEndian: UInt32(1))
         older.append(littleEndian: CRC32C.sum(older.span.bytes))
@@ -294,6 +294,31 @@ import Testing
         world = try StoreWorld()
         world.settings.cluster = "other"
         #expect { try world.restart() } throws: { ($0 as? StoreError)?.cause == .otherCluster }
+    }
+
+    @Test("The earlier release opens a directory until its upgrade is finished, and the one after the next only then")
+    func upgrade() throws {
+        let old = Frame.protocols.upperBound
+        var world = try StoreWorld()
+        func start(_ versions: Versions, marked: UInt8 = 0) -> StoreError.Cause? {
+            world.settings.supportedVersions = versions
+            do { try world.restart { $0.requiredVersion = marked } } catch {
+                return (error as? StoreError)?.cause ?? .unreadable
+            }
+            return nil
+        }
+        world.post(1)
+        let before: [StoreError.Cause?] = [start(old...old + 1), start(old...old), start(old + 1...old + 2)]
+        #expect(before == [nil, nil, .olderFormat])
+        // The process has ended just after it marked the directory.
+        let midway: [StoreError.Cause?] = [start(old...old, marked: old + 1), start(old...old + 1, marked: old + 1)]
+        #expect(midway == [.newerFormat, nil])
+        // Without the mark, as in a copy, only a record in the middle of the last segment states the version.
+        let files = world.directory.contents
+        let refusal = start(old...old)
+        #expect(refusal == .newerFormat && world.directory.contents == files)
+        let later = start(old + 1...old + 2)
+        #expect(later == nil)
     }
 
     @Test("CRC-32C of the check string, whole and in two parts")

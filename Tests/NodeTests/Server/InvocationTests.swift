@@ -57,7 +57,7 @@ struct InvocationTests {
             #expect(serve.contains(" \(flag.row.variable) ") == flag.row.hasVariable)
         }
         #expect(!serve.contains("obey-stdin"))
-        #expect(printed("--version") == "hypha \(Engine.version)\n")
+        #expect(printed("--version") == "hypha \(Release.version)\n")
     }
 
     @Test("The program's help and the manual page list each command once, under the heading of its group")
@@ -86,7 +86,7 @@ struct InvocationTests {
         #expect(refusal("emitt --type x")?.message == "'emitt' is not a command; did you mean emit?")
         #expect(
             refusal("xyzzy")?.message.hasSuffix(
-                "serve, init, cluster, members, health, usage, demo, emit, events, watch, signals, groups, retention, agents, prompt-agents, messages, chats, context, "
+                "serve, init, cluster, members, health, usage, upgrade, demo, emit, events, watch, signals, groups, retention, agents, prompt-agents, messages, chats, context, "
                     + "tasks, approvals, workflow, execution, logs, costs, budgets, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, blob, data, bench, completions, man"
             )
                 == true)

@@ -102,7 +102,7 @@ struct ServeCommandTests {
     func everyFlag() throws {
         let tested = Set(Self.rows.map(\.flag)).union([
             "config", "accept-loss", "replace-keys", "insecure", "lan", "key-optional", "discover", "obey-stdin",
-            "test-echo",
+            "test-echo", "test-next-version",
             "tls-cert", "tls-key", "client-ca", "safe-mode",
         ])
         #expect(tested == Set(ServeCommand.flags.map(\.row.name)), "a flag without a row here")

@@ -484,7 +484,7 @@ struct NodeWorld {
                 guard hasNetwork else { break }
                 dial(to, from: i)
             case .log(_, let line): lines[i].append(line)
-            case .resolveSeeds, .keys, .tenants, .removed, .spans, .relay: break
+            case .resolveSeeds, .keys, .tenants, .removed, .spans, .relay, .requireVersion: break
             case .hangUp(let link, let flush): hangUp(link, flush: flush, from: i)
             case .wake(let at):
                 #expect(at >= now, "a wake-up in the past")

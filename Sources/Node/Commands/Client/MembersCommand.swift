@@ -76,7 +76,8 @@ struct MembersRemoveCommand: AsyncCommand {
 /// Formats the response of `GET /api/cluster` as a table.
 func membersText(_ cluster: JSONValue) -> String {
     var table = Table(
-        ["NAME", "STATE", "URL", "GOSSIP", "INCARNATION", "READ", "REPLICA", "FOUND BY", "ROSTER"], rightAligned: [5])
+        ["NAME", "STATE", "URL", "GOSSIP", "INCARNATION", "READ", "REPLICA", "VERSION", "FOUND BY", "ROSTER"],
+        rightAligned: [5])
     let members = cluster["members"]?.elements ?? []
     let me = cluster["replica"]?.plain
     for member in members {
@@ -85,7 +86,8 @@ func membersText(_ cluster: JSONValue) -> String {
         let state = member["impaired"] == nil ? cell("state") : cell("roster") == "none" ? "removed" : "impaired"
         table.add([
             cell("name") + mark, state, cell("url"), cell("gossip"), cell("incarnation"), read(member["read"]),
-            cell("replica"), cell("found"), cell("roster") + (member["copied_percent"].map { " \($0.plain)%" } ?? ""),
+            cell("replica"), cell("version"), cell("found"),
+            cell("roster") + (member["copied_percent"].map { " \($0.plain)%" } ?? ""),
         ])
     }
     let roster = members.filter { $0["roster"]?.plain != "none" }

@@ -306,7 +306,12 @@ extension Dispatcher {
         var call = Call(client: client, startedAt: reaction.now)
         call.attachment = try? JSONValue(request.attachment)
         let body = request.body
-        guard let source else { return nil }
+        guard let source else {
+            let message =
+                "the coordinator \(engine.settings.name.shown) runs Hypha \(engine.settings.release), which does "
+                + "not have this request; upgrade that node"
+            return Decision(NodeError.unavailable(message), .standard)
+        }
         do throws(NodeError) {
             let job = try Job(source, call, body: body.span.bytes)
             try engine.check(job.needs)

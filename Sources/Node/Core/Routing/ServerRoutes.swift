@@ -174,8 +174,8 @@ extension Router {
     /// The subjects on which publish-subscribe clients call the node.
     package static let subjectRoutes = NATSAdapter.routes
 
-    package var reference: APIReference {
-        APIReference(version: Engine.version, operations: endpoints.map(\.operation))
+    package func reference(release: String) -> APIReference {
+        APIReference(version: release, operations: endpoints.map(\.operation))
     }
 }
 

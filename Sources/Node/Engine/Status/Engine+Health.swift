@@ -7,6 +7,7 @@ package enum HealthProblem: String, Sendable {
     case leaving
     case removed
     case lockedOut = "locked out"
+    case outdated
     case recovering = "recovering lost entries from peers"
     case withoutCluster, joining, copying, syncing
     case copyingTenant = "copying a tenant"
@@ -34,6 +35,9 @@ package enum HealthProblem: String, Sendable {
         case .lockedOut:
             "the cluster accepts none of this node's keys, for example after an eviction, so the node refuses writes; "
                 + "to join again, start it with the cluster's current key (HYPHA_KEY or --key-file)"
+        case .outdated:
+            "the cluster has been upgraded, and this release does not support its formats, so the node refuses writes; "
+                + "install the release that the other nodes run, and restart this node"
         case .recovering:
             "the data directory is damaged, and an absent member may have the lost entries; start all members, remove "
                 + "a lost one at another node, or start this node with --accept-loss"
@@ -120,6 +124,7 @@ extension Engine {
         if isIn(.leaving) { return .leaving }
         if isIn(.removed) { return .removed }
         if isIn(.lockedOut) { return .lockedOut }
+        if isIn(.outdated) { return .outdated }
         if isIn(.recovering) { return .recovering }
         if isIn(.diskFull) { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }

@@ -4,7 +4,11 @@ import Gossip
 extension Engine {
     package func measure(now: Instant, into out: inout MetricsWriter) {
         out.family("build_info", .gauge, "Always 1; the label gives the version.")
-        out.sample(["version": Self.version], 1)
+        out.sample(["version": settings.release], 1)
+        out.gauge("cluster_version", "The version of the formats that this node writes.", Int(cluster.version.active))
+        out.gauge(
+            "cluster_version_supported", "The newest cluster version that this release supports.",
+            Int(settings.supportedVersions.upperBound))
         out.gauge("uptime_seconds", "Time since the node started.", Int(now.milliseconds(since: startedAt) / 1_000))
         // Clients.
         out.counter(

@@ -42,12 +42,15 @@ package struct EngineHealth: JSONView {
             "`ok`, `joining`, `copying`, `read-only`, `catching up`, `far behind`, `removed`, `leaving`, …"),
         .computed("reason", \.problem?.reason, .optional(.text), "The problem and how to fix it.").omittingNull,
         .computed("mode", \.mode, .choice, "The state that decides what the node may do; usually `active`."),
-        .computed("version", { _ in Engine.version }, .text), .computed("name", \.settings.name, .text),
+        .computed("version", \.settings.release, .text), .computed("name", \.settings.name, .text),
         .computed("replica", \.settings.replica, .replica), .computed("cluster", \.settings.cluster, .text),
         .computed(
             "cluster_id", \.cluster.id?.description, .optional(.text),
             "Absent until the node has founded or found its cluster."
         ).omittingNull,
+        .computed(
+            "cluster_version", { Int($0.cluster.version.active) }, .count,
+            "The version of the formats that the node writes."),
         .computed("uptime_ms", \.uptimeMs, .count),
         .computed(
             "joined", \.hasJoined, .bool, "Whether the node has reached the cluster that it is configured to join."),
@@ -117,6 +120,10 @@ package struct MemberList: JSONView {
             ).omitting(json: "false"),
             .computed("url", \.member.url, .optional(.text), "The member's URL for clients on other machines.")
                 .omittingNull,
+            .computed("version", \.member.release, .text, "The release of Hypha that the member runs."),
+            .computed(
+                "cluster_version", { Int($0.member.version.active) }, .count,
+                "The version of the formats that it writes."),
             .computed("gossip", \.member.gossip.description, .text),
             .computed("incarnation", \.member.incarnation.description, .text),
             .computed(

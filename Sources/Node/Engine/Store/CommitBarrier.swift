@@ -118,7 +118,7 @@ extension Reaction {
         case .datagram(let to, let range): effects.append(.datagram(to: to, moved(range)))
         case .write(let link, let range): effects.append(.write(link, moved(range)))
         case .stream, .relay, .notify, .close, .setChannel, .closeChannel, .dial, .resolveSeeds, .hangUp, .wake, .keys,
-            .tenants, .removed,
+            .requireVersion, .tenants, .removed,
             .log, .spans, .disk, .archive, .blob, .leaving, .left:
             effects.append(effect)
         }
@@ -129,7 +129,7 @@ extension Effect {
     /// Whether the effect reveals no unsynced state. Datagrams carry only liveness and a hash of the logs.
     var passesBarrier: Bool {
         switch self {
-        case .datagram, .dial, .resolveSeeds, .wake, .log, .disk: true
+        case .datagram, .dial, .resolveSeeds, .wake, .log, .disk, .requireVersion: true
         case .relay(let relayed): !relayed.waitsForDisk
         case .blob(let job): !job.waitsForDisk
         // These error responses reveal no state, so they need not wait for the disk. A 504 (too few acknowledgements)

@@ -30,6 +30,8 @@ package struct DataReport: Sendable {
     package var cluster = ""
     /// Nil if the node belongs to no cluster yet.
     package var clusterID: ClusterID?
+    /// The active cluster version.
+    package var version = ClusterVersion.first
     /// Whether the node had not finished copying its cluster's data.
     package var isPartial = false
     /// The last sequence number of each log.
@@ -73,6 +75,7 @@ package struct DataReport: Sendable {
         report.blobReferences = Set(blobs.map(\.digest))
         report.requiredBlobs = Set(blobs.filter { Int($0.references) > inEvents[$0.digest, default: 0] }.map(\.digest))
         report.replica = recovery.node
+        report.version = recovery.version.active ?? ClusterVersion.first
         (report.epoch, report.clusterID) = (recovery.epoch, recovery.clusterID)
         let log = recovery.engine.cluster.log
         report.logs = log.everKnown.entries.map { ($0.replica, $0.sequence) }
@@ -120,10 +123,10 @@ extension Recovery {
     static func offline(
         _ directory: inout some DataDirectory, _ secrets: Cluster.Secrets?, containers: [DocumentKind] = []
     ) throws(StoreError) -> Recovery {
-        var cluster = ""
+        var (cluster, version) = ("", StoredVersion(supported: Frame.protocols))
         for file in try directory.files() where file.kind == .segment {
             let size = try directory.size(of: file)
-            if let head = try head(of: file, size, &directory) { cluster = head.cluster }
+            if let head = try head(of: file, size, &directory, &version) { cluster = head.cluster }
         }
         // The log evicts nothing unless a service requests it, whatever the size limit of the directory's node was.
         let declarations = Declarations(containerKinds: containers, evictsBlocks: true)

@@ -55,7 +55,7 @@ package struct StoreError: Error, Equatable, Sendable, CustomStringConvertible {
         case unreadable
         /// A file was written by a newer version of Hypha.
         case newerFormat
-        /// A file was written by Hypha 0.1.0.
+        /// The data is from Hypha 0.1.0, or has missed an upgrade.
         case olderFormat
         /// The data belongs to a cluster with another name.
         case otherCluster

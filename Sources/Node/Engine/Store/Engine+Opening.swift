@@ -18,6 +18,8 @@ extension Engine {
         /// The id of this start's log. It is also the node's id if the directory is new, restored or damaged.
         package var freshReplica: ReplicaID
         package var source = Source.own
+        /// The version of the last `Effect.requireVersion` for this directory.
+        package var requiredVersion = ClusterVersion.first
         /// Continue even if data is damaged and no known peer could have it.
         package var acceptsLoss = false
         /// The command that sets `acceptsLoss`, for error messages.

@@ -46,7 +46,7 @@ extension Engine {
         store.saving = SavingState(
             number: number, snapshot: Snapshot(self, for: nil), start: cluster.log.start, nextPart: reaction.now)
         var out: [UInt8] = []
-        Record.appendPreamble(.snapshot, into: &out)
+        Record.appendPreamble(.snapshot, version: settings.version.active, into: &out)
         let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
         var body: [UInt8] = []
         head.encode(into: &body)

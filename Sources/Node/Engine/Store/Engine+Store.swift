@@ -51,7 +51,7 @@ extension Engine {
                 from: start,
                 {
                     switch $0 {
-                    case .log, .wake, .disk: true
+                    case .log, .wake, .disk, .requireVersion: true
                     default: false
                     }
                 }, &reaction)
@@ -107,7 +107,7 @@ extension Engine {
 
     mutating func beginSegment() {
         let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
-        journal?.beginSegment(head, end: cluster.log.end)
+        journal?.beginSegment(head, version: settings.version.active, end: cluster.log.end)
     }
 
     package mutating func receive(_ result: DiskResult, _ reaction: inout Reaction) {

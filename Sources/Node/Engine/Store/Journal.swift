@@ -178,7 +178,7 @@ struct Journal: Sendable {
     // MARK: - Segments
 
     /// Directs later records to a new segment. All earlier records must have been submitted.
-    mutating func beginSegment(_ head: SegmentHead, end: Int) {
+    mutating func beginSegment(_ head: SegmentHead, version: UInt8, end: Int) {
         precondition(!isDirty && opening == nil, "a segment starts only after the previous one has ended")
         if isOpened {
             sealed.append(Sealed(number: number, end: end))
@@ -188,7 +188,7 @@ struct Journal: Sendable {
         commits += 1
         lastTime = max(lastTime, head.lastTime)
         var bytes: [UInt8] = []
-        Record.appendPreamble(.segment, into: &bytes)
+        Record.appendPreamble(.segment, version: version, into: &bytes)
         let start = Record.begin(.head, into: &bytes)
         head.encode(into: &bytes)
         Record.end(start, of: number, base: 0, into: &bytes)

@@ -6,7 +6,7 @@ import Gossip
 /// | preamble | bytes | |
 /// |---|---|---|
 /// | magic | 8 | `HYPHALOG` or `HYPHASNP` |
-/// | version | 4 | of the format |
+/// | version | 4 | `ClusterVersion.active` when the file was begun |
 /// | checksum | 4 | CRC-32C over these 12 bytes |
 ///
 /// | record | bytes | |
@@ -17,7 +17,7 @@ import Gossip
 /// | type | 1 | `Record.Kind` |
 /// | body | the rest | depends on the type |
 package enum Record {
-    /// The type of a record. Adding a kind requires a new format version.
+    /// The type of a record. Adding a kind requires a new cluster version.
     package enum Kind: UInt8, CaseIterable {
         /// The first record of a segment: `SegmentHead`.
         case head = 1
@@ -48,9 +48,10 @@ package enum Record {
         case sealed
         /// The node has founded or found its cluster: a `ClusterID`.
         case cluster
+        /// The records after this one may have the formats of a later `ClusterVersion`: one byte.
+        case version
     }
 
-    package static let version: UInt32 = 9
     static let preambleBytes = 16
     package static let headBytes = 12
     /// The size limit of a record. The largest item that is stored in one record is a peer's frame.
@@ -58,20 +59,17 @@ package enum Record {
 
     private static func magic(_ kind: DataFile.Kind) -> StaticString { kind == .segment ? "HYPHALOG" : "HYPHASNP" }
 
-    static func appendPreamble(_ kind: DataFile.Kind, into out: inout [UInt8]) {
+    static func appendPreamble(_ kind: DataFile.Kind, version: UInt8, into out: inout [UInt8]) {
         let start = out.count
         out.append(constant: magic(kind))
-        out.append(littleEndian: version)
+        out.append(littleEndian: UInt32(version))
         let sum = CRC32C.sum(out.span.bytes.extracting(start..<out.count))
         out.append(littleEndian: sum)
     }
 
     /// The result of checking a preamble.
     enum Preamble: Equatable {
-        case ours
-        case newer(UInt32)
-        /// An earlier version of the format, which this build cannot read.
-        case older
+        case version(UInt32)
         case damaged
     }
 
@@ -83,7 +81,7 @@ package enum Record {
         guard let version = try? cursor.u32(bytes), let sum = try? cursor.u32(bytes),
             sum == CRC32C.sum(bytes.extracting(0..<12))
         else { return .damaged }
-        return version == Self.version ? .ours : version > Self.version ? .newer(version) : .older
+        return .version(version)
     }
 
     /// Starts a record and returns its index in `out`. The caller appends the body and then calls `end`.

@@ -47,6 +47,7 @@ struct Recovery: ~Copyable {
     package private(set) var node: ReplicaID
     /// The cluster's id, as the last readable record gives it.
     private(set) var clusterID: ClusterID?
+    private(set) var version: StoredVersion
     /// True while the segments that precede the snapshot are read. The snapshot already includes their effects, so
     /// their entries are only put back into the log.
     private var isBeforeSnapshot = false
@@ -82,13 +83,17 @@ struct Recovery: ~Copyable {
         now: Instant, rng: SeededRandom
     ) throws(StoreError) {
         self.now = now
+        var version = StoredVersion(supported: settings.supportedVersions)
+        guard opening.requiredVersion <= version.supported.upperBound else {
+            throw StoreError("the data directory", needs: opening.requiredVersion, newest: version.supported.upperBound)
+        }
         var segments: [Segment] = []
         var snapshots: [(file: DataFile, size: UInt64)] = []
         for file in try directory.files() {
             let size = try directory.size(of: file)
             switch file.kind {
             case .segment:
-                let head = try Self.head(of: file, size, &directory)
+                let head = try Self.head(of: file, size, &directory, &version)
                 segments.append(Segment(file: file, size: size, head: head))
                 total += size
             case .snapshot: snapshots.append((file, size))
@@ -105,6 +110,7 @@ struct Recovery: ~Copyable {
         var settings = settings
         settings.replica = opening.freshReplica
         node = opening.freshReplica
+        self.version = version
         fresh = Fresh(settings: settings, declarations: declarations, wallMs: wallMs, now: now, rng: rng)
         engine = fresh.engine()
         seal = settings.secrets.map { RecordSeal($0) }
@@ -112,28 +118,14 @@ struct Recovery: ~Copyable {
     }
 
     static func head(
-        of file: DataFile, _ size: UInt64, _ directory: inout some DataDirectory
+        of file: DataFile, _ size: UInt64, _ directory: inout some DataDirectory, _ version: inout StoredVersion
     ) throws(StoreError) -> SegmentHead? {
         var reader = RecordReader(file, size: size)
-        try checkVersion(try reader.preamble(&directory), file)
+        try version.note(try reader.preamble(&directory), in: file)
         guard case .record(.head, let body) = try reader.next(&directory) else { return nil }
         let window = reader.window
         var cursor = ByteCursor(reader.place(body))
         return try? SegmentHead(&cursor, window.span.bytes)
-    }
-
-    private static func checkVersion(_ preamble: Record.Preamble, _ file: DataFile) throws(StoreError) {
-        guard preamble != .older else {
-            throw StoreError(
-                .olderFormat,
-                "\(file) was written by an earlier Hypha, whose format this version cannot read; start the node with an "
-                    + "empty --data directory, or run that version to copy the data out through its API")
-        }
-        guard case .newer(let version) = preamble else { return }
-        throw StoreError(
-            .newerFormat,
-            "\(file) was written in version \(version) of the format, and this build of Hypha reads up to version "
-                + "\(Record.version); start the node with the newer build that wrote it")
     }
 
     // MARK: - Reading
@@ -154,6 +146,7 @@ struct Recovery: ~Copyable {
             found.sealed.append(Journal.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
         }
         endHistory()
+        try version.checkWritable(fresh.settings.startingVersion(stored: version.active, isFounder: false))
         engine.countDocumentReferences()
         blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
         if let first, first > segments.last?.file.number ?? 0 {
@@ -202,8 +195,8 @@ struct Recovery: ~Copyable {
     ) throws(StoreError) -> String? {
         var reader = RecordReader(file, size: size)
         let preamble = try reader.preamble(&directory)
-        try Self.checkVersion(preamble, file)
-        guard preamble == .ours else { return "its header cannot be read" }
+        try version.note(preamble, in: file)
+        guard preamble != .damaged else { return "its header cannot be read" }
         var records = 0
         // The parts are merged as they are read. The version vector that they cover follows in the `merged` record.
         var merge = Merge(own: [], gaps: .block)
@@ -244,7 +237,7 @@ struct Recovery: ~Copyable {
                         guard try cursor.varint(bytes) == UInt64(records) else { return "records are missing" }
                         isBeforeSnapshot = true
                         return nil
-                    case .entry, .commit, .settled, .forked, .renewed, .epoch, .cluster:
+                    case .entry, .commit, .settled, .forked, .renewed, .epoch, .cluster, .version:
                         return "unexpected \(kind) record"
                     }
                 } catch {
@@ -282,7 +275,7 @@ struct Recovery: ~Copyable {
         // A damaged batch whose commit record is present. It counts as torn if no commit follows it.
         var doubtful: Batch?
         var commits = 0
-        if segment.head == nil || preamble != .ours { batch.damagedAt = 0 }
+        if segment.head == nil || preamble == .damaged { batch.damagedAt = 0 }
         reading: while true {
             switch try reader.next(&directory) {
             case .end: break reading
@@ -309,6 +302,9 @@ struct Recovery: ~Copyable {
                     progress(done + reader.offset, total)
                     reader.release()
                 }
+            case .record(.version, let body):
+                guard let stated = reader.window[reader.place(body)].first else { continue }
+                try version.note(.version(UInt32(stated)), in: segment.file)
             case .record(let kind, let body): batch.records.append((kind, body))
             }
         }
@@ -429,7 +425,7 @@ struct Recovery: ~Copyable {
                 blocked.append((replica, sequence, entry.array))
             }
             engine.replayNewEntries()
-        case .head, .commit: break
+        case .head, .commit, .version: break
         case .part:
             let part = try SnapshotPart(bytes)
             parts = part.kind == .begin ? [] : parts
@@ -526,6 +522,9 @@ struct Recovery: ~Copyable {
             hasMoved: own.map { !isEarlierSelf($0) } ?? false)
         let affiliation = Affiliation(
             engine.settings, stored, nowMs: fresh.wallMs, random: opening.freshReplica.rawValue)
+        let isFounder = stored.isEmpty && affiliation.admission == .voter
+        let active = fresh.settings.startingVersion(stored: version.active, isFounder: isFounder)
+        engine.settings.version = ClusterVersion(active: active, required: opening.requiredVersion)
         if !affiliation.keepsRoster { remembered = [] }
         // After damage or a restore, take a new id. The node may have lost its own writes, and could otherwise spend
         // its share of a distributed counter twice. If its name or address has changed, the old id stays in the member

@@ -72,7 +72,8 @@ package struct Redaction {
             var out = [inner.rawValue] + changed
             seal?.seal(&out, from: 0)
             return out
-        case .head, .commit, .merged, .settled, .forked, .renewed, .epoch, .members, .snapshotEnd, .cluster: return nil
+        case .head, .commit, .merged, .settled, .forked, .renewed, .epoch, .members, .snapshotEnd, .cluster, .version:
+            return nil
         }
     }
 

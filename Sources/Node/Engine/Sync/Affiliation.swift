@@ -34,6 +34,8 @@ struct Affiliation: Equatable, Sendable {
         /// The stage that the node had reached. Damage can destroy the member record of a node that had the state.
         var stage: Admission { admission ?? (isDamaged ? .pending : .joining) }
 
+        var isEmpty: Bool { !hasEntries && !stage.hasState }
+
         /// Whether this is the backup of a node without peers in its old place, even if a start on it was interrupted.
         var isLoneBackup: Bool {
             guard id != nil, !hasPeers, !hasMoved else { return false }
@@ -57,8 +59,10 @@ struct Affiliation: Equatable, Sendable {
         switch settings.founding {
         case .shared(let id, let isFounder): self.init(id, isFounder ? .voter : .joining)
         case .local where settings.standsAlone:
-            // The id depends only on the node's place, so a first node that restarts without data finds its cluster again.
-            let place = Array("\(settings.machine) \(settings.name) \(settings.advertise)".utf8)
+            // The id depends on the node's place, so a first node that restarts without data finds its cluster again. It also
+            // depends on the version, because a founder writes the newest formats, which an older cluster must not get.
+            let version = settings.supportedVersions.upperBound
+            let place = Array("\(settings.machine) \(settings.name) \(settings.advertise) \(version)".utf8)
             self.init(ClusterID(origin: XXH64.hash(place.span.bytes)), .voter, isProvisional: true)
         case .local, .onRequest: self.init(nil, .joining)
         }
@@ -108,7 +112,7 @@ struct Affiliation: Equatable, Sendable {
         init(_ settings: NodeSettings, _ stored: Stored) {
             if stored.source == .newCluster {
                 self = .newGeneration
-            } else if !stored.hasEntries, !stored.stage.hasState {
+            } else if stored.isEmpty {
                 self = .unbound
             } else {
                 self =

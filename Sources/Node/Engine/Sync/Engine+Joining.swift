@@ -48,7 +48,9 @@ extension Engine {
     private mutating func foundCluster(_ reaction: inout Reaction) -> ClusterID {
         let id = ClusterID(origin: rng.next())
         let met = cluster.mesh.linkedPeers.compactMap { cluster.membership.member($0)?.gossip }
+        let newest = cluster.roster.members.filter(\.isPresent).map(\.protocols.upperBound).min()
         enter(id, as: .voter, calling: met, &reaction)
+        if let newest { adopt(ClusterVersion(active: newest), &reaction) }
         reaction.log(.info, "founded the cluster \(id)")
         return id
     }

@@ -200,7 +200,9 @@ extension Cluster.Settings {
     init(_ settings: NodeSettings, _ affiliation: Affiliation, nonce: UInt64, remembered: [Member] = []) {
         var me = Member(
             replica: settings.replica, name: settings.name, gossip: settings.advertise, http: settings.httpAddress,
-            incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce)
+            incarnation: Incarnation(epoch: settings.epoch), isDurable: settings.isDurable, nonce: nonce,
+            protocols: settings.supportedVersions)
+        (me.version, me.release) = (settings.version, settings.release)
         (me.admission, me.isImpaired) = (
             affiliation.admission, !affiliation.admission.isComplete || settings.isSafeMode
         )

@@ -11,10 +11,15 @@ package struct HostRoster: Sendable {
     package let version: Int
     /// Whether an operator has removed the host of this core.
     package let isRemoved: Bool
+    /// `ClusterVersion.active` at the host.
+    package let clusterVersion: UInt8
     let roster: Roster
     private let byName: [String: [Member]]
 
-    init(_ roster: Roster, isRemoved: Bool = false, version: Int = 0) {
+    init(
+        _ roster: Roster, isRemoved: Bool = false, version: Int = 0, clusterVersion: UInt8 = Frame.protocols.lowerBound
+    ) {
+        self.clusterVersion = clusterVersion
         (self.roster, self.isRemoved, self.version) = (roster, isRemoved, version)
         byName = Dictionary(grouping: roster.members, by: \.name)
     }
@@ -51,7 +56,9 @@ package struct HostRoster: Sendable {
 extension Engine {
     /// This node's roster, for the cores of its tenants.
     package var hostRoster: HostRoster {
-        HostRoster(cluster.roster, isRemoved: isRemoved, version: cluster.memberChanges)
+        HostRoster(
+            cluster.roster, isRemoved: isRemoved, version: cluster.memberChanges, clusterVersion: cluster.version.active
+        )
     }
 
     /// Applies a change of the cluster's roster in a tenant's core.

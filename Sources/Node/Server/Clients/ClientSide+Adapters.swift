@@ -25,7 +25,7 @@ extension ClientSide {
                 call.headers[name] = head.values(of: name, in: bytes)
             }
         }
-        call.version = Engine.version
+        call.version = Release.version
         call.keepFinishedMs = keepFinishedMs
         call.uniqueID = UUID(random: Entropy.next(), Entropy.next()).text
         return call

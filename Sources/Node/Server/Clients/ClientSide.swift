@@ -545,7 +545,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         case .closeChannel(let channel): server.closeChannel(BroadcastChannel(channel.rawValue))
         case .leaving: drain()
         case .datagram, .dial, .resolveSeeds, .write, .hangUp, .wake, .keys, .tenants, .removed, .log, .spans, .disk,
-            .archive, .blob,
+            .archive, .blob, .requireVersion,
             .left:
             preconditionFailure("\(effect) is not an effect for a client")
         }

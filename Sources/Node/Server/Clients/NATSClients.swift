@@ -66,7 +66,7 @@ final class NATSClients {
         // Clients enable features by `version`. `go` is a required field.
         let info = JSONValue.members([
             "server_id": .string(settings.name), "server_name": .string(settings.name), "version": "2.11.0",
-            "go": "swift", "hypha": .string(Engine.version), "host": .string(settings.address?.host ?? ""),
+            "go": "swift", "hypha": .string(Release.version), "host": .string(settings.address?.host ?? ""),
             "port": .number(Int(settings.address?.port ?? 0)), "proto": .number(1), "headers": .bool(true),
             "max_payload": .number(NATSParser.maximumPayload),
             "client_id": remote == nil ? nil : .number(greetings),

@@ -14,9 +14,10 @@ struct Document: Sendable {
     static let javaScript = Document(contentType: "text/javascript", body: ClientLibraries.javaScript)
     static let typeDeclarations = Document(
         contentType: "text/plain; charset=utf-8", body: ClientLibraries.typeDeclarations)
-    static let openAPI = Document(contentType: "application/json", body: Router.standard.reference.openAPI.encoded())
+    static let openAPI = Document(
+        contentType: "application/json", body: Router.standard.reference(release: Release.version).openAPI.encoded())
     static let reference = page(
-        Array(Router.standard.reference.page.utf8),
+        Array(Router.standard.reference(release: Release.version).page.utf8),
         policy: "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'")
     static let console = page(ConsolePage.html, policy: ConsolePage.securityPolicy)
     static let consoleFiles = ConsolePage.modules.mapValues { Document(contentType: "text/javascript", body: $0) }

@@ -2,6 +2,7 @@ import CEpoll
 import CLISupport
 import Engine
 import Glibc
+import Gossip
 import Transport
 
 /// An exclusive lock on a data directory, held for the lifetime of this object.
@@ -17,10 +18,12 @@ final class DirectoryLock {
 
     var source: Engine.Opening.Source { mark.state == .found ? .newCluster : mark.state == .renew ? .restored : .own }
 
+    var requiredVersion: UInt8 { mark.format }
+
     static let name = "lock"
 
     /// Makes the directory if it is missing, locks it, and removes unfinished files of an earlier process.
-    init(_ path: String) throws(Problem) {
+    init(_ path: String, supporting versions: Versions = Frame.protocols) throws(Problem) {
         self.path = path
         try DirectoryPath.make(path)
         let directory = try DirectoryPath.open(path)
@@ -34,7 +37,8 @@ final class DirectoryLock {
             try Self.lock(file, directory, path)
             let names = try DirectoryPath.names(directory, path)
             let found = try Self.read(file, path)
-            (mark, warnings) = try Self.judge(found, file, path, hasData: names.contains { DataFile(name: $0) != nil })
+            (mark, warnings) = try Self.judge(
+                found, file, path, newest: versions.upperBound, hasData: names.contains { DataFile(name: $0) != nil })
             for name in names where name.hasSuffix(".tmp") { unlinkat(directory, name, 0) }
         } catch {
             if file >= 0 { close(file) }
@@ -59,12 +63,33 @@ final class DirectoryLock {
         try Self.write(mark, pid: getpid(), file, path)
     }
 
+    /// Durably raises the version that a release needs for this directory. The write is in place, so it needs no space.
+    func require(_ version: UInt8) throws(Problem) {
+        guard version > mark.format else { return }
+        mark.format = version
+        try Self.write(mark, pid: getpid(), file, path)
+        try Self.sync(file, directory, path)
+    }
+
+    /// Throws if a directory needs a later release. Call it before reading any other file, which could look damaged.
+    static func checkVersion(_ path: String) throws(Problem) {
+        let text = (try? ProcessEnvironment.current.readFile("\(path)/\(name)")) ?? ""
+        do throws(LockMark.Unreadable) { _ = try LockMark(Array(text.utf8)) } catch {
+            guard case .newer(let format) = error else { return }
+            throw Problem(StoreError(path, needs: format, newest: Frame.protocols.upperBound).message)
+        }
+    }
+
     /// Writes the lock file of a copied directory, without locking it. No other process may be using the directory.
-    static func mark(_ directory: Int32, _ path: String, _ state: LockMark.State) throws(Problem) {
+    static func mark(_ directory: Int32, _ path: String, _ state: LockMark.State, format: UInt8 = ClusterVersion.first)
+        throws(Problem)
+    {
         let file = openat(directory, name, O_RDWR | O_CREAT | O_CLOEXEC, 0o600)
         guard file >= 0 else { throw DirectoryPath.refusal("make", "\(path)/\(name)", errno) }
         defer { close(file) }
-        try write(LockMark(state: state, file: file), pid: 0, file, path)
+        var mark = LockMark(state: state, file: file)
+        mark.format = format
+        try write(mark, pid: 0, file, path)
         try sync(file, directory, path)
     }
 
@@ -104,19 +129,17 @@ final class DirectoryLock {
 
     /// Decides whether a node may run in a directory with this text in its lock file.
     private static func judge(
-        _ text: [UInt8], _ file: Int32, _ path: String, hasData: Bool
+        _ text: [UInt8], _ file: Int32, _ path: String, newest: UInt8, hasData: Bool
     ) throws(Problem) -> (LockMark, [String]) {
         let fresh = LockMark(state: .live, file: file)
         if text.isEmpty, !hasData { return (fresh, []) }
         let mark: LockMark
         do throws(LockMark.Unreadable) {
-            mark = try LockMark(text)
+            mark = try LockMark(text, newest: newest)
         } catch {
             switch error {
             case .newer(let format):
-                throw Problem(
-                    "\(path) was written by a newer version of Hypha (format \(format); this version knows "
-                        + "\(LockMark.format)); run that version, or name another directory with --data")
+                throw Problem(StoreError(path, needs: format, newest: newest).message)
             case .damaged:
                 let what = text.isEmpty ? "is missing" : "is damaged"
                 let written = "\(path)/\(name) \(what) and was written again"

@@ -16,8 +16,8 @@ final class DurableStore {
     private(set) var archive: ArchiveThread?
 
     /// Locks the directory, or throws if it cannot be used.
-    init(_ path: String, log: Log) throws(Problem) {
-        lock = try DirectoryLock(path)
+    init(_ path: String, supporting versions: Versions = Frame.protocols, log: Log) throws(Problem) {
+        lock = try DirectoryLock(path, supporting: versions)
         self.log = log
         for warning in lock.warnings { log(.warning, warning) }
     }
@@ -34,6 +34,7 @@ final class DurableStore {
         if let newest = reader.newestSegment { try writer.resync(newest) }
         var opening = Engine.Opening(freshReplica: settings.replica)
         opening.source = lock.source
+        opening.requiredVersion = lock.requiredVersion
         opening.acceptsLoss = acceptsLoss
         let typed = [programName] + CommandLine.arguments.dropFirst().map(shellQuoted) + ["--accept-loss"]
         opening.commandToAcceptLoss = typed.joined(separator: " ")
@@ -51,12 +52,21 @@ final class DurableStore {
         log(
             .info,
             "read \(lock.path): \(core.engine.entryCount) entries in \((MonotonicClock.now() - begin) / 1_000) ms")
+        require(core.engine.cluster.version.required)
         reader.freeReservedSpace()
         // Gives the memory that reading needed back to the system.
         malloc_trim(0)
         thread = DiskThread(writer, clock: clock, wake: { waker.wake() })
         if settings.archiveBytes > 0 { archive = ArchiveThread(ArchiveDirectory(parent: lock.path)) { waker.wake() } }
         return core
+    }
+
+    /// Performs `Effect.requireVersion`. After a failure, not even the pending effects may run, because they announce it.
+    func require(_ version: UInt8) {
+        do throws(Problem) { try lock.require(version) } catch {
+            printError("the node is stopping because it cannot store cluster version \(version): \(error)")
+            _exit(1)
+        }
     }
 
     /// Adds a job for the disk, and returns at once.

@@ -1,4 +1,5 @@
 import CRDT
+import Gossip
 
 /// The first line of the file `lock` in a data directory: the purpose of the directory, and the identity of the lock
 /// file. A copied lock file has another identity, which shows that the directory is a copy.
@@ -27,13 +28,12 @@ struct LockMark: Equatable {
         case newer(format: Int)
     }
 
-    /// The data format of this version.
-    static let format = 1
-
     var state: State
     var inode: UInt64
     /// The creation time of the lock file, in nanoseconds since 1970; 0 if the file system does not report it.
     var born: UInt64
+    /// `ClusterVersion.required`. It stops an earlier release before that has changed any file.
+    var format = ClusterVersion.first
 
     /// Whether the mark belongs to this lock file. Inode numbers are reused, so both values must match.
     func fits(inode: UInt64, born: UInt64) -> Bool {
@@ -42,7 +42,7 @@ struct LockMark: Equatable {
 
     /// The text of the lock file.
     func text(pid: Int32) -> [UInt8] {
-        let marks = "hypha-data format=\(Self.format) state=\(state.rawValue) inode=\(inode) born=\(born)"
+        let marks = "hypha-data format=\(format) state=\(state.rawValue) inode=\(inode) born=\(born)"
         return Array("\(marks) check=\(Self.check(marks))\npid=\(pid)\n".utf8)
     }
 
@@ -65,7 +65,7 @@ struct LockMark: Equatable {
 
 extension LockMark {
     /// Reads the text of a lock file.
-    init(_ bytes: [UInt8]) throws(Unreadable) {
+    init(_ bytes: [UInt8], newest: UInt8 = Frame.protocols.upperBound) throws(Unreadable) {
         guard let line = bytes.split(separator: 0x0a, maxSplits: 1, omittingEmptySubsequences: false).first,
             bytes.count > line.count, let text = String(validating: line, as: UTF8.self)
         else { throw .damaged }
@@ -76,11 +76,11 @@ extension LockMark {
             let check = Self.value(words[words.count - 1], "check"),
             check == Self.check(words.dropLast().joined(separator: " "))
         else { throw .damaged }
-        guard format <= Self.format else { throw .newer(format: format) }
+        guard format <= newest else { throw .newer(format: format) }
         guard words.count == 6, let state = Self.value(words[2], "state").flatMap({ State(rawValue: String($0)) }),
             let inode = Self.value(words[3], "inode").flatMap({ UInt64($0) }),
             let born = Self.value(words[4], "born").flatMap({ UInt64($0) })
         else { throw .damaged }
-        self.init(state: state, inode: inode, born: born)
+        self.init(state: state, inode: inode, born: born, format: UInt8(clamping: format))
     }
 }

@@ -52,7 +52,7 @@ extension Operation {
 }
 
 private let operations = reference.operations
-private let reference = Router.standard.reference
+private let reference = Router.standard.reference(release: Release.version)
 
 @Suite("The API reference matches the routes")
 struct ReferenceTests {

@@ -135,12 +135,10 @@ struct DirectoryLockTests {
     func newer() throws {
         let folder = try Folder()
         // A later version may write more fields before the checksum.
-        let marks = "hypha-data format=2 state=live inode=1 born=2 key=3"
+        let marks = "hypha-data format=200 state=live inode=1 born=2 key=3"
         try folder.write("lock", Array("\(marks) check=\(LockMark.check(marks))\npid=1\n".utf8))
-        #expect(
-            refusal(folder.path)
-                == "\(folder.path) was written by a newer version of Hypha (format 2; this version knows 1); run that "
-                + "version, or name another directory with --data")
+        let message: String? = refusal(folder.path)
+        #expect(message?.hasPrefix("\(folder.path) needs a newer release of Hypha: it has cluster version 200") == true)
     }
 
     @Test("A path that is not a directory, or that belongs to another user, is refused with advice")

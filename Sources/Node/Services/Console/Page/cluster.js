@@ -89,11 +89,22 @@ function roster({ nodes, name: current }) {
     Node: nodeLink,
     State: ({ sees, state, member }) => [badge(sees ? "alive" : state === "alive" ? "silent" : state), member?.impaired && [" ", badge("impaired", "warn")]],
     "Roster.wide": ({ member }) => member?.roster,
+    "Version.wide": ({ member }) => member?.version,
     "Address.fill.wide": ({ url }) => url && code(url),
     "Lag.number": ({ read }) => (read == null || isDivided ? muted("unknown") : most - read === 1 ? "1 entry" : `${count(most - read)} entries`),
     "Documents.number.wide": ({ gauge }) => (Number.isNaN(gauge("documents_bytes")) ? muted("–") : usage(gauge("documents_bytes"), gauge("documents_bytes_limit"))),
     "Disk.number": ({ gauge }) => diskUse(gauge),
   });
+}
+
+/** A card that appears only during an upgrade. */
+function upgrade() {
+  const { data } = use(api`/api/cluster/upgrade`, { everyMs: 5_000 });
+  return data && data.state !== "finished" && card("Upgrade", facts({
+    State: data.state,
+    "Cluster version": `${data.cluster_version} of ${data.target_version}`,
+    "Waiting for": data.state === "ready" ? code("hypha upgrade finish") : line(data.waiting_for.join(", "), 300),
+  }));
 }
 
 const conflictList = (conflicts) => h("ul.conflicts", { "aria-label": "Conflicts" }, conflicts.map(({ kind, subject, detail, kept, lost }) =>
@@ -131,6 +142,7 @@ export function clusterView({ segments: [name] }) {
   const conflicts = useConflicts();
   return [
     heading("Cluster"),
+    upgrade(),
     whoSeesWhom(),
     card("Roster", show(useTopology(), roster)),
     card("Past partitions", show(usePartitions(), (all) => h("div.stack", {}, all.map(partition)), none)),

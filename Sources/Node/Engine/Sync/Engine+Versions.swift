@@ -1,0 +1,68 @@
+import CRDT
+import Gossip
+import JSON
+
+extension NodeSettings {
+    /// The version with which a node starts. A founder has no earlier release to go back to, and any other empty node
+    /// must be able to join a cluster whose upgrade is unfinished. A tenant's core follows its host.
+    func startingVersion(stored: UInt8? = nil, isFounder: Bool) -> UInt8 {
+        if let hosts { return max(stored ?? 0, hosts.clusterVersion) }
+        return isFounder ? supportedVersions.upperBound : stored ?? supportedVersions.lowerBound
+    }
+}
+
+/// Stores the cluster version, and finishes upgrades (docs/internals/versions.md).
+extension Engine {
+    /// Begins to finish an upgrade. Returns false if there is none, or if that has begun already.
+    package mutating func finishUpgrade(_ reaction: inout Reaction) throws(NodeError) -> Bool {
+        if let tenant = settings.tenant {
+            throw .forbidden(
+                "tenant \(tenant) has the cluster's version; ask the cluster's operator to finish the upgrade")
+        }
+        try checkWritable()
+        let upgrade = cluster.upgrade
+        switch upgrade.state {
+        case .finished, .finishing: return false
+        case .waiting:
+            let reasons = upgrade.awaited.prefix(10).map {
+                $0.state == .alive ? "\($0.name.shown) runs Hypha \($0.release)" : "\($0.name.shown) is unreachable"
+            }
+            throw .conflict(
+                "every member must run a release that supports cluster version \(upgrade.target), but "
+                    + reasons.joined(separator: ", ")
+                    + "; upgrade and start each member, or remove it with `hypha members remove`")
+        case .ready:
+            adopt(ClusterVersion(active: cluster.version.active, required: upgrade.target), &reaction)
+            return true
+        }
+    }
+
+    package mutating func adopt(_ version: ClusterVersion, _ reaction: inout Reaction) {
+        cluster.adopt(version, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        flushCluster(RawSpan(), &reaction)
+    }
+
+    /// Puts a new version on the disk ahead of all data in its formats.
+    mutating func storeVersion(_ version: ClusterVersion, _ reaction: inout Reaction) {
+        if version.required > settings.version.required { reaction.effects.append(.requireVersion(version.required)) }
+        if version.active > settings.version.active { journal?.note(.version) { $0.append(version.active) } }
+        settings.version = version
+    }
+
+    /// Whether this node can form a majority without the members that refuse its release. A minority that has finished
+    /// an upgrade by itself, after forced removals, must not stop the others.
+    @inline(never) func outvotesUpgrade() -> Bool {
+        let me = cluster.membership.me
+        return admission.hasState && majority { $0.state == .alive && me.supports($0.version.active) }.isHere
+    }
+}
+
+extension StoreError {
+    /// The refusal of a file or directory that needs a later release.
+    package init(_ subject: String, needs version: some BinaryInteger, newest: UInt8) {
+        self.init(
+            .newerFormat,
+            "\(subject) needs a newer release of Hypha: it has cluster version \(version), and this release supports up to "
+                + "\(newest); run the newer release, or restore a backup from before the upgrade was finished")
+    }
+}
