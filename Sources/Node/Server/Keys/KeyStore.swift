@@ -39,6 +39,7 @@ struct KeyStore {
     /// Like `secretsForReading`. `primary` is the first of these sources that is a file, without the others, which may belong
     /// to another cluster.
     func offlineKeys(keyFile: String) throws -> (all: Cluster.Secrets?, primary: Cluster.Secrets?) {
+        try DirectoryLock.checkVersion(directory)
         var sources = try stored().map { [$0] } ?? []
         if !keyFile.isEmpty {
             guard let given = try Self.secrets(inFile: keyFile) else {

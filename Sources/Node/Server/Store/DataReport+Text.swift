@@ -96,7 +96,8 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
     let rows: [(String, String)] = [
         ("cluster", report.cluster), ("cluster id", report.clusterID?.description ?? "none yet"),
         ("replica", report.replica.map { "\($0)" } ?? "none yet"),
-        ("epoch", "\(report.epoch)"), ("purpose", meaning), ("events", "\(report.events)"),
+        ("epoch", "\(report.epoch)"), ("version", "\(report.version)"), ("purpose", meaning),
+        ("events", "\(report.events)"),
         ("archived", "\(report.archivedEvents)"), ("documents", "\(report.documents)"),
         ("signals", "\(report.signals)"), ("files", report.size),
         ("state", report.isComplete ? "intact" : "damaged; see hypha data check"),
@@ -127,6 +128,7 @@ func showJSON(_ report: DataReport, _ purpose: LockMark.State?) -> JSONValue {
     return [
         "cluster": .string(report.cluster), "cluster_id": .optional(report.clusterID?.description),
         "replica": .optional(report.replica.map { "\($0)" }),
+        "cluster_version": number(report.version),
         "epoch": number(report.epoch), "purpose": .optional(purpose?.rawValue), "events": number(report.events),
         "archived": number(report.archivedEvents), "documents": number(report.documents),
         "signals": number(report.signals),

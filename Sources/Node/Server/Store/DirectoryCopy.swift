@@ -66,7 +66,7 @@ enum DirectoryCopy {
             for path in copies.reversed() {
                 let directory = try DirectoryPath.open(path)
                 defer { close(directory) }
-                try DirectoryLock.mark(directory, path, purpose)
+                try DirectoryLock.mark(directory, path, purpose, format: report.version)
             }
             if let folder = destination.aside?.folder {
                 printOutput("moved the earlier contents, with any file `keys`, to \(folder)\n")
