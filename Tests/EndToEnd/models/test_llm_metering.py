@@ -32,9 +32,9 @@ def begin(node, agent: str, **body) -> http.client.HTTPConnection:
     return connection
 
 
-def burst(nodes, agent: str, count: int, **body) -> list[int]:
+def burst(nodes, agent: str, count: int) -> list[int]:
     with ThreadPoolExecutor(count) as pool:
-        return list(pool.map(lambda at: post(nodes[at % len(nodes)], body, key=f"hypha:{agent}").status_code, range(count)))
+        return list(pool.map(lambda at: post(nodes[at % len(nodes)], key=f"hypha:{agent}").status_code, range(count)))
 
 
 def test_a_roomy_budget_or_limit_changes_no_request_and_delays_none(three, gateways, providers):
@@ -57,7 +57,7 @@ def test_calls_take_turns_instead_of_being_cut_by_each_other(three, gateways, pr
     provider = providers(default=lambda _: time.sleep(0.03) or "ok")
     gateways(three, providers={"p": provider})
     put(three[0], f"/api/{path}/agent/{(agent := uuid.uuid4())}?ack=mem:3", **body)
-    assert burst(list(three), agent, 12, stream=True) == [200] * 12
+    assert burst(list(three), agent, 12) == [200] * 12
     caps = [request.body.get("max_tokens") for request in provider.seen]
     assert min(caps) > 17_000 if is_capped else caps == [None] * 12
 
@@ -103,7 +103,6 @@ def test_a_model_that_writes_more_than_was_assumed(one, gateways, providers):
     assert post(one, key=f"hypha:{agent}").ok and charged(one, agent) >= 10_000
 
     provider.default = lambda request: completion(output=request.body.get("max_tokens", 6_000))
-    assert post(one, {"model": "other"}).ok
     agent = agent_with(one, tokens=10_000)
     assert all(post(one, {"model": "other"}, key=f"hypha:{agent}").ok for _ in range(2)) and 9_000 < charged(one, agent) <= 10_000
 

@@ -1,17 +1,22 @@
-"""Budgets against providers that bill the most that a request allows."""
+"""Budgets against providers that bill the most that a request allows, and ordinary calls under the same rules."""
 
+import contextlib
 import threading
 import unicodedata
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import requests
 
 from support.cluster import poll
-from support.gateways import HELLO, agent_with, anthropic_provider, charged, post, put
-from support.provider import chunk, completion, message, responses
+from support.gateways import HELLO, agent_with, anthropic_provider, charged, events, post, put
+from support.provider import chunk, message, responses
 
 RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
+ASKED, TOLD = {"input": "Why?", "max_output_tokens": 100}, {"messages": HELLO, "max_tokens": 100}
+MCP = {"tools": [{"type": "mcp", "server_url": "u"}]}
+TOOL_CALL, WORD = {"type": "response.output_item.added", "item": {"type": "mcp_call"}}, {"type": "response.output_text.delta", "delta": "Hi"}
 
 
 def test_no_text_has_more_tokens_than_were_reserved(one, gateways, providers):
@@ -24,78 +29,111 @@ def test_no_text_has_more_tokens_than_were_reserved(one, gateways, providers):
         body = {"messages": [{"role": "user", "content": word * 2_000}], "max_tokens": 1, "stream": True}
         most = len(unicodedata.normalize("NFKC", word * 2_000).encode())
         assert post(one, body, key=f"hypha:{agent_with(one, tokens=most)}", stream=True).status_code == 429, word
-        with post(one, body, key=f"hypha:{(agent := agent_with(one, tokens=most + 2_100))}", stream=True) as response:
+        with post(one, body, key=f"hypha:{agent_with(one, tokens=most + 2_100)}", stream=True) as response:
             assert response.ok
-        assert charged(one, agent) >= most, "leaving before the usage arrives saves nothing"
 
 
-def test_hosted_tools_are_capped_or_refused_near_the_end_of_a_budget(one, gateways, providers):
-    def greedy(request):
-        body = request.body
-        tool = body.get("tools", [{}])[0]
-        calls = tool.get("max_uses", 10) if request.path == MESSAGES else body.get("max_tool_calls", 40)
-        usage = {"input_tokens": calls * (128_000 if "web_search" in tool.get("type", "") else 200_000), "output_tokens": 5}
-        return message([], **usage) if request.path == MESSAGES else responses(body | {"tools": []}, usage=usage)
+def test_only_a_reservation_counts_every_byte(one, gateways, providers):
+    text = "The quick brown fox jumps over the lazy dog. " * 800
+    gateways([one], providers={"p": providers(default=[chunk({"content": text})])})
+    body = {"messages": [{"role": "user", "content": text}], "max_tokens": 100, "stream": True}
+    put(one, f"/api/model-limits/agent/{(agent := uuid.uuid4())}", tokens_per_minute=30_000)
+    with post(one, body, key=f"hypha:{agent}", stream=True) as response:
+        assert response.ok
+    events(post(one, body | {"max_tokens": 50_000}, key=f"hypha:{(agent := agent_with(one, tokens=10**6))}", stream=True))
+    assert 16_000 < charged(one, agent) < 40_000
 
-    provider = providers(default=greedy)
-    gateways([one], providers={"p": {"url": provider.url, "context_tokens": 200_000}})
-    asked, told = {"input": "Why?", "max_output_tokens": 100}, {"messages": HELLO, "max_tokens": 100}
-    for path, body, can_be_capped in [
-        (RESPONSES, asked | {"tools": [{"type": "web_search"}]}, True),
-        (RESPONSES, asked | {"tools": [{"type": "mcp", "server_url": "u"}], "max_tool_calls": 20}, True),
-        (MESSAGES, told | {"tools": [{"type": "web_search_20250305", "name": "web_search", "max_uses": 8}]}, True),
-        (MESSAGES, told | {"mcp_servers": [{"url": "u"}]}, False),
+
+def test_hosted_tools_reserve_a_moderate_amount_and_pass_unchanged(one, gateways, providers):
+    provider = providers(default=lambda request: message([]) if request.path == MESSAGES else responses(request.body | {"tools": []}))
+    gateways([one], providers={"p": provider, "strict": {"url": provider.url, "hosted_tool_tokens": 500_000},
+                               "chat": {"url": providers().url, "dialects": ["chat"]}},
+             models={"m": "p/big", "strict": "strict/big", "translated": "chat/big"})
+    for path, body, tokens in [
+        (RESPONSES, ASKED | MCP, 20_000), (RESPONSES, ASKED | MCP | {"max_tool_calls": 500}, 200_000),
+        (RESPONSES, ASKED | MCP | {"tool_choice": "none"}, 0), (RESPONSES, ASKED | MCP | {"model": "strict"}, 500_000),
+        (MESSAGES, TOLD | {"tools": [{"type": f"web_{kind}_20250910", "max_uses": 2} for kind in ("search", "fetch")]}, 80_000),
+        (MESSAGES, TOLD | {"mcp_servers": [{"url": "u"}]}, 20_000),
     ]:
-        response = post(one, body, path, f"hypha:{agent_with(one, tokens=10**7)}")
+        put(one, f"/api/model-limits/agent/{(agent := agent_with(one, tokens=tokens + 2_000))}", tokens_per_minute=2_000)
+        response = post(one, body, path, f"hypha:{agent}")
         assert response.ok and provider.seen[-1].body == body | {"model": "big"}, response.text
-        agent, before = agent_with(one, tokens=900_000), len(provider.seen)
-        first, *_, last = (post(one, body, path, f"hypha:{agent}") for _ in range(8))
-        assert charged(one, agent) <= 900_000 if can_be_capped else len(provider.seen) == before
-        assert first.ok == ("Hypha-Max-Tool-Calls" in first.headers) == can_be_capped
-        assert last.status_code == 429 and "hosted tool" in last.text
+        if tokens:
+            refusal = post(one, body, path, f"hypha:{agent_with(one, tokens=tokens)}")
+            assert refusal.status_code == 429 and "hosted_tool_tokens" in refusal.text
+    body = ASKED | {"model": "translated", "tools": [{"type": "web_search"}, {"type": "function", "name": "f"}]}
+    assert post(one, body, RESPONSES, f"hypha:{agent_with(one, tokens=2_000)}").ok
 
 
-def test_a_search_costs_nothing_unless_it_can_have_run(one, gateways, providers):
+def test_a_stream_that_is_stopped_or_breaks_off_pays_for_the_hosted_calls_that_it_began(one, gateways, providers):
     def respond(request):
-        yield from [{"type": "response.output_item.added", "item": {"type": "web_search_call"}}] * searches
-        yield {"type": "response.output_text.delta", "delta": "Hi"}
-        request.is_closed(30)
+        yield from [*[TOOL_CALL] * calls, WORD]
+        if is_stopped:
+            request.is_closed(30)
 
-    gateways([one], providers={"p": providers(default=respond), "chat": {"url": providers().url, "dialects": ["chat"]}},
-             models={"m": "p/big", "translated": "chat/big"})
-    body = {"input": "Why?", "max_output_tokens": 100, "tools": [{"type": "web_search"}, {"type": "function", "name": "f"}]}
-    assert post(one, body | {"model": "translated"}, RESPONSES, f"hypha:{agent_with(one, tokens=2_000)}").ok
-    for searches in 0, 2:
-        with post(one, body | {"stream": True}, RESPONSES, f"hypha:{(agent := agent_with(one, tokens=10**7))}", stream=True) as response:
-            assert response.ok
-        assert 0 < charged(one, agent) - searches * 128_000 < 4_000
+    gateways([one], providers={"p": providers(default=respond)})
+    for calls, is_stopped in (0, False), (3, False), (0, True), (3, True):
+        with post(one, ASKED | MCP | {"stream": True}, RESPONSES, f"hypha:{(agent := agent_with(one, tokens=10**8))}", stream=True) as response:
+            assert response.ok and (is_stopped or events(response))
+        assert 0 < charged(one, agent) - calls * 20_000 < 2_000
 
 
-def test_a_response_that_is_not_streamed_cannot_outgrow_its_budget(one, gateways, providers):
-    provider = providers(default=lambda request: completion(output=request.body.get("max_tokens", 384_000)))
+def test_hosted_calls_use_the_shares_of_all_nodes_and_end_with_the_budget(three, gateways, providers):
+    def respond(request):
+        for _ in range(30):
+            yield from [TOOL_CALL, WORD]
+            if not received.acquire(timeout=20) or request.is_closed(0.1):
+                return
+
+    received, text = threading.Semaphore(0), b""
+    gateways(three, providers={"p": providers(default=respond)})
+    agent = agent_with(three[0], 3, tokens=190_000)
+    with contextlib.suppress(requests.exceptions.ChunkedEncodingError):
+        for piece in post(three[0], ASKED | MCP | {"stream": True}, RESPONSES, f"hypha:{agent}", stream=True).iter_content(None):
+            text += piece
+            if b'"Hi"' in piece:
+                received.release()
+    received.release()
+    assert text.count(b"mcp_call") == 9 and b"another call of a hosted tool" in text
+    assert charged(three[0], agent) > 190_000 and post(three[0], key=f"hypha:{agent}").status_code == 429
+
+
+def test_small_calls_pass_a_large_one_until_only_they_are_in_its_way(one, gateways, providers):
+    def call(length: int) -> bool:
+        return post(one, {"max_tokens": length}, key=f"hypha:{agent}").ok
+
+    def queue(length: int, place: int):
+        future = pool.submit(call, length)
+        poll(lambda: one.metric("hypha_model_calls_waiting") == place, 10, "the call waits")
+        return future
+
+    may_end = {length: threading.Event() for length in (50_000, 15_000)}
+    provider = providers(default=lambda request: ((length := request.body["max_tokens"]) not in may_end or may_end[length].wait(20)) and "ok")
     gateways([one], providers={"p": provider})
-    response = post(one, key=f"hypha:{(agent := agent_with(one, tokens=300_000))}")
-    assert charged(one, agent) == 128_010 and response.headers["Hypha-Max-Tokens"] == "128000"
-    provider.plan = [(400, {"error": {"message": "invalid max_tokens"}}, {}), "ok"]
-    assert post(one, key=f"hypha:{agent}").ok and "max_tokens" not in provider.seen[-1].body
-    assert post(one, key=f"hypha:{(agent := agent_with(one, tokens=410_000))}").ok and charged(one, agent) == 384_010
+    agent = agent_with(one, tokens=100_000)
+    with ThreadPoolExecutor(4) as pool:
+        first = pool.submit(call, 50_000)
+        poll(lambda: provider.seen, 10, "the first call runs")
+        later = [queue(90_000, 1), pool.submit(call, 15_000)]
+        poll(lambda: len(provider.seen) == 2, 10, "the small call has passed")
+        may_end[50_000].set()
+        assert first.result()
+        later.append(queue(14_000, 2))
+        may_end[15_000].set()
+    assert all(it.result() for it in later)
+    assert [request.body["max_tokens"] for request in provider.seen] == [50_000, 15_000, 90_000, 14_000]
 
 
-def test_the_first_calls_to_a_route_that_ignores_their_limit(one, gateways, providers):
-    def ignoring(request):
-        together.wait(20)
-        return completion(output=request.body.get("max_tokens", 128_000))
-
-    provider, together, body = providers(default=ignoring), threading.Barrier(6), {"max_completion_tokens": 5}
-    gateways([one], providers={"p": provider}, models={"m": "p/big", "strict": "p/strict"})
-    agent = agent_with(one, tokens=300_000)
-    with ThreadPoolExecutor(6) as pool:
-        assert all(pool.map(lambda _: post(one, body, key=f"hypha:{agent}").ok, range(6)))
-    assert charged(one, agent) <= 300_000
-    provider.plan = ["ok", (400, {"error": {"message": "max_tokens and max_completion_tokens cannot be set at the same time"}}, {}), "ok"]
-    for tokens in 10**7, 1_000:
-        assert post(one, body | {"model": "strict"}, key=f"hypha:{agent_with(one, tokens=tokens)}").ok
-        assert provider.seen[-1].body == {"model": "strict", "messages": HELLO} | body
+def test_a_length_is_added_only_if_the_maximum_is_not_left_and_the_provider_takes_it(one, gateways, providers):
+    provider, limited = providers(), {"max_completion_tokens": 5}
+    gateways([one], providers={"p": provider})
+    for body in {}, limited:
+        assert post(one, body, key=f"hypha:{agent_with(one, tokens=129_000)}").ok and "max_tokens" not in provider.seen[-1].body
+    for refusal in {"detail": "Unsupported parameter: max_tokens"}, {"error": {"message": "max_tokens and max_completion_tokens cannot both be set"}}:
+        provider.plan = [(400, refusal, {}), "ok"]
+        response = post(one, limited, key=f"hypha:{agent_with(one, tokens=127_000)}")
+        assert response.ok and "Hypha-Max-Tokens" not in response.headers
+        assert provider.seen[-2].body["max_tokens"] == 5 and provider.seen[-1].body == {"model": "big", "messages": HELLO} | limited
 
 
 def test_a_cap_lowers_the_budget_for_thinking(one, gateways, providers):

@@ -61,6 +61,8 @@ def references(name: str) -> list[tuple[str, dict]]:
     bodies = [{"conversation": name}, {"conversation": {"id": name}}, {"extra_body": {"conversation": name}}, {"prompt": {"id": name}},
               {"prompt": {"variables": {"metadata": file}}}, {"input": says(file)}, {"input": says({"type": "input_image", "File_ID": name})},
               {"input": [{"type": "item_reference", "id": name}]}, {"input": [{"id": name}]},
+              {"input": [{"type": "reasoning", "id": name, "summary": []}]}, {"input": [{"type": "image_generation_call", "id": name}]},
+              {"input": [{"type": "mcp_approval_response", "approval_request_id": name, "approve": True}]},
               {"tools": [{"type": "file_search", "vector_store_ids": [name]}]}, {"tools": [{"type": "code_interpreter", "container": name}]},
               {"tools": [{"type": "code_interpreter", "container": {"type": "auto", "file_ids": [name]}}]}]
     return [*((PATH, body) for body in bodies), (PATH + "/input_tokens", {"conversation": name}),
@@ -105,6 +107,13 @@ def test_a_tenant_uses_only_its_own_objects_at_a_shared_provider(world, gateways
     for caller, name in (acme, item["id"]), (globex, item["id"]), (globex, "i1"):
         assert post(node, {"input": [item | {"id": name}]}, PATH, caller).ok
         assert (provider.seen[-1].body["input"][0]["id"] == "i1") == (caller == acme)
+        sealed = {"type": "reasoning", "summary": [], "encrypted_content": "x"}
+        assert post(node, {"input": [sealed | {"id": name}]}, PATH, caller).ok
+        assert provider.seen[-1].body["input"] == [sealed | ({"id": "i1"} if caller == acme else {})]
+    approval = [{"type": "mcp_approval_request", "id": "r", "arguments": "{}"}, {"type": "mcp_approval_response", "approval_request_id": "r"}]
+    assert post(node, {"input": approval}, PATH, globex).ok
+    asked, approved = provider.seen[-1].body["input"]
+    assert asked["id"] == approved["approval_request_id"] != "r"
     own = {"file_id": "file-acme"}
     assert post(node, {"input": "Hi", "metadata": own}, PATH, globex).json()["metadata"] == own, "a repeated id is not signed"
     assert post(node, {"messages": [{"role": "assistant", "content": [{"type": "tool_use", "input": own}]}]}, "/v1/messages", globex).ok
