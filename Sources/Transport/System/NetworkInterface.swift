@@ -2,8 +2,8 @@ import Glibc
 
 /// Lists the host's network interfaces.
 package enum NetworkInterface {
-    /// Returns the IPv4 addresses of all interfaces that are up, except loopback, each with its interface index.
-    package static func addresses() -> [(address: SocketAddress, interface: Int32)] {
+    /// Returns the addresses of all interfaces that are up, except loopback, each with its interface index.
+    package static func addresses(includingIPv6: Bool = false) -> [(address: SocketAddress, interface: Int32)] {
         var list: UnsafeMutablePointer<ifaddrs>?
         guard getifaddrs(&list) == 0 else { return [] }
         defer { freeifaddrs(list) }
@@ -13,8 +13,8 @@ package enum NetworkInterface {
             next = entry.pointee.ifa_next
             let isUsable = entry.pointee.ifa_flags & UInt32(IFF_UP) != 0
             guard isUsable, entry.pointee.ifa_flags & UInt32(IFF_LOOPBACK) == 0,
-                let address = SocketAddress(entry.pointee.ifa_addr, socklen_t(MemoryLayout<sockaddr_in>.size)),
-                address.ipv4 != nil
+                let address = SocketAddress(entry.pointee.ifa_addr, socklen_t(MemoryLayout<sockaddr_in6>.size)),
+                includingIPv6 || address.ipv4 != nil
             else { continue }
             found.append((address, Int32(if_nametoindex(entry.pointee.ifa_name))))
         }

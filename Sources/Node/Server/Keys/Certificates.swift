@@ -27,6 +27,8 @@ final class Certificates {
     private(set) var expiryMs: UInt64?
     /// The contents of the certificate, key and client CA files when they were last loaded, even if that failed.
     private var loadedFiles: [String?] = []
+    /// The value of `interfaces` when this node last issued its certificate.
+    private var certifiedInterfaces: [String]?
     /// When to check for a renewed certificate, in microseconds of the event loop's clock.
     private var nextCheck: UInt64 = 0
     private var hasReportedExpiry = false
@@ -43,6 +45,18 @@ final class Certificates {
     }
     private var files: [String?] { paths.map { try? ProcessEnvironment.current.readFile($0) } }
 
+    /// The hosts of the listeners that accept clients at every address of the machine.
+    private var wildcards: [String] { options.clientAddresses.map(\.host).filter { $0 == "0.0.0.0" || $0 == "::" } }
+    private var interfaces: [String] {
+        NetworkInterface.addresses(includingIPv6: wildcards.contains("::"))
+            .compactMap { HostPort("\($0.address)")?.host }
+    }
+    /// A machine can get an address after the node has started, for example from DHCP or a VPN.
+    private var hasNewAddress: Bool {
+        guard let certifiedInterfaces, !wildcards.isEmpty else { return false }
+        return !Set(interfaces).isSubset(of: certifiedInterfaces)
+    }
+
     /// When to call `isDue` again, in microseconds of the event loop's clock.
     var deadline: UInt64 { renewAt == nil || paths.isEmpty ? .max : nextCheck }
 
@@ -56,7 +70,7 @@ final class Certificates {
             hasReportedExpiry = true
             log(.error, "the TLS certificate has expired, and clients will refuse it; replace the file of --tls-cert")
         }
-        return renewAt <= nowMs || files != loadedFiles
+        return renewAt <= nowMs || files != loadedFiles || hasNewAddress
     }
 
     /// Issues or reloads the certificate; nil if no listener uses TLS.
@@ -123,7 +137,14 @@ final class Certificates {
             throw Problem("the cluster has no key to sign a certificate with")
         }
         let constraints = constraints
-        let interfaces = NetworkInterface.addresses().compactMap { HostPort("\($0.address)")?.host }
+        let interfaces = interfaces
+        certifiedInterfaces = interfaces
+        if interfaces.isEmpty, !wildcards.isEmpty {
+            log(
+                .warning,
+                "the certificate has no address of this machine: its network is down, or a sandbox forbids "
+                    + "AF_NETLINK; allow that, or name the address in --http")
+        }
         let wanted = Set(hosts + interfaces + ["127.0.0.1", "::1"]).sorted()
         let missing = wanted.filter { !constraints.permits($0) }
         if !missing.isEmpty, missing != reported {
