@@ -475,6 +475,14 @@ def test_the_overview_shows_a_one_way_cut_among_thirty_nodes(browser, one, viewp
         assert not violations(page)
 
 
+def test_the_cluster_view_shows_an_unfinished_upgrade(page, make_cluster):
+    cluster = make_cluster(2)
+    cluster[0].command.append("--test-next-version")
+    visit(page, f"{cluster.start().url(0)}/#/cluster")
+    expect(region(page, "Upgrade")).to_contain_text("n2")
+    expect(region(page, "Roster")).to_contain_text(cluster[0].get("/health").json()["version"])
+
+
 def test_the_overview_ranks_the_strongest_signals_of_all_nodes(page, make_cluster):
     cluster = make_cluster(2).start()
     visit(page, f"{cluster.url(0)}/#/")

@@ -62,6 +62,7 @@ def test_a_cluster_with_a_tenant_goes_back_and_then_finishes(guarded, tmp_path):
     assert fetch(first, "POST", "/api/cluster/upgrade", acme)[0] == 403
     assert guarded.operate("upgrade", "finish").strip() == f"finished: the cluster version is {old + 1}"
     assert {member["cluster_version"] for member in first.get("/api/cluster").json()["members"]} == {old + 1}
+    assert first.get("/api/events?topic=hypha.audit").text.count("cluster.upgraded") == 1
     for node in guarded:
         assert node.metric("hypha_cluster_version") == node.metric("hypha_cluster_version_supported") == old + 1
         assert node.get("/api/cluster/upgrade", headers=acme).json()["cluster_version"] == old + 1

@@ -66,7 +66,8 @@ struct DatagramTests {
     @Test("The layout matches the documentation byte for byte")
     func layout() {
         let bytes = encode(.nack(sequence: 0x0403_0201), cookie: 9)
-        let head: [UInt8] = [0x48, 0x79, 8, 8, 8, 1]
+        let (lowest, highest) = (Frame.protocols.lowerBound, Frame.protocols.upperBound)
+        let head: [UInt8] = [0x48, 0x79, lowest, lowest, highest, 1]
         #expect(Array(bytes[4..<10]) == head)
         #expect(Array(bytes[18..<26]) == [5, 0, 0, 0, 0, 0, 0, 0], "the sender")
         #expect(Array(bytes[34..<42]) == [9, 0, 0, 0, 0, 0, 0, 0], "the cookie")
@@ -107,7 +108,7 @@ struct DatagramTests {
         #expect(throws: DecodeError.badValue(field: "version")) { try read(resealed(bytes)) }
         bytes[8] = 200
         #expect(try read(resealed(bytes)) == .foreignVersion(from: ReplicaID(5), Frame.protocols.lowerBound...200))
-        bytes[7] = 10
+        bytes[7] = 201
         #expect(throws: DecodeError.badValue(field: "protocol range")) { try read(resealed(bytes)) }
         #expect(try read(encode(.gossip, as: 1)) == .foreignCluster)
         bytes = encode(.gossip)

@@ -384,6 +384,14 @@ struct ForwardTests {
         #expect(world.lines[0].contains { $0.contains("malformed forwarding frame") })
     }
 
+    @Test("A route of a later release gets an error at once, so that the sender does not wait for its timeout")
+    func laterRoute() {
+        var world = pair()
+        let before = world.metric(1, "forward_decided_total")
+        world.receive(.forwarding(.post("/api/nothing"), "{}", as: 1), at: 1, from: world.nodes[0].engine.replica)
+        #expect(world.metric(1, "forward_decided_total") != before)
+    }
+
     @Test("A peer cannot run a route that is unknown or has no coordinator")
     func uncoordinated() {
         var world = pair()
