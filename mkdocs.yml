@@ -113,6 +113,7 @@ nav:
           - operations/tenants.md
       - Scale:
           - explanation/scaling.md
+          - explanation/benchmarks.md
           - guides/bridge.md
       - Recover:
           - operations/troubleshooting.md

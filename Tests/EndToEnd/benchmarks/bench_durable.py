@@ -1,12 +1,10 @@
 """What durability costs, measured with real processes: not a test, nothing is asserted about times.
 
     python -m benchmarks.bench_durable post      durable against in memory, on a tmpfs
-    python -m benchmarks.bench_durable redis     durable against Redis with `appendfsync always`, on a disk
     python -m benchmarks.bench_durable restart   from exec to the first 200 of /health with a million events
 
 Servers run on CPU 0 and the load on CPU 1, in turns, so that what else the machine does meets all alike; what counts is
-the ratio of two medians of one run. Needs `taskset` (util-linux), for `redis` also redis-server and redis-benchmark
-(redis-server and redis-tools of Debian). HYPHA_BIN names the program, else it is this checkout's release build.
+the ratio of two medians of one run. Needs `taskset` (util-linux). HYPHA_BIN names the program, else it is this checkout's release build.
 """
 
 import argparse
@@ -22,11 +20,10 @@ from pathlib import Path
 
 import requests
 
-from support.cluster import LOOPBACK, Cluster, clean_environment, free_ports, hypha_binary, poll
+from support.cluster import Cluster, clean_environment, hypha_binary
 from support.durable import files
 
 SERVER, LOAD = ("taskset", "-c", "0"), ("taskset", "-c", "1")
-KEPT = ("type", "scope", "trace_id", "agent_id", "parent_ids", "payload")
 
 
 def file_system(directory: Path) -> str:
@@ -67,12 +64,6 @@ def metric(node, name: str) -> float:
     return float(found.group(1)) if found else 0.0
 
 
-def body_bytes(node) -> int:
-    """The size of an event of the load, as it was posted."""
-    event = node.get("/api/events?limit=1").json()[0]
-    return len(json.dumps({key: event[key] for key in KEPT}, separators=(",", ":"), ensure_ascii=False).encode())
-
-
 def row(name: str, rates: list[float], more: str = ""):
     spread = (max(rates) - min(rates)) / statistics.median(rates)
     print(f"  {name:<28} {statistics.median(rates):>9,.0f} /s   spread {spread:4.0%}   {more}", flush=True)
@@ -97,61 +88,6 @@ def compare_with_memory(options):
     row("durable", rates[True], f"p99 {statistics.median(delays[True]):.2f} ms, "
         f"{statistics.median(syncs):.4f} syncs per event")
     print(f"  durable / in memory: {statistics.median(rates[True]) / statistics.median(rates[False]):.2f}")
-
-
-class Redis:
-    """A Redis server on CPU 0 that syncs each write before it answers."""
-
-    def __init__(self, above: Path):
-        self.directory, self.port = Path(tempfile.mkdtemp(prefix="redis-bench-", dir=above)), free_ports(1)
-
-    def __enter__(self):
-        self.child = subprocess.Popen(
-            [*SERVER, "redis-server", "--port", str(self.port), "--bind", LOOPBACK, "--dir", str(self.directory),
-             "--save", "", "--appendonly", "yes", "--appendfsync", "always"],
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-
-        def responses():
-            pinged = subprocess.run(["redis-cli", "-h", LOOPBACK, "-p", str(self.port), "ping"], capture_output=True)
-            return pinged.stdout == b"PONG\n"
-        poll(responses, 20, "Redis answers")
-        return self
-
-    def set(self, count: int, size: int, connections: int) -> float:
-        """Runs `count` SET commands and returns the rate per second."""
-        done = subprocess.run([*LOAD, "redis-benchmark", "-h", LOOPBACK, "-p", str(self.port), "-t", "set", "-n", str(count),
-                               "-d", str(size), "-c", str(connections), "-r", "1000000", "--csv"],
-                              capture_output=True, text=True, check=True)
-        return float(re.search(r'^"SET","([0-9.]+)"', done.stdout, flags=re.M).group(1))
-
-    def __exit__(self, *_):
-        self.child.terminate()
-        self.child.wait(20)
-        shutil.rmtree(self.directory)
-
-
-def compare_with_redis(options):
-    """One acknowledged and synced write each: an event against a SET of as many bytes, on the same disk, in turns."""
-    above = Path(options.disk)
-    version = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
-    print(f"synced writes, {options.connections} connections, {options.rounds} rounds of about {options.seconds} s in "
-          f"turns, {above} ({file_system(above)}), Redis {version}")
-    if file_system(above) == "tmpfs":
-        print("  (this is no disk: name a directory on one with --disk)")
-    ours, theirs, syncs = [], [], []
-    size, count = 0, 0
-    for _ in range(options.rounds):
-        with Hypha(above, durable=True) as node:
-            result = post(node, options.seconds, options.connections)
-            size = size or body_bytes(node)
-        ours.append(result["requests_per_second"])
-        syncs.append(result["syncs_per_event"])
-        with Redis(above) as redis:
-            count = count or int(redis.set(5_000, size, options.connections) * options.seconds)
-            theirs.append(redis.set(count, size, options.connections))
-    row("hypha, durable", ours, f"{statistics.median(syncs):.4f} syncs per event")
-    row(f"redis, SET of {size} bytes", theirs, "appendfsync always")
-    print(f"  hypha / redis: {statistics.median(ours) / statistics.median(theirs):.2f}")
 
 
 def resident(pid: int) -> int:
@@ -226,7 +162,7 @@ def restart(options):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=["post", "redis", "restart", "all"])
+    parser.add_argument("what", choices=["post", "restart", "all"])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3)
     parser.add_argument("--connections", type=int, default=64)
@@ -234,7 +170,7 @@ def main():
     parser.add_argument("--memory", default="/dev/shm", help="a directory on a tmpfs")
     parser.add_argument("--disk", default=tempfile.gettempdir(), help="a directory on a disk")
     options = parser.parse_args()
-    work = {"post": compare_with_memory, "redis": compare_with_redis, "restart": restart}
+    work = {"post": compare_with_memory, "restart": restart}
     for name, measure in work.items():
         if options.what in (name, "all"):
             measure(options)

@@ -1,4 +1,4 @@
-"""Measures durable functions beside DBOS: `python -m benchmarks.bench_steps [steps] [calls] [wake] [waiting]`.
+"""Measures the processor time of durable functions: `python -m benchmarks.bench_steps [steps] [calls] [wake] [waiting]`.
 
 | section | measures |
 |---|---|
@@ -10,7 +10,7 @@
 The systems take turns, each with a new data directory below TMPDIR, which must be on a disk. Both have their default settings,
 sync each step before the function continues, and use TCP on the loopback. All servers share one core, and Python has another.
 Processor time covers all their processes, and includes starting the workflows and reading their results. The figures are medians
-of the rounds. The exit code is 1 if a target is missed.
+of the rounds. The exit code is 1 if a target is missed. bench_peers.py uses the same workers for the README's table.
 """
 
 import argparse
@@ -34,6 +34,7 @@ from support.cluster import LOOPBACK, SUITE, Cluster, clean_environment, free_po
 
 ON_SERVER_CORE = ("taskset", "-c", str(min(os.sched_getaffinity(0))))
 ON_WORKER_CORE = ("taskset", "-c", str(max(os.sched_getaffinity(0))))
+POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 DEFAULT_CACHE_SIZE = 1000
 WAKE_UPS = 10
 
@@ -235,7 +236,7 @@ def main() -> int:
     sections = {section.__name__: section for section in (steps, calls, wake, waiting)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sections", nargs="*", default=list(sections))
-    parser.add_argument("--postgres", type=Path, default=max(Path("/usr/lib/postgresql").glob("*/bin"), default=None), help="the folder of initdb")
+    parser.add_argument("--postgres", type=Path, default=POSTGRES, help="the folder of initdb")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--steps", type=int, default=50, help="steps in each workflow")
     parser.add_argument("--calls", type=int, default=10, help="calls in each workflow")
