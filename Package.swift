@@ -2,17 +2,24 @@
 import PackageDescription
 
 /// CI builds once and runs no debugger. Whole modules without debug information compile in about half the time.
-let cleanBuildFlags =
-    Context.environment["CI"] == nil
-    ? []
-    : ["-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "1", "-Xfrontend", "-gnone"]
+let cleanBuildFlags = [
+    "-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "1", "-Xfrontend", "-gnone",
+]
+
+/// Other debug builds keep the line numbers for backtraces, and leave the compiler's checks of its own output to CI.
+/// To inspect variables in a debugger, build with `-Xswiftc -Xfrontend -Xswiftc -g`.
+let incrementalBuildFlags = ["-gline-tables-only", "-disable-llvm-verify", "-sil-verify-none"].flatMap {
+    ["-Xfrontend", $0]
+}
+
+let debugFlags = Context.environment["CI"] == nil ? incrementalBuildFlags : cleanBuildFlags
 
 /// All targets are built in Swift 6 mode, and a file must import each module whose members it uses.
 let strict: [SwiftSetting] = [
     .swiftLanguageMode(.v6), .enableUpcomingFeature("ExistentialAny"), .enableUpcomingFeature("MemberImportVisibility"),
     // Debug builds check exclusive access at run time. In a release build the checks would cost 5 % of a request.
     .unsafeFlags(["-enforce-exclusivity=unchecked"], .when(configuration: .release)),
-    .unsafeFlags(cleanBuildFlags, .when(configuration: .debug)),
+    .unsafeFlags(debugFlags, .when(configuration: .debug)),
 ]
 
 /// Optimises a module in debug builds too, and keeps its assertions. The tests spend most of their time in the three
