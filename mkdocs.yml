@@ -153,6 +153,7 @@ nav:
           - reference/nodes.md
           - reference/access.md
           - reference/storage.md
+          - reference/export.md
           - reference/retention.md
           - reference/metrics.md
   - Compatibility:

@@ -63,6 +63,7 @@ def test_every_operation_responds_as_the_reference_specifies(three, make_cluster
     events(walk)
     retention(walk)
     blobs(walk)
+    assert walk("POST", "/api/imports", body={"format": 1, "kind": "item", "lines": [{}]})["results"][0]["status"] == "refused"
     graph(walk)
     groups(walk, ada)
     messages(walk, ada, bob)

@@ -99,10 +99,13 @@ def test_an_import_uploads_blobs_and_refuses_an_incomplete_one(node):
     content = json.dumps("y" * 200_000).encode()
     pieces = [{"kind": "blob", "digest": digest_of(content), "size": len(content), "media_type": "application/json", "offset": offset,
                "data": base64.b64encode(content[offset:offset + 131_072]).decode()} for offset in (0, 131_072)]
-    key = {"kind": "context", "namespace": "books", "key": "long", "value": {"$blob": digest_of(content), "encoding": "json"}}
-    cut = hypha(node, "data", "import", "-", input="\n".join(map(json.dumps, [pieces[0], key])), text=True, code=1)
+    value = {"$blob": digest_of(content), "encoding": "json"}
+    field = {"name": "key/long", "text": json.dumps({"value": value}), "stamp": f"{1:016x}-{1:016x}", "written_at": "2026-01-01T00:00:00Z"}
+    key = {"kind": "item", "name": "context/books/long", "documents": [{"name": "context/books", "entry": "long", "fields": [field]}]}
+    header, end = {"kind": "header", "format": 1}, {"kind": "end", "complete": True}
+    cut = hypha(node, "data", "import", "-", input="\n".join(map(json.dumps, [header, pieces[0], key, end])), text=True, code=1)
     assert "incomplete" in cut.stderr and "2 refused" in cut.stdout
-    hypha(node, "data", "import", "-", input="\n".join(map(json.dumps, [*pieces, key])), text=True)
+    hypha(node, "data", "import", "-", input="\n".join(map(json.dumps, [header, *pieces, key, end])), text=True)
     assert hypha(node, "context", "books", "long").stdout.strip() == content
 
 
@@ -160,8 +163,8 @@ def test_an_export_is_imported_with_its_nested_blobs(node, make_cluster):
     assert source.post("/api/events?ack=1", {"topic": "albums", "type": "t", "source": "ada", "data": album}).ok
     assert source.request("PUT", "/api/context/albums/all?ack=1", json={"value": [album, empty]}).ok
     source.kill()
-    lines = succeeded(data_command("export", source.data))
-    for expected in ("1 event and 1 key", "2 skipped"):
+    lines = succeeded(data_command("export", source.data, "--topic", "albums", "--namespace", "albums"))
+    for expected in ("2 imported", "2 present"):
         assert expected in hypha(node, "data", "import", "-", input=lines, text=True).stdout
     assert json.loads(hypha(node, "context", "albums", "all").stdout) == [[picture], empty]
     copy = node.get(f"/api/blobs/{picture['$blob']}")

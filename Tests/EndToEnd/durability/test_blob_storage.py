@@ -170,9 +170,9 @@ def test_backups_and_exports_have_the_blobs_that_are_in_use(make_cluster, tmp_pa
     succeeded(data_command("backup", node.data, backup))
     assert set((backup / "blobs").iterdir()) == {file_of(backup, kept), file_of(backup, empty)}
 
-    lines = [json.loads(line) for line in succeeded(data_command("export", backup)).splitlines()]
-    assert [line["kind"] for line in lines] == ["blob"] * 4 + ["context"]
-    assert b"".join(base64.b64decode(line["data"]) for line in lines[:4]) == sample(1)
+    lines = [json.loads(line) for line in succeeded(data_command("export", backup, "--only", "context")).splitlines()]
+    assert [line["kind"] for line in lines] == ["header"] + ["blob"] * 4 + ["item", "end"]
+    assert b"".join(base64.b64decode(line["data"]) for line in lines[1:5]) == sample(1)
 
     node.kill()
     node.wipe()

@@ -425,10 +425,12 @@ def export(directory, *flags) -> list[str]:
 
 
 def assert_exports(lines: list[str], events: list[str], values: list[str] = ()):
-    """Asserts that the lines hold exactly the events with these ids, in order, and the context with these values."""
+    """Asserts that the lines hold exactly the clients' events with these ids, in order, and the context with these values."""
     by_kind = {"event": [], "context": []}
     for line in lines:
-        by_kind[json.loads(line)["kind"]].append(line)
+        kind, name = json.loads(line)["kind"], json.loads(line).get("name", "")
+        if kind == "event" and not name.startswith("hypha.") or name.startswith("context/"):
+            by_kind["event" if kind == "event" else "context"].append(line)
     assert (len(by_kind["event"]), len(by_kind["context"])) == (len(events), len(values))
     assert all(id in line for id, line in zip(events, by_kind["event"]))
     assert all(any(value in line for line in by_kind["context"]) for value in values)
@@ -518,7 +520,7 @@ def test_an_export_selects_topics_and_namespaces_and_can_be_imported_repeatedly(
 
 def test_an_import_with_a_refused_line_exits_with_1(one, tmp_path):
     file = tmp_path / "export.ndjson"
-    file.write_text('{"kind": "event"}\n')
+    file.write_text('{"kind": "header", "format": 1}\n{"kind": "event"}\n{"kind": "end", "complete": true}\n')
     assert data_command("import", file, "--node", one.url).returncode == 1
 
 

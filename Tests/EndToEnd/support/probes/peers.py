@@ -211,6 +211,17 @@ def retention_policies(t):
     t.fill(256, lambda number: PUT(f"/api/retention/{name(number)}", {}), 507)
 
 
+@probe("an import request")
+def import_requests(t):
+    def request(lines):
+        return POST("/api/imports", {"format": 1, "kind": "item", "lines": lines})
+
+    t.send(request([{}] * 256))
+    t.send(request([{}] * 257), 400)
+    t.send(request([{"padding": "x" * (8 * MIB - KIB)}]))
+    t.send(request([{"padding": "x" * 8 * MIB}]), 413)
+
+
 @probe("purged patterns; erased ids", flags=("--limit", "purged_patterns=100", "--limit", "erased_ids=100"))
 def deletions(t):
     t.fill(100, lambda number: POST("/api/purges", {"topic": name(number)}), 507)

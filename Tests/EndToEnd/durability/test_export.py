@@ -1,0 +1,457 @@
+"""`hypha data export` and `hypha data import` with every kind of state (docs/reference/export.md)."""
+
+import json
+import re
+import uuid
+from pathlib import Path
+
+import pytest
+
+from support.blob_requests import path_of, upload
+from support.callers import Client, event, running
+from support.cluster import ROOT, poll
+from support.commands import succeeded
+from support.durable import data_command
+from support.gateways import HELLO, Gateway
+from support.history import create_group, eventually, publish, stored
+from support.provider import Provider
+from support.retention import consume
+from support.world import call, exists, settle
+
+# With these flags, finished work with a large result moves to a blob at once.
+SMALL_MEMORY, LARGE = ("--documents-bytes", str(16 << 20)), "x" * 300_000
+APPROVAL = {"steps": [{"id": "ask", "approve": {}}]}
+GRANT = {"id": str(uuid.uuid4()), "amount": 100}
+
+
+def export(cluster, file: Path, *flags: str) -> Path:
+    file.write_text(succeeded(data_command("export", cluster[0].data, "--key-file", cluster.key_file, *flags)))
+    return file
+
+
+def load(cluster, file: Path, *flags: str, at: int = 0, status: int = 0) -> dict:
+    """Imports a file. Returns the counts, and the names of the omissions as `report`."""
+    done = data_command("import", file, "--json", "--key-file", cluster.key_file, "--node", cluster.url(at), *flags)
+    assert done.returncode == status, done.stderr
+    settle(list(cluster))
+    return json.loads(done.stdout) | {"report": done.stderr}
+
+
+def claim(node, agent: str) -> dict:
+    [task] = call(node, "POST", "/api/tasks/claim", {"agent_id": agent, "wait_ms": 10_000})
+    return task
+
+
+def complete(node, task: dict, agent: str, result=1):
+    call(node, "POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": result}, agent)
+
+
+def do_task(node, id: str, agent: str, result=1):
+    complete(node, call(node, "POST", f"/api/tasks/{id}/claim", agent=agent), agent, result)
+
+
+def start(node, workflow: str, id: str, **fields):
+    call(node, "POST", f"/api/workflows/{workflow}/execute?wait_ms=0", {"id": id, **fields})
+
+
+def outcome(node, execution: str) -> str:
+    return call(node, "GET", f"/api/executions/{execution}?wait_ms=8000")["status"]
+
+
+def balances(node, *agents: str) -> list[int]:
+    return [call(node, "GET", f"/api/accounts/{agent}")["balance"] for agent in agents]
+
+
+def send(node, receiver: str, content: str):
+    call(node, "POST", "/api/bus/messages", {"sender": "ada", "receiver": receiver, "message_type": "query", "content": content})
+
+
+def take(node, agent: str) -> list[str]:
+    return [message["content"] for message in call(node, "POST", f"/api/bus/mailbox/{agent}/take")]
+
+
+def open_chat(node, id: str, owner: str, reader: str, leaver: str):
+    """The reader has read the first of three messages, whose sender has left."""
+    for agent in owner, reader, leaver:
+        call(node, "PUT", f"/api/agents/{agent}", {"public_profile": {"motto": agent}})
+    call(node, "POST", "/api/chats", {"id": id, "topic": "plans", "participants": [reader, leaver], "access_rights": {reader: "admin"}}, owner)
+    first = call(node, "POST", f"/api/chats/{id}/messages", {"content": "bye"}, leaver)
+    call(node, "DELETE", f"/api/chats/{id}/members/{leaver}", agent=leaver)
+    call(node, "POST", f"/api/chats/{id}/messages/{first['id']}/read", agent=reader)
+    call(node, "POST", f"/api/chats/{id}/messages", {"content": "hello"}, owner)
+    call(node, "POST", f"/api/chats/{id}/messages", {"content": "psst", "to": reader, "is_private": True}, owner)
+    call(node, "PATCH", f"/api/chats/{id}/speaker", {"order": "priority"}, owner)
+
+
+def without(value, *fields: str):
+    if isinstance(value, dict):
+        return {key: without(inner, *fields) for key, inner in value.items() if key not in fields}
+    return [without(inner, *fields) for inner in value] if isinstance(value, list) else value
+
+
+def read_chat(node, id: str, reader: str) -> list:
+    paths = f"/api/chats/{id}", f"/api/chats/{id}/messages", f"/api/agents/{reader}/unread", f"/api/chats/{id}/speaker"
+    return without([call(node, "GET", path, agent=reader) for path in paths], *PLACE, "status", "last_activity_at", "coordinator")
+
+
+PLACE = "origin", "replica", "seq", "stamp"
+TIMES = "created_at", "updated_at", "createdAt", "updatedAt"
+# By path: the fields that an import changes.
+READS = {
+    "/api/executions/done": (), "/api/executions/small": (), "/api/tasks/paid": (), "/api/tasks/paid/journal": (),
+    "/api/tasks/paid/events": PLACE, "/api/context/plans": (), "/api/workflows": (), "/api/schedules": ("last_at", "last_execution"),
+    "/api/agents/ada": TIMES, "/api/agents/ada/attention": (*TIMES, "priority"), "/api/prompt-agents": (), "/api/capabilities": (),
+    "/api/agents/bob/reputation": (), "/api/access/roles": (), "/api/prices": (), "/api/model-limits": (), "/api/costs/summary": (),
+    "/api/budgets": ("shares",), "/api/retention/kept": (), "/api/votes": TIMES, "/api/graph/nodes": TIMES,
+    "/api/events/topic/jobs": PLACE, "/api/bus/history?agent_id=bob": PLACE, "/v1/schemas/order": (), "/v1/events?event_name=asked": (),
+    "/v1/memory/working/p/k": TIMES, "/v1/memory/plans": TIMES, "/v1/memory/plan-context/p": TIMES, "/v1/memory/sessions": TIMES,
+    "/v1/memory/task-context/t": TIMES, "/v1/memory/episodic/recent?agent_id=ada": (),
+    "/v1/memory/procedural/context?agent_id=ada&q=go": TIMES,
+}
+
+
+def read_all(node) -> dict:
+    found = {path: without(call(node, "GET", path), *changed) for path, changed in READS.items()}
+    return found | {"chat": read_chat(node, "team", "bob"), "balances": balances(node, "ada", "bob")}
+
+
+def add_settings_and_memory(cluster):
+    goal = {"planId": "p", "goalEvent": "g", "goalData": {}}
+    settings = {"/api/prices/m": {"input": 1, "output": 2}, "/api/budgets/cluster": {"tokens": 1_000}, "/api/model-limits/cluster": {"concurrency": 2}}
+    acme = cluster.tenant("acme")
+    for path, body in (settings | {"/api/context/plans/file": {"value": upload(cluster[0], b"tenant", acme.headers)}}).items():
+        acme.ok("PUT", path, body)
+    upload(cluster[0], b"unused")
+    for path, body in (settings | {
+        "/api/context/plans/file": {"value": upload(cluster[0], b"file")}, "/api/context/plans/brief": {"value": 1, "ttl_ms": 3_600_000},
+        "/api/agents/ada/attention/one": {"importance": 7}, "/api/prompt-agents/poet": {"model": "m", "system_prompt": "Rhyme."},
+        "/api/capabilities/craft": {"includes": ["build"]}, "/api/access/roles/guest": {"grants": ["read topic jobs"]},
+        "/api/retention/kept": {"max_age_ms": 86_400_000}, "/v1/memory/working/p/k": {"value": 1},
+    }).items():
+        call(cluster[0], "PUT", path, body)
+    for path, body in {
+        "/api/graph/nodes": {"type": "host", "data": {"port": 80}}, "/v1/identity/onboarding": {},
+        "/api/events": {"type": "proposal", "scope": "s", "trace_id": "t", "agent_id": "ada", "payload": {"pattern": "p", "lambda": 0.995}},
+        "/v1/schemas": {"schema": {"schemaName": "order", "version": "1.0.0", "jsonSchema": {"type": "object"}}},
+        "/v1/events": {"event": {"eventName": "asked", "topic": "action-requests", "description": ""}},
+        "/v1/memory/plans": goal, "/v1/memory/plan-context": goal | {"state": {}}, "/v1/memory/sessions": {"sessionId": "s"},
+        "/v1/memory/task-context": {"taskId": "t", "eventType": "e"}, "/v1/memory/semantic": {"content": "known"},
+        "/v1/memory/episodic": {"agentId": "ada", "role": "user", "content": "hello"},
+        "/v1/memory/procedural": {"agentId": "ada", "triggerCondition": "go", "procedureType": "system_prompt", "content": "go"},
+    }.items():
+        call(cluster[0], "POST", path, body)
+    call(cluster[0], "POST", "/api/votes", {"question": "Lunch?", "options": ["soup", "rice"], "voters": ["ada", "bob"]}, "ada")
+
+
+def add_work(node, author: Client):
+    steps = [{"id": "one", "agent_id": "first"}, {"id": "two", "agent_id": "second", "after": ["one"]}]
+    author.ok("PUT", "/api/workflows/inner", {"steps": steps})
+    author.ok("PUT", "/api/workflows/outer", {"steps": [{"id": "child", "workflow": "inner"}]})
+    author.ok("PUT", "/api/schedules/yearly", {"workflow": "outer", "cron": "0 0 1 1 *"})
+    for id, result in ("done", LARGE), ("small", 1):
+        start(node, "outer", id)
+        for agent in "first", "second":
+            complete(node, claim(node, agent), agent, result)
+        assert outcome(node, id) == "completed"
+    start(node, "outer", "halfway", concurrency_key="k")
+    complete(node, claim(node, "first"), "first")
+    start(node, "outer", "queued", concurrency_key="k")
+    author.ok("PUT", "/api/workflows/inner", {"steps": steps, "description": "a second version"})
+
+    call(node, "POST", "/api/accounts/ada/grants", GRANT)
+    call(node, "PATCH", "/api/agents/bob", {"available_resources": ["gpu"]})
+    for id, reward in ("paid", 10), ("open", 5), ("claimed", 1):
+        call(node, "POST", "/api/tasks", {"id": id, "description": id, "reward": reward, "skills_required": ["gpu"]}, "ada")
+    task = call(node, "POST", "/api/tasks/paid/claim", agent="bob")
+    call(node, "POST", "/api/tasks/paid/output", {"token": task["token"], "text": "working"}, "bob")
+    head = call(node, "POST", "/api/tasks/paid/journal", {"token": task["token"], "entries": [{"name": "a", "value": 1}]}, "bob")["head"]
+    call(node, "POST", "/api/tasks/paid/complete", {"token": task["token"], "result": LARGE, "journal": head}, "bob")
+    poll(lambda: sum(blob["size"] > len(LARGE) for blob in call(node, "GET", "/api/blobs")) >= 2, 20, "finished work has moved")
+
+
+class Source:
+    """A node with every kind of state, and its export."""
+
+    def __init__(self, cluster, directory: Path):
+        self.cluster, node = cluster, cluster[0]
+        self.author, self.revoked = cluster.client("olga"), cluster.client("eve")
+        cluster.revoke(self.revoked)
+        open_chat(node, "team", "ada", "bob", "cy")
+        add_settings_and_memory(cluster)
+        provider = Provider()
+        gateway = Gateway(directory, [node], {"providers": {"p": {"url": provider.url}}}, HYPHA_TOKEN=cluster.operator.token)
+        try:
+            call(node, "POST", "/v1/chat/completions", {"model": "m", "messages": HELLO, "max_tokens": 9})
+            eventually(lambda: call(node, "GET", "/api/budgets/cluster")["tokens_left"], 985, "the call is settled")
+        finally:
+            gateway.stop()
+            provider.stop()
+        for group in "fast", "slow":
+            create_group(node, group, "jobs")
+        self.jobs = publish(node, "jobs", 300, size=1)
+        consume(node, "fast", "jobs", 300)
+        create_group(node, "fast", "jobs")
+        self.jobs += publish(node, "jobs", 2, size=1)
+        send(node, "bob", "taken")
+        take(node, "bob")
+        send(node, "bob", "waiting")
+        add_work(node, self.author)
+        self.claimed = call(node, "POST", "/api/tasks/claimed/claim", {"lease_ms": 600_000}, "bob")
+        self.state, self.file = read_all(node), export(cluster, directory / "all.ndjson")
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("source")
+    with running(directory, durable=True, flags=SMALL_MEMORY) as cluster:
+        yield Source(cluster, directory)
+
+
+@pytest.fixture(scope="module")
+def live(tmp_path_factory):
+    """Two nodes that import their own exports."""
+    with running(tmp_path_factory.mktemp("live"), 2, durable=True) as cluster:
+        yield cluster
+
+
+def test_every_kind_of_document_has_a_rule_a_row_and_an_example(source):
+    code = "".join(path.read_text() for path in (ROOT / "Sources").rglob("*.swift"))
+    # A kind that is declared for one queue has no documents.
+    kinds = sorted(set(re.findall(r'(?<!ReconcileQueue\()DocumentKind\(\s*rawValue: "(.+?)"', code)))
+    lines = [{"documents": [{"name": f"{kind}/probe", "fields": []}, {"name": "roster/stop", "fields": []}]} for kind in [*kinds, "unknown"]]
+    results = call(source.cluster[0], "POST", "/api/imports", {"format": 1, "kind": "item", "lines": lines})["results"]
+    unknown = [kind for kind, result in zip([*kinds, "unknown"], results, strict=True) if "of no kind" in result.get("reason", "")]
+    assert unknown == ["unknown"], "add an ExportRule to the service's `exports`"
+
+    table = (ROOT / "docs/reference/export.md").read_text().split("| kind | import |")[1].split("\n\n")[0]
+    rows = [re.findall("`(.+?)`", row.split("|")[1]) for row in table.strip().splitlines()]
+    assert sorted(kind for row in rows for kind in row) == kinds
+    exported = {document["name"].split("/")[0] for line in source.file.read_text().splitlines() for document in json.loads(line).get("documents", [])}
+    # Keys include their expiry, and old costs have a test of their own.
+    assert set(kinds) - exported - set(rows[-1]) == {"context-expiry", "earlier_spend"}, "add an example to `Source`"
+
+
+def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secured, tmp_path):
+    target = secured(2, durable=True, flags=SMALL_MEMORY)
+    lines, part = source.file.read_text().splitlines(keepends=True), tmp_path / "part"
+    part.write_text("".join(lines[:len(lines) // 2]))
+    assert "incomplete" in load(target, part, status=1)["report"]
+    target.restart()
+    report = load(target, source.file)["report"]
+    assert "hypha.audit" in report and "omitted permit" in report
+    for node in target:
+        assert read_all(node) == source.state
+    assert load(target, source.file, "--overwrite", "--redeliver", at=1)["imported"] == 0
+    target.restart()
+    node, acme = target[1], Client(target[0], target.operator.token, "acme")
+    assert read_all(node) == source.state
+    assert [node.get(path_of(data)).content for data in (b"file", b"unused")] == [b"file", b"unused"]
+    assert acme.get(path_of(b"tenant")).content == b"tenant" and acme.ok("GET", "/api/budgets/cluster")["locked"]
+    signal = call(node, "GET", "/api/signals/s/p")
+    assert 0.25 < signal["strength"] <= 0.3 and signal["lambda"] == 0.995
+
+    assert consume(node, "fast", "jobs", 2) == source.jobs[-2:] and consume(node, "slow", "jobs", 302) == source.jobs
+    assert take(node, "bob") == ["waiting"]
+    assert call(node, "POST", "/api/tasks/claim", {"agent_id": "first"}) == []
+    for agent in "second", "first", "second":
+        complete(node, claim(node, agent), agent)
+    assert outcome(node, "halfway") == outcome(node, "queued") == "completed"
+    do_task(node, "open", "bob")
+    complete(node, source.claimed, "bob")
+    call(node, "POST", "/api/accounts/ada/grants", GRANT)
+    eventually(lambda: balances(node, "ada", "bob"), [84, 16], "each reward is paid once")
+
+    for path in "/api/tasks?id=open", "/api/executions/halfway":
+        poll(lambda path=path: call(node, "DELETE", path), 10, f"{path} is deleted")
+    call(node, "POST", "/api/purges", {"topic": "jobs"})
+    again = load(target, source.file, "--overwrite", at=1)
+    assert again["imported"] == 0 and all(name in again["report"] for name in ("task/open", "execution/halfway", "302 events of jobs"))
+    assert balances(node, "ada", "bob") == [84, 16]
+
+    # Imported work keeps its times through another export, also at a node without a disk.
+    third = secured()
+    load(third, export(target, part))
+    for path in "/api/executions/done", "/api/tasks/paid":
+        assert without(call(third[0], "GET", path), *READS[path]) == source.state[path]
+
+
+def test_a_token_logs_in_only_on_request_and_never_after_its_revocation(source, secured, tmp_path):
+    target, file = secured(), export(source.cluster, tmp_path / "tokens", "--only", "access/token/")
+
+    def statuses() -> list[int]:
+        return [Client(target[0], client.token).get("/api/access/me").status_code for client in (source.author, source.revoked)]
+
+    assert "--tokens" in load(target, file)["report"] and statuses() == [401, 401]
+    load(target, file, "--tokens")
+    assert statuses() == [200, 401]
+    target.revoke(source.author)
+    assert "was revoked" in load(target, file, "--tokens", "--overwrite")["report"] and statuses() == [401, 401]
+
+
+def test_an_import_into_the_unchanged_cluster_writes_nothing(source):
+    assert load(source.cluster, source.file, "--overwrite", "--redeliver", "--tokens")["imported"] == 0
+
+
+def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
+    node = live[0]
+    open_chat(node, "room", "ann", "ben", "cat")
+    before, chat = read_chat(node, "room", "ben"), export(live, tmp_path / "chat", "--only", "chat/room")
+    agent = export(live, tmp_path / "agent", "--only", "agent/ben")
+    for is_purged in False, True:
+        call(node, "DELETE", "/api/chats/room")
+        if is_purged:
+            call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
+        assert load(live, chat)["imported"] == (4 if is_purged else 1)
+        assert read_chat(live[1], "room", "ben") == before
+
+    call(node, "PATCH", "/api/chats/room", {"topic": "newer"})
+    assert "--overwrite" in load(live, chat)["report"] and call(node, "GET", "/api/chats/room")["topic"] == "newer"
+    load(live, chat, "--overwrite")
+    assert read_chat(live[1], "room", "ben") == before
+
+    call(node, "DELETE", "/api/agents/ben")
+    load(live, agent)
+    assert call(live[1], "GET", "/api/agents/ben")["public_profile"] == {"motto": "ben"}
+    assert read_chat(live[1], "room", "ben")[:2] == before[:2]
+
+    call(node, "DELETE", "/api/chats/room")
+    call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
+    call(node, "POST", "/api/chats", {"id": "room"}, "cat")
+    assert load(live, chat, "--overwrite")["omitted"] == 4 and call(node, "GET", "/api/chats/room/messages") == []
+
+
+def test_a_deleted_workflow_and_schedule_come_back_with_their_owner(live, tmp_path):
+    node, owner, stranger = live[0], live.client("olga"), live.client("mallory")
+    owner.ok("PUT", "/api/workflows/tick", {"steps": [{"id": "rest", "wait": {"for_ms": 1}}]})
+    owner.ok("PUT", "/api/schedules/tick", {"workflow": "tick", "every_ms": 1_000, "overlap": "allow", "missed": "all"})
+    schedule, both = export(live, tmp_path / "one", "--only", "schedule/tick"), export(live, tmp_path / "both", "--only", "schedule", "--only", "workflow/tick")
+
+    def runs() -> list[str]:
+        return [run["input"]["scheduled_at"] for run in call(node, "GET", "/api/executions?workflow=tick&status=completed")]
+
+    poll(runs, 10, "the schedule runs")
+    for kinds in ["schedules", "workflows"], ["workflows"]:
+        for kind in kinds:
+            owner.ok("DELETE", f"/api/{kind}/tick")
+        if "schedules" in kinds:
+            assert "workflow/tick" in load(live, schedule)["report"]
+        else:
+            poll(lambda: call(node, "GET", "/api/schedules/tick")["stopped"], 10, "the schedule has stopped")
+        assert load(live, both)["imported"] == 2
+        due = call(live[1], "GET", "/api/schedules/tick")["next_at"]
+        poll(lambda due=due: due in runs(), 10, "the schedule runs again")
+    assert len(times := runs()) == len(set(times))
+    stranger.denied("DELETE", "/api/schedules/tick")
+    stranger.denied("PUT", "/api/workflows/tick", APPROVAL)
+    owner.ok("DELETE", "/api/schedules/tick")
+    owner.ok("PUT", "/api/workflows/tick", APPROVAL)
+    assert "--overwrite" in load(live, keep_lines(both, "workflow/"))["report"]
+    load(live, both, "--overwrite")
+    assert call(live[1], "GET", "/api/workflows/tick")["steps"][0]["id"] == "rest"
+
+
+def keep_lines(file: Path, prefix: str) -> Path:
+    """Deletes the lines whose names lack a prefix."""
+    file.write_text("".join(line for line in file.read_text().splitlines(keepends=True) if json.loads(line).get("name", prefix).startswith(prefix)))
+    return file
+
+
+def test_work_that_has_ended_is_neither_run_nor_paid_again(live, tmp_path):
+    node = live[0]
+    for agent in "poster", "worker":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    call(node, "POST", "/api/accounts/poster/grants", {"amount": 10})
+    call(node, "POST", "/api/tasks", {"id": "job", "description": "d", "reward": 4}, "poster")
+    call(node, "PUT", "/api/workflows/approval", APPROVAL)
+    start(node, "approval", "run")
+    selection = "--only", "task/job", "--only", "execution/run", "--only", "account"
+    early = export(live, tmp_path / "early", *selection)
+    do_task(node, "job", "worker")
+    call(node, "POST", "/api/executions/run/steps/ask/answer", {"approved": True})
+    assert outcome(node, "run") == "completed"
+    eventually(lambda: balances(node, "poster", "worker"), [6, 4], "the reward is paid")
+    before = {path: call(node, "GET", path) for path in ("/api/tasks/job", "/api/executions/run")}
+    late = export(live, tmp_path / "late", *selection)
+    for path in "/api/tasks?id=job", "/api/executions/run":
+        call(node, "DELETE", path)
+
+    assert load(live, early, "--overwrite", "--redeliver")["omitted"] == 2 and not any(exists(node, path) for path in before)
+    assert load(live, late, "--overwrite")["imported"] == 2
+    assert {path: call(live[1], "GET", path) for path in before} == before and balances(node, "poster", "worker") == [6, 4]
+
+
+@pytest.mark.parametrize("redelivers", [False, True])
+@pytest.mark.parametrize("loss", ["consumers", "events"])
+def test_a_backlog_returns_only_on_request_and_without_finished_events(live, tmp_path, loss, redelivers):
+    node, name = live[0], f"{loss}-{redelivers}"
+    create_group(node, name, name)
+    finished = publish(node, name, 2)
+    consume(node, name, name, 2)
+    create_group(node, name, name)
+    pending = publish(node, name, 2)
+    send(node, name, "taken")
+    take(node, name)
+    send(node, name, "waiting")
+    file, selection = tmp_path / "file", ("--only", f"group/{name}", "--only", f"mailbox/{name}", "--topic", name)
+    eventually(lambda: export(live, file, *selection).read_text().count('"pending"'), 3, "the group has stored its progress")
+    for path, topic in (f"/api/groups/{name}", name), (f"/api/bus/mailbox/{name}", f"hypha.direct_messages.{name}"):
+        call(node, *(("DELETE", path) if loss == "consumers" else ("POST", "/api/purges", {"topic": topic})))
+
+    load(live, file, *(["--redeliver"] if redelivers else []))
+    assert stored(node, name)[:2] == finished and exists(node, f"/api/groups/{name}")
+    expected = (pending if redelivers else []) + publish(node, name, 1)
+    assert consume(live[1], name, name, len(expected)) == expected
+    assert take(live[1], name) == (["waiting"] if redelivers else [])
+
+
+def test_a_deleted_policy_and_a_removed_tenant_stay_away(secured, tmp_path):
+    cluster = secured(durable=True)
+    cluster.tenant("acme").ok("POST", "/api/events", event("news"))
+    call(cluster[0], "PUT", "/api/retention/news", {"max_age_ms": 1_000})
+    everything, tenant = export(cluster, tmp_path / "all"), export(cluster, tmp_path / "acme", "--tenant", "acme")
+    for path in "/api/retention/news", "/api/access/tenants/acme":
+        call(cluster[0], "DELETE", path)
+    result = load(cluster, everything)
+    assert result["imported"] == 0 and "policies/news" in result["report"] and "tenant acme" in result["report"]
+    other = cluster.tenant("other")
+    load(cluster, tenant, "--tenant", "other")
+    assert len(other.events("news")) == 1 and cluster.operator.events("news") == []
+
+
+def test_old_costs_move_once(world, make_cluster, tmp_path):
+    [node], target, file = world.launch("a"), make_cluster(1).start()[0], tmp_path / "file"
+    call(node, "POST", "/api/costs", {"model": "m", "prompt_tokens": 1, "completion_tokens": 1, "agent_id": "ada"})
+    early = succeeded(data_command("export", node.data, "--only", "spend"))
+    world.elapse(36 * 86_400)
+    late = poll(lambda: succeeded(data_command("export", node.data, "--only", "earlier_spend")), 20, "the day is summed up")
+    for text in late, early, late:
+        file.write_text(text)
+        for receiver in node, target:
+            succeeded(data_command("import", file, "--node", receiver.url))
+            assert call(receiver, "GET", "/api/costs/summary")["by_model"]["m"]["tokens"] == 2
+
+
+def test_only_the_clusters_operators_import(source):
+    cluster, body = source.cluster, {"format": 1, "kind": "item", "lines": []}
+    for client in cluster.nobody, source.author, cluster.client("m", "manage cluster >"), cluster.client("t", role="operator", tenant="acme"):
+        client.denied("POST", "/api/imports", body)
+    boss = cluster.client("boss", role="operator")
+    boss.ok("POST", "/api/imports", body | {"lines": [{"documents": [{"name": "agent/new", "fields": []}]}]})
+    assert [(found["source"], found["data"]["names"]) for found in boss.events("hypha.audit") if found["type"] == "data.imported"] == [("boss", ["agent/new"])]
+
+
+def test_a_task_whose_reward_cannot_be_reserved_leaves_nothing_and_can_follow_later(source, secured, tmp_path):
+    target, task = secured(), export(source.cluster, tmp_path / "task", "--only", "task/open")
+    assert "task/open" in load(target, task, status=1)["report"] and not exists(target[0], "/api/tasks/open")
+    load(target, export(source.cluster, tmp_path / "agent", "--only", "agent/ada"))
+    assert load(target, task)["imported"] == 1 and balances(target[0], "ada") == [85]
+
+
+def test_mistakes_are_named(source, tmp_path):
+    cluster, file = source.cluster, tmp_path / "file"
+    for name, hint in ("chat/taem", "chat/team"), ("chats", "schedule"):
+        done = data_command("export", cluster[0].data, "--key-file", cluster.key_file, "--only", name)
+        assert (done.returncode, done.stdout) == (1, "") and name in done.stderr and hint in done.stderr
+    for text, hint in ("", "incomplete"), ("{}", "header"), ('{"kind": "header", "format": 99}', "format 99"):
+        file.write_text(text)
+        assert hint in load(cluster, file, status=1)["report"]
