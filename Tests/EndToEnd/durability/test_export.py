@@ -144,7 +144,7 @@ def add_settings_and_memory(cluster):
 
 
 def add_work(node, author: Client):
-    steps = [{"id": "one", "agent_id": "first"}, {"id": "two", "agent_id": "second", "after": ["one"]}]
+    steps = [{"id": "one", "agent_id": "first"}, {"id": "two", "agent_id": "second", "depends_on": ["one"]}]
     author.ok("PUT", "/api/workflows/inner", {"steps": steps})
     author.ok("PUT", "/api/workflows/outer", {"steps": [{"id": "child", "workflow": "inner"}]})
     author.ok("PUT", "/api/schedules/yearly", {"workflow": "outer", "cron": "0 0 1 1 *"})
@@ -203,14 +203,14 @@ class Source:
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
     directory = tmp_path_factory.mktemp("source")
-    with running(directory, durable=True, flags=SMALL_MEMORY) as cluster:
+    with running(directory, durable=True, flags=SMALL_MEMORY, anonymous="operator") as cluster:
         yield Source(cluster, directory)
 
 
 @pytest.fixture(scope="module")
 def live(tmp_path_factory):
     """Two nodes that import their own exports."""
-    with running(tmp_path_factory.mktemp("live"), 2, durable=True) as cluster:
+    with running(tmp_path_factory.mktemp("live"), 2, durable=True, anonymous="operator") as cluster:
         yield cluster
 
 
@@ -232,7 +232,7 @@ def test_every_kind_of_document_has_a_rule_a_row_and_an_example(source):
 
 
 def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secured, tmp_path):
-    target = secured(2, durable=True, flags=SMALL_MEMORY)
+    target = secured(2, durable=True, flags=SMALL_MEMORY, anonymous="operator")
     lines, part = source.file.read_text().splitlines(keepends=True), tmp_path / "part"
     part.write_text("".join(lines[:len(lines) // 2]))
     assert "incomplete" in load(target, part, status=1)["report"]
@@ -413,6 +413,8 @@ def test_a_deleted_policy_and_a_removed_tenant_stay_away(secured, tmp_path):
         call(cluster[0], "DELETE", path)
     result = load(cluster, everything)
     assert result["imported"] == 0 and "policies/news" in result["report"] and "tenant acme" in result["report"]
+    successor = cluster.tenant("acme")
+    assert load(cluster, everything)["imported"] == 0 and successor.events("news") == []
     other = cluster.tenant("other")
     load(cluster, tenant, "--tenant", "other")
     assert len(other.events("news")) == 1 and cluster.operator.events("news") == []
