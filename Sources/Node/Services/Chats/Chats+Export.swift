@@ -38,16 +38,41 @@ extension Chats {
         // Exactly the current members have a role.
         let isSame = document.isStored(tx) { $0.hasPrefix(Chat.Field.members.prefix) }
         return options.decide(exists: exists, isSame: isSame) { tx in
+            // A stored absence may already allow for imported messages.
+            let absent = Set(try Chat.Field.members.entries(of: document.key, tx).filter { !$0.value.isIn }.map(\.key))
+            let kept = Set(former.filter { absent.contains($0.key) }.map { Name($0.field.name) })
             // Members who have joined since stay, because their messages would be hidden without them.
-            try document.replace(&tx) { $0 != Chat.Field.topic.name && $0 != Chat.Field.processor.name }
-            for entry in former {
-                let membership = entry.value.adding(absence: entry.field.stamp.time, tx.cluster.uniqueStamp().time)
+            try document.filter { !kept.contains(Name($0.name)) }
+                .replace(&tx) { $0 != Chat.Field.topic.name && $0 != Chat.Field.processor.name }
+            for entry in former where !absent.contains(entry.key) {
+                let end = try tx.with(Self.self) { $0.firstImportedMessage(of: entry, in: document.key, $1) }
+                let membership = entry.value.adding(
+                    absence: entry.field.stamp.time, end ?? tx.cluster.uniqueStamp().time)
                 let changes = [Chat.Field.members[entry.key].set(membership), Chat.Field.roles[entry.key].unset]
                 try tx.put(document.name, changes, for: document.owner)
             }
             // Nodes then read the whole document, and not only the fields after the last membership that they know.
             if exists { try tx.put(document.name, [.create], for: document.owner) }
         }
+    }
+
+    /// The hybrid time of the first message in memory that a former member has sent before it left, and that an earlier
+    /// import has written afterwards.
+    private mutating func firstImportedMessage(
+        of former: Table<Participant.Membership>.Entry, in id: Name, _ tx: borrowing Transaction
+    ) -> UInt64? {
+        refresh(tx)
+        guard let chat = index.chat(id), let sender = index[chat].participant(former.key) else { return nil }
+        var found: UInt64?
+        index[chat].timeline.ascending(from: former.field.stamp.time) { entry in
+            guard entry.sender == UInt32(sender),
+                let message = tx.events.read(at: entry.position, for: .node, { try? ExportedEvent($0.array) }),
+                message.wallMs <= former.value.sinceMs, message.wallMs < tx.wallMs(of: message.stamp)
+            else { return true }
+            found = entry.time
+            return false
+        }
+        return found
     }
 
     // MARK: - Agents
