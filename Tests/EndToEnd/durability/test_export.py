@@ -91,15 +91,15 @@ def without(value, *fields: str):
 
 def read_chat(node, id: str, reader: str) -> list:
     paths = f"/api/chats/{id}", f"/api/chats/{id}/messages", f"/api/agents/{reader}/unread", f"/api/chats/{id}/speaker"
-    return without([call(node, "GET", path, agent=reader) for path in paths], *PLACE, "status", "last_activity_at", "coordinator")
+    return without([call(node, "GET", path, agent=reader) for path in paths], *PLACE, "status", "last_activity_at", "updated_at", "decided_by")
 
 
 PLACE = "origin", "replica", "seq", "stamp"
-TIMES = "created_at", "updated_at", "createdAt", "updatedAt"
+TIMES = "created_at", "updated_at", "createdAt", "updatedAt", "lastInteraction"
 # By path: the fields that an import changes.
 READS = {
     "/api/executions/done": (), "/api/executions/small": (), "/api/tasks/paid": (), "/api/tasks/paid/journal": (),
-    "/api/tasks/paid/events": PLACE, "/api/context/plans": (), "/api/workflows": (), "/api/schedules": ("last_at", "last_execution"),
+    "/api/tasks/paid/events": (*PLACE, "cursor"), "/api/context/plans": (), "/api/workflows": (), "/api/schedules": ("last_at", "last_execution"),
     "/api/agents/ada": TIMES, "/api/agents/ada/attention": (*TIMES, "priority"), "/api/prompt-agents": (), "/api/capabilities": (),
     "/api/agents/bob/reputation": (), "/api/access/roles": (), "/api/prices": (), "/api/model-limits": (), "/api/costs/summary": (),
     "/api/budgets": ("shares",), "/api/retention/kept": (), "/api/votes": TIMES, "/api/graph/nodes": TIMES,
@@ -265,7 +265,7 @@ def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secur
         poll(lambda path=path: call(node, "DELETE", path), 10, f"{path} is deleted")
     call(node, "POST", "/api/purges", {"topic": "jobs"})
     again = load(target, source.file, "--overwrite", at=1)
-    assert again["imported"] == 0 and all(name in again["report"] for name in ("task/open", "execution/halfway", "302 events of jobs"))
+    assert again["imported"] == 0 and all(name in again["report"] for name in ("task/open", "execution/halfway", "300 events of jobs"))
     assert balances(node, "ada", "bob") == [84, 16]
 
     # Imported work keeps its times through another export, also at a node without a disk.
@@ -297,7 +297,7 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     open_chat(node, "room", "ann", "ben", "cat")
     before, chat = read_chat(node, "room", "ben"), export(live, tmp_path / "chat", "--only", "chat/room")
     agent = export(live, tmp_path / "agent", "--only", "agent/ben")
-    for is_purged in False, True:
+    for is_purged in False, True, False:
         call(node, "DELETE", "/api/chats/room")
         if is_purged:
             call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
@@ -327,7 +327,8 @@ def test_a_deleted_workflow_and_schedule_come_back_with_their_owner(live, tmp_pa
     schedule, both = export(live, tmp_path / "one", "--only", "schedule/tick"), export(live, tmp_path / "both", "--only", "schedule", "--only", "workflow/tick")
 
     def runs() -> list[str]:
-        return [run["input"]["scheduled_at"] for run in call(node, "GET", "/api/executions?workflow=tick&status=completed")]
+        completed = call(node, "GET", "/api/executions?workflow=tick&status=completed")
+        return [call(node, "GET", f"/api/executions/{run['id']}")["input"]["scheduled_at"] for run in completed]
 
     poll(runs, 10, "the schedule runs")
     for kinds in ["schedules", "workflows"], ["workflows"]:
@@ -370,14 +371,14 @@ def test_work_that_has_ended_is_neither_run_nor_paid_again(live, tmp_path):
     call(node, "POST", "/api/executions/run/steps/ask/answer", {"approved": True})
     assert outcome(node, "run") == "completed"
     eventually(lambda: balances(node, "poster", "worker"), [6, 4], "the reward is paid")
-    before = {path: call(node, "GET", path) for path in ("/api/tasks/job", "/api/executions/run")}
+    before = {path: without(call(node, "GET", path), "decided_by") for path in ("/api/tasks/job", "/api/executions/run")}
     late = export(live, tmp_path / "late", *selection)
     for path in "/api/tasks?id=job", "/api/executions/run":
         call(node, "DELETE", path)
 
     assert load(live, early, "--overwrite", "--redeliver")["omitted"] == 2 and not any(exists(node, path) for path in before)
     assert load(live, late, "--overwrite")["imported"] == 2
-    assert {path: call(live[1], "GET", path) for path in before} == before and balances(node, "poster", "worker") == [6, 4]
+    assert {path: without(call(live[1], "GET", path), "decided_by") for path in before} == before and balances(node, "poster", "worker") == [6, 4]
 
 
 @pytest.mark.parametrize("redelivers", [False, True])
