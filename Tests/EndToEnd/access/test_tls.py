@@ -32,6 +32,8 @@ def test_unmodified_clients_need_one_token(edge, tmp_path):
     # A client that does not trust the cluster's authority fails certificate verification.
     strange = subprocess.run(["curl", "-s", f"{edge.url}/health"], env=clean_environment(), capture_output=True)
     assert strange.returncode == 60
+    plain = ["curl", "-sf", f"{edge.url.replace('https:', 'http:')}/api/access/me", "-H", bearer]
+    assert subprocess.run(plain, env=clean_environment(), capture_output=True, timeout=30).returncode != 0
     wrong = subprocess.run([hypha_binary(), "login", edge.url], capture_output=True, text=True,
                            env=environment(tmp_path, HYPHA_TOKEN=variables["HYPHA_TOKEN"].split(".")[0] + "." + "0" * 22))
     assert wrong.returncode == 1 and "not a node of the cluster that issued this token" in wrong.stderr

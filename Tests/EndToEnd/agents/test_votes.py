@@ -71,3 +71,6 @@ def test_a_vote_during_a_partition_ends_with_one_result(hosts, make_cluster):
     poll(lambda: all(one == results()[0] for one in results()) and len(results()[0]["voted"]) == 3, 30, "all nodes have one result")
     assert results()[0] | {"ended_at": None} == {
         "outcome": "a", "counts": {"a": 2, "b": 1}, "voted": ["ada", "bob", "eve"], "late": [], "ended_at": None}
+    for node in cluster:
+        poll(lambda node=node: {"a": 2, "b": 1} in [event["data"]["counts"] for event in node.get("/api/events/topic/hypha.votes").json()
+                                                    if event["type"] == "VoteEnded"], 10, "the merged result is announced")

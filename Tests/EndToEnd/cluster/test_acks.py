@@ -129,6 +129,17 @@ def test_an_invalid_level_is_refused_with_the_valid_choices(three, bad):
             assert choice in reply.json()["message"]
 
 
+def test_the_level_peer_waits_for_a_second_node_unless_none_is_alive(make_cluster):
+    a, b = make_cluster(2).start()
+    reply = a.post("/api/events?ack=peer", event())
+    assert (reply.status_code, reply.headers["Hypha-Ack"]) == (201, "mem:2")
+    a.kill()
+    assert b.get("/api/events/" + reply.json()["id"]).ok
+    poll(lambda: b.reachable() == 1, 30, "the survivor is alone")
+    reply = b.post("/api/events?ack=peer", event())
+    assert (reply.status_code, reply.headers["Hypha-Ack"]) == (201, "mem:1")
+
+
 def test_a_timeout_reports_the_level_reached_and_keeps_the_write(three):
     a, b, c = three
     sent, graph = event(id=str(uuid.uuid4())), {"type": "idea", "id": str(uuid.uuid4())}

@@ -12,6 +12,7 @@ import requests
 from support.blob_requests import MIB, blob_files, upload
 from support.bridges import Bridge, jobs
 from support.cluster import clean_environment, hypha_binary, poll
+from support.history import SMALL_LOG, flood, publish
 from support.machines import environment
 
 
@@ -108,6 +109,23 @@ def test_bridges_resume_after_a_network_outage(lan_hosts, make_cluster):
     assert all(len(one) == len(set(one)) == written and set(one) == set(ids[0]) for one in ids)
     for bridge in bridges:
         assert "skipped an event" not in bridge.stop()
+
+
+def test_a_bridge_logs_a_gap_and_continues(make_cluster):
+    a, b = (make_cluster(1, extra=("--cluster", name, *SMALL_LOG)).start() for name in "ab")
+    sent = publish(a[0], "jobs.build", 1)
+    bridge = Bridge(a, b, "--topic", "jobs.>", "--only", "send", "--all")
+    try:
+        poll(lambda: jobs(b[0]) == sent, 20, "the first event has crossed")
+        assert "missed events" not in bridge.stop()
+        publish(a[0], "jobs.build", 1)
+        flood(a[0])
+        sent += publish(a[0], "jobs.build", 1)
+        bridge.start()
+        poll(lambda: set(jobs(b[0])) == set(sent), 20, "the event after the gap has crossed")
+    finally:
+        output = bridge.stop()
+    assert "missed events that a no longer stores" in output
 
 
 def test_a_one_way_bridge_reports_refused_events(cells):

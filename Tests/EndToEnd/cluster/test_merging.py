@@ -515,3 +515,20 @@ def test_a_cloned_machine_neither_creates_credits_nor_undoes_a_payment(world):
         balances = {account["agent_id"]: account["balance"] for account in call(node, "GET", "/api/accounts")}
         assert sum(balances.values()) == 100 and balances["bob"] == 100, f"{node.name}: {balances}"
         assert sorted(event["data"] for event in call(node, "GET", "/api/events/topic/jobs")) == ["clone", "original"]
+
+
+def test_the_later_owner_of_a_chat_wins_and_the_other_becomes_an_admin(world):
+    a, b = nodes = world.launch("a b")
+    for agent in "ada", "bob", "cy":
+        call(a, "PUT", f"/api/agents/{agent}", {})
+    for chat in "ab", "ba":
+        call(a, "POST", "/api/chats?ack=2", {"id": chat, "chat_type": "group", "created_by": "ada", "participants": ["ada", "bob", "cy"]})
+    world.cut([a], [b])
+    for owner, chats in ("cy", ["ab", "ba"]), ("bob", ["ba", "ab"]):
+        for node, chat in zip(nodes, chats, strict=True):
+            call(node, "PUT", f"/api/chats/{chat}/members/{owner}", {"role": "owner"}, "ada")
+        world.jump(1)
+    world.heal()
+    settle(nodes)
+    rights = [call(node, "GET", f"/api/chats/{chat}")["access_rights"] for node in nodes for chat in ("ab", "ba")]
+    assert rights == [{"ada": "admin", "cy": "admin", "bob": "owner"}] * 4

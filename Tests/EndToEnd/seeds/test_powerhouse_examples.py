@@ -90,6 +90,7 @@ def test_global_state_has_a_history_and_can_be_watched(api):
         api.put("/api/context/global/status", {"value": "completed"}, agent="otter")
         events = (json.loads(line[5:]) for line in stream.iter_lines(chunk_size=1) if line.startswith(b"data:") and b"ContextChanged" in line)
         assert pick(next(events)["data"], ["key", "new_value"]) == {"key": "status", "new_value": "completed"}
+        assert api.reader.get("/api/context/global/status").json()["value"] == "completed"
     assert [it["new_value"] for it in api.get("/api/context/global/history?key=status")] == ["completed", "running"]
 
 
