@@ -141,5 +141,19 @@ def test_every_security_claim_names_tests_that_exist():
             assert f"\ndef {name}(" in (ROOT / path).read_text(), f"{path} has no {name}"
 
 
+def test_every_guarantee_names_checks_that_exist():
+    """Each section of the guarantees, and each bullet of the README, names test files, checkers or scenarios after "Checked by"."""
+    known = {path.name for pattern in ("test_*.py", "*Tests.swift") for path in (ROOT / "Tests").rglob(pattern)}
+    known |= {path.stem for path in (ROOT / "Simulations/Checkers").iterdir()}
+    known |= {name for path in (ROOT / "Simulations/Scenarios").iterdir() for name in re.findall(r'static let name = "(.+)"', path.read_text())}
+    _, _summary, *sections = (ROOT / "docs/reference/guarantees.md").read_text().split("\n## ")
+    lines = re.findall(r"^- .*|^.*Checked by.*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert sections and lines
+    for claim in sections + lines:
+        names = set(re.findall(r"`(.+?)`", claim.partition("Checked by")[2]))
+        assert names, f'add "Checked by" to: {claim[:60]}'
+        assert not names - known, f"no such checks in: {claim[:60]}"
+
+
 def test_the_readme_is_short():
     assert len((ROOT / "README.md").read_text().splitlines()) < 150
