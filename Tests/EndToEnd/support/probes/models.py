@@ -269,7 +269,8 @@ for request in map(json.loads, sys.stdin):
 """
 
 
-@probe("tools of an [MCP server](runner.md#mcp-servers) under `hypha run`; pages of their list", "an MCP tool: description; schema; those of all tools of a server")
+@probe("tools of an [MCP server](runner.md#mcp-servers) under `hypha run`; pages of their list",
+       "an MCP tool: description; schema; those of all tools of a server")
 def mcp_tools(t):
     def nested(levels: int) -> dict:
         return {"not": nested(levels - 1)} if levels > 1 else {"type": "object"}
