@@ -51,6 +51,8 @@ nav:
           - explanation/concepts.md
           - guides/install.md
           - guides/cluster.md
+          - operations/systemd.md
+          - guides/containers.md
       - Signals, manifests and chats:
           - guides/signals.md
           - guides/agents.md

@@ -1,5 +1,5 @@
-# Three nodes, each with a disk: kubectl apply -f Packaging/image/kubernetes.yaml
-# Agents in the cluster use http://hypha:5000. To look at it: kubectl port-forward hypha-0 5000
+# Three nodes, each with a disk, at https://hypha:5443. See docs/guides/containers.md. Create the cluster key first:
+#   hypha key new | kubectl create secret generic hypha --from-file=key=/dev/stdin
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,7 +8,7 @@ metadata:
 spec:
   selector: {app: hypha}
   ports:
-    - {name: http, port: 5000}
+    - {name: https, port: 5443}
 ---
 # DNS names for the individual pods. They resolve before a pod is ready, so that the nodes can find each other.
 apiVersion: v1
@@ -50,10 +50,18 @@ spec:
   template:
     metadata:
       labels: {app: hypha}
-      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "5000"}
     spec:
       terminationGracePeriodSeconds: 15
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+      automountServiceAccountToken: false
+      # The variables for services would start with HYPHA_, like the node's settings.
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        fsGroup: 65532
+        # Otherwise each start would make all files, including the keys, accessible to the group.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -64,32 +72,50 @@ spec:
                   matchLabels: {app: hypha}
       containers:
         - name: hypha
-          image: hypha
+          # Replace this with the image that you have pushed.
+          image: registry.example/hypha:VERSION
           env:
             - name: HYPHA_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - {name: HYPHA_KEY_FILE, value: /etc/hypha/key}
             - {name: HYPHA_JOIN, value: "hypha-nodes:7946"}
             - {name: HYPHA_CLUSTER_SIZE, value: "3"}
-            - {name: HYPHA_PUBLIC_URL, value: "http://$(HYPHA_NAME).hypha-nodes:5000"}
-            - {name: HYPHA_HOST, value: "hypha"}
-            # Any client that reaches a port has full access. Restrict access with a NetworkPolicy.
-            - {name: HYPHA_INSECURE, value: "true"}
+            # The cluster's certificate authority signs names under .local and names without a dot, but not hypha.NAMESPACE.
+            - {name: HYPHA_PUBLIC_URL, value: "https://$(HYPHA_NAME).hypha-nodes.$(NAMESPACE).svc.cluster.local:5443"}
+            - {name: HYPHA_HOST, value: "hypha,hypha.$(NAMESPACE).svc.cluster.local"}
+            # Raise the memory below together with these. See docs/operations/sizing.md.
+            - {name: HYPHA_LOG_BYTES, value: 256MiB}
+            - {name: HYPHA_DOCUMENTS_BYTES, value: 256MiB}
+          resources:
+            requests: {cpu: 500m, memory: 4Gi}
+            limits: {memory: 4Gi}
           ports:
-            - {name: http, containerPort: 5000}
+            - {name: https, containerPort: 5443}
             - {name: gossip, containerPort: 7946}
             - {name: gossip-udp, containerPort: 7946, protocol: UDP}
+          # A node reads its data directory before it responds.
+          startupProbe:
+            exec: {command: [/usr/bin/hypha, health, --alive]}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 120
           # Liveness only checks that the node responds, because a node that is joining or copying must not be restarted.
           readinessProbe:
-            httpGet: {path: /health, port: http}
+            httpGet: {path: /health, port: https, scheme: HTTPS}
             periodSeconds: 5
           livenessProbe:
             exec: {command: [/usr/bin/hypha, health, --alive]}
-            initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: key, mountPath: /etc/hypha, readOnly: true}
+      volumes:
+        - name: key
+          secret: {secretName: hypha, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

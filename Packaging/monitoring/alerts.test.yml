@@ -6,6 +6,9 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="hypha", instance="a"}', values: '1x30'}
+      - {series: 'hypha_documents_bytes{job="hypha", instance="a"}', values: '400+1x30'}
+      - {series: 'hypha_documents_bytes_limit{job="hypha", instance="a"}', values: '1000x30'}
+      - {series: 'hypha_disk_free_bytes{job="hypha", instance="a"}', values: '1000-1x30'}
       - {series: 'hypha_members_by_state{job="hypha", instance="a", state="alive"}', values: '3x30'}
       - {series: 'hypha_members_by_state{job="hypha", instance="b", state="alive"}', values: '3x30'}
       - {series: 'hypha_members_by_state{job="hypha", instance="b", state="dead"}', values: '0x30'}
@@ -43,6 +46,9 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="hypha", instance="a"}', values: '0x30'}
+      - {series: 'hypha_documents_bytes{job="hypha", instance="a"}', values: '400+5x30'}
+      - {series: 'hypha_documents_bytes_limit{job="hypha", instance="a"}', values: '1000x30'}
+      - {series: 'hypha_disk_free_bytes{job="hypha", instance="a"}', values: '1000-10x30'}
       - {series: 'hypha_members_by_state{job="hypha", instance="a", state="alive"}', values: '2x30'}
       - {series: 'hypha_members_by_state{job="hypha", instance="b", state="alive"}', values: '1x30'}
       - {series: 'hypha_peers_alive{job="hypha", instance="a"}', values: '2x30'}
@@ -95,6 +101,8 @@ tests:
           - {labels: '{alertname="HyphaCallerNearShare"}', value: 1}
           - {labels: '{alertname="HyphaCallerAtShare"}', value: 1}
           - {labels: '{alertname="HyphaDiskLow"}', value: 1}
+          - {labels: '{alertname="HyphaMemoryFillingUp"}', value: 1}
+          - {labels: '{alertname="HyphaDiskFillingUp"}', value: 1}
           - {labels: '{alertname="HyphaNotVoter"}', value: 1}
           - {labels: '{alertname="HyphaNoMajority"}', value: 1}
           - {labels: '{alertname="HyphaCertificateExpiring"}', value: 1}

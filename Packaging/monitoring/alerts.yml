@@ -72,6 +72,20 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is almost full"
           description: "Free some space, or lower --history-bytes."
+      - alert: HyphaMemoryFillingUp
+        expr: predict_linear(hypha_documents_bytes[1h], 4 * 3600) > hypha_documents_bytes_limit and hypha_documents_bytes > hypha_documents_bytes_limit / 4
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} will reach --documents-bytes within four hours at this rate"
+          description: "All nodes then refuse writes. Run `hypha usage` for the owners, and delete data or raise the limit."
+      - alert: HyphaDiskFillingUp
+        expr: predict_linear(hypha_disk_free_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within four hours at this rate"
+          description: "The node then refuses writes. Enlarge the disk, or check that --history-bytes and --blob-bytes fit on it."
       - alert: HyphaNotVoter
         expr: hypha_warnings{code="not_voter"} > 0 and on (job, instance) hypha_disk_busy_seconds
         for: 20m

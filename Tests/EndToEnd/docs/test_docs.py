@@ -24,7 +24,7 @@ Any other block is an error. A directive is a line `<!-- test: WORDS -->`. These
 | `on 10.0.0.5` | Runs on another machine of the same network. Files with a title can be put there, too. |
 | `in PATH` | The block's text is part of that file of the repository, which another test or a CI script runs. |
 | `installed NAME` | A `pip install` of packages in `requirements/NAME.txt`. That environment is activated instead. |
-| `needs docker` | Not run. Only `docker`, `kubernetes` and `systemd` are allowed. |
+| `needs docker` | Not run here, but see operations/test_under_*.py. Only `docker`, `kubernetes` and `systemd` are allowed. |
 
 These act by themselves, in place of something that the text tells the reader to do:
 

@@ -15,13 +15,14 @@ import yaml
 
 from programs import pages
 from support.cluster import LOOPBACK, ROOT, SUITE, clean_environment, free_ports, hypha_binary, poll
+from support.packages import FAST_COMPRESSION, build
 
 MONITORING = ROOT / "Packaging" / "monitoring"
 
 # The commands of docs/guides/install.md. test_docs.py checks that the page shows them exactly as they are here.
 BUILD = "bash Packaging/build.sh"
-UNPACK_AND_START = """tar xf hypha-0.2.0-dev-linux-x86_64.tar.xz
-./hypha-0.2.0-dev-linux-x86_64/hypha cluster"""
+UNPACK_AND_START = """mkdir hypha && tar xf hypha-*.tar.xz -C hypha --strip-components 1
+hypha/hypha cluster"""
 
 INSTALL_WHEEL = """python3 -m venv .venv
 . .venv/bin/activate
@@ -43,9 +44,9 @@ def passed(*command, **options) -> str:
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory):
-    """The folder with all packages. Compressing them takes minutes, so their tests are `soak` tests."""
+    """The folder with all packages. Their tests are slow, so they are `soak` tests."""
     made = tmp_path_factory.mktemp("packages")
-    passed(*BUILD.split(), made, cwd=ROOT)
+    passed(*BUILD.split(), "--binary", hypha_binary(), made, cwd=ROOT, env=clean_environment(**FAST_COMPRESSION))
     return made
 
 
@@ -69,7 +70,7 @@ def test_the_package_declares_all_dependencies_of_the_binary(packages, installed
     assert all(re.match(r"linux-vdso|lib(c|m|stdc\+\+|gcc_s)\.so|/lib64/ld-linux|/lib/ld-linux", name)
                for name in libraries), libraries
     needs = passed("dpkg-deb", "--field", next(packages.glob("*.deb")), "Depends")
-    assert needs.strip() == "libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1, libssl3"
+    assert needs.strip() == "libc6 (>= 2.35), libstdc++6 (>= 11), libgcc-s1, libssl3, passwd"
     newest = max(tuple(map(int, version.split("."))) for version in
                  re.findall(r"GLIBC_([\d.]+)", passed("objdump", "-T", program)))
     assert newest <= (2, 35)
@@ -80,7 +81,7 @@ def test_the_archive_runs_as_the_guide_says(packages):
     with tarfile.open(next(packages.glob("*.tar.xz"))) as archive:
         assert all(member.uid == member.gid == 0 for member in archive)
     unpack, start = UNPACK_AND_START.splitlines()
-    subprocess.run(unpack.split(), cwd=packages, check=True)
+    subprocess.run(unpack, shell=True, cwd=packages, check=True)
     http, gossip = free_ports(3), free_ports(3)
     with subprocess.Popen([*start.split(), "--http-port", str(http), "--gossip-port", str(gossip)], cwd=packages,
                           stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
@@ -122,10 +123,57 @@ def test_systemd_accepts_the_unit_for_workers(tmp_path):
 @pytest.mark.soak
 def test_the_packaged_config_file_is_valid(installed):
     text = (installed / "etc/hypha/hypha.conf").read_text()
-    names = set(re.findall(r"^#([a-z-]+) = ", text, re.M))
-    assert names >= {"http", "lan", "join", "insecure"}
+    names = set(re.findall(r"^#?([a-z-]+) = ", text, re.M))
+    assert names >= {"http", "lan", "join", "cluster-size"}
     shown = passed(hypha_binary(), "serve", "--help")
     assert all(f"--{name} " in shown for name in names), names
+
+
+@pytest.mark.parametrize("name, settings", [
+    ("hypha.service", ["--config /etc/hypha/hypha.conf", "MemoryMax=4G", "AF_NETLINK"]),
+    ("hypha.conf", ["lan = true", "cluster-size = 3", "log-bytes = 256MiB", "documents-bytes = 256MiB"]),
+    ("image/Dockerfile", ["--lan", "HYPHA_CLUSTER_SIZE=3", "HYPHA_LOG_BYTES=256MiB", "HYPHA_DOCUMENTS_BYTES=256MiB"]),
+    ("image/compose.yaml", ["HYPHA_KEY: ${HYPHA_KEY:?", "HYPHA_CLUSTER_SIZE", "mem_limit: 4g"]),
+    ("image/kubernetes.yaml", ["HYPHA_KEY_FILE", "HYPHA_CLUSTER_SIZE", "limits: {memory: 4Gi}"]),
+])
+def test_a_shipped_file_is_safe_to_copy(name, settings):
+    text = (ROOT / "Packaging" / name).read_text()
+    assert "insecure" not in text.lower() and "hyk1_" not in text
+    assert [setting for setting in settings if setting not in re.sub("#.*", "", text)] == []
+
+
+# Versions
+
+
+def program_of_version(version: str, folder):
+    """A program that only prints a version."""
+    passed("clang", "-x", "c", "-o", folder / version, "-", input=f'int puts(const char *); int main() {{ puts("hypha {version}"); }}')
+    return folder / version
+
+
+def test_a_development_version_sorts_between_its_neighbours(tmp_path):
+    versions = [passed("dpkg-deb", "--field", build("deb", program_of_version(version, tmp_path), tmp_path / f"{version}.d"), "Version").strip()
+                for version in ["1.9.0", "1.10.0-dev", "1.10.0"]]
+    for older, newer in zip(versions, versions[1:]):
+        passed("dpkg", "--compare-versions", older, "lt", newer)
+
+
+def test_the_build_script_refuses_a_wrong_binary(tmp_path):
+    for binary, error in [("missing", "not an executable file"), ("/bin/true", "not a build of hypha"),
+                          (program_of_version("0.0.1", tmp_path).name, "the program is 0.0.1, but the SDK is")]:
+        done = run("bash", ROOT / "Packaging/build.sh", "--binary", binary, "out", cwd=tmp_path)
+        assert done.returncode == 2 and error in done.stderr and not (tmp_path / "out").exists(), done.stderr
+
+
+def test_each_version_in_the_changelog_begins_with_a_short_summary_and_its_breaking_changes():
+    script = ROOT / "Packaging/release-notes.sh"
+    versions = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text(), re.M)
+    current = passed(hypha_binary(), "--version").split()[1]
+    assert current.endswith("-dev") or current == versions[0]
+    for version in versions:
+        summary, _ = passed("bash", script, version).split("\n### ")
+        assert len(summary.split()) < 120, version
+    assert run("bash", script, "0.0.0").returncode == 1
 
 
 # Prometheus and Grafana

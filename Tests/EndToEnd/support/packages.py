@@ -1,0 +1,17 @@
+"""Builds packages from an existing binary."""
+
+import subprocess
+from pathlib import Path
+
+from support.cluster import ROOT, clean_environment
+
+# The default levels take a minute.
+FAST_COMPRESSION = {"XZ_OPT": "-0", "DPKG_DEB_COMPRESSOR_LEVEL": "0"}
+
+
+def build(kind: str, binary: str | Path, folder: Path) -> Path:
+    """Builds the `deb`, `archive` or `wheel` into an empty folder."""
+    subprocess.run(["bash", ROOT / "Packaging/build.sh", "--binary", binary, "--only", kind, folder],
+                   env=clean_environment(**FAST_COMPRESSION), check=True, timeout=600)
+    [package] = folder.iterdir()
+    return package
