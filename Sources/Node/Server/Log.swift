@@ -24,10 +24,15 @@ struct Log: Sendable {
     let format: Format
     /// Records below this level are not written. Copies of the log share it.
     var minimum: LogLevel {
-        get { LogLevel(rawValue: threshold.level.load(ordering: .relaxed)) ?? .info }
-        nonmutating set { threshold.level.store(newValue.rawValue, ordering: .relaxed) }
+        get { LogLevel(rawValue: shared.level.load(ordering: .relaxed)) ?? .info }
+        nonmutating set { shared.level.store(newValue.rawValue, ordering: .relaxed) }
     }
-    private let threshold: Threshold
+    /// Whether lines start with their syslog priority, by which `journalctl -p` filters. See sd-daemon(3).
+    var marksPriority: Bool {
+        get { shared.marksPriority.load(ordering: .relaxed) }
+        nonmutating set { shared.marksPriority.store(newValue, ordering: .relaxed) }
+    }
+    private let shared: Shared
     /// Receives each formatted line, including its newline.
     var sink: @Sendable ([UInt8]) -> Void
 
@@ -35,18 +40,36 @@ struct Log: Sendable {
         name: String?, format: Format = .text, minimum: LogLevel = .info,
         sink: @escaping @Sendable ([UInt8]) -> Void = { bytes in writeAll(bytes, to: STDERR_FILENO) }
     ) {
-        (self.name, self.format, threshold, self.sink) = (name, format, Threshold(minimum), sink)
+        (self.name, self.format, shared, self.sink) = (name, format, Shared(minimum), sink)
     }
 
-    private final class Threshold: Sendable {
+    private final class Shared: Sendable {
         let level: Atomic<Int>
+        let marksPriority = Atomic(false)
         init(_ level: LogLevel) { self.level = Atomic(level.rawValue) }
     }
 
     /// Writes one record. Below the minimum level, the message is not evaluated.
     func callAsFunction(_ level: LogLevel, _ message: @autoclosure () -> String) {
         guard level >= minimum else { return }
-        sink(line(level, message(), wallMilliseconds: WallClock.milliseconds()))
+        let bytes = line(level, message(), wallMilliseconds: WallClock.milliseconds())
+        sink(marksPriority ? Array(Self.priority(level).utf8) + bytes : bytes)
+    }
+
+    private static func priority(_ level: LogLevel) -> String {
+        switch level {
+        case .debug: "<7>"
+        case .info: "<6>"
+        case .warning: "<4>"
+        case .error: "<3>"
+        }
+    }
+
+    /// Whether standard error leads to systemd's journal. A process with other streams can inherit the variable.
+    static var isConnectedToJournal: Bool {
+        var status = stat()
+        guard fstat(STDERR_FILENO, &status) == 0 else { return false }
+        return ProcessEnvironment.current.environment["JOURNAL_STREAM"] == "\(status.st_dev):\(status.st_ino)"
     }
 
     /// The bytes of one record. Control characters are escaped, since messages may contain text from the network.

@@ -16,6 +16,7 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     let writer = LogWriter(options.logFile.isEmpty ? STDERR_FILENO : try LogWriter.open(options.logFile))
     var log = log
     log.sink = { writer.write($0) }
+    log.marksPriority = options.logFile.isEmpty && Log.isConnectedToJournal
     defer { writer.close() }
     var given = try ServeCommand.reader(serveArguments, .current)
     let shell = try Shell(options, descriptors: descriptors, log: log)
@@ -23,7 +24,10 @@ func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
         do {
             let now = try ServeCommand.reader(serveArguments, .current)
             let new = try ServeCommand.read(serveArguments, .current)
-            if !new.logFile.isEmpty { try writer.reopen(new.logFile) }
+            if !new.logFile.isEmpty {
+                try writer.reopen(new.logFile)
+                log.marksPriority = false
+            }
             log.minimum = new.logLevel
             shell.apply(new)
             let changed = now.changes(since: given).map { "--\($0)" }

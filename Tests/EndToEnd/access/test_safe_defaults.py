@@ -45,6 +45,8 @@ def test_the_logged_command_logs_the_operator_in(secured, tmp_path, durable):
     assert cluster.key not in log and cluster.operator.token not in log
     assert "hypha login" in hypha("members", *at, **home).stderr
     succeeded(hypha("health", *at, **home))
+    outdated = hypha("health", *at, HYPHA_TOKEN=cluster.operator.token[:-8] + "AAAAAAAA", **home)
+    assert outdated.returncode == 0 and "is ready" in outdated.stdout and "does not accept your token" in outdated.stderr
     succeeded(hypha(*shlex.split(re.search("`hypha (login .*)`", log)[1]), **home))
     succeeded(hypha("token", "create", "ada", *at, **home))
 

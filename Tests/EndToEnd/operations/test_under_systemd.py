@@ -128,6 +128,7 @@ def test_the_documented_life_of_a_cluster(first_version, tmp_path):
         four.run("for type in victim second third; do hypha emit --topic jobs --type $type --agent ada; done")
         damage(four, "victim")
         assert four.execute("sudo systemctl restart hypha").returncode != 0
+        four.until("journalctl -u hypha -p warning | grep accept-loss")
         follow(four, "--accept-loss")
         four.until("hypha health")
         follow(four, "-delete")
@@ -217,6 +218,6 @@ def test_the_service_of_the_archive_has_a_certificate_for_every_address(tmp_path
             subprocess.run(["ip", "-n", machine.network, "address", "add", address, "dev", "peers"], check=True)
             machine.until(f"curl -fsS --cacert ca.pem 'https://{host}:5443/health'")
 
-        assert "AF_NETLINK" not in follow(machine, "journalctl", "operations/monitoring.md")
+        assert not re.search("AF_NETLINK| info ", follow(machine, "journalctl", "operations/monitoring.md"))
         machine.run("sed -i 's/ AF_NETLINK//' /etc/systemd/system/hypha.service; systemctl daemon-reload; systemctl restart hypha", "root")
         machine.until("journalctl -u hypha -p warning | grep AF_NETLINK")

@@ -34,7 +34,13 @@ struct HealthCommand: AsyncCommand {
     }
 
     private func check(_ node: NodeURL) async throws -> Bool {
-        let response = try await options.client.send(.init(.get, "/health"), to: node)
+        var response = try await options.client.send(.init(.get, "/health"), to: node)
+        if response.status == 401 {
+            // A token only adds details. It may have ended, or belong to the cluster from before a restore.
+            printError("\(node) does not accept your token; for the details of warnings, run `hypha login \(node)`")
+            let anonymous = Client.forUser([node], token: "", retryTimeout: .zero)
+            response = try await anonymous.send(.init(.get, "/health"), to: node)
+        }
         guard let health = try? JSONValue(response.body), let name = health["name"]?.plain else {
             throw ConnectionError(.invalidResponse, node, "GET /health returned HTTP \(response.status)")
         }
