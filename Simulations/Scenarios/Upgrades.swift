@@ -106,6 +106,8 @@ struct OutdatedNodes: Scenario {
         try cluster.run(milliseconds: 5_000)
         if cluster.faults.oneIn(2) { try cluster.restartNow(2) }
         cluster.heal()
+        // The removed node could still pass its own state on.
+        cluster.nodes[3].seeding = .only(0)
         cluster.start(3)
         for _ in 0..<7 {
             try cluster.run(milliseconds: 60_000)
@@ -152,8 +154,8 @@ struct BackupsAcrossUpgrade: Scenario {
         try cluster.awaitUpgrade("finished", version: Release.version + 1)
 
         cluster.crash(1)
-        restoreFirst(as: .newCluster)
         cluster.restore(second)
+        restoreFirst(as: .newCluster)
         cluster.start(1)
         try cluster.run(milliseconds: 60_000)
         try cluster.expectJoining([1], Self.invariant)
