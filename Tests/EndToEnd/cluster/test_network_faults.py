@@ -226,6 +226,7 @@ def packet_loss(directory):
         switch.set_all(**FAULTS)
         with MembershipMonitor(cluster) as watch, ChainBuilders(cluster, count=8, pause_s=0.05) as builders:
             builders.run_for(LOSSY_S)
+            poll(lambda: all(count.passed > 500 for count in switch.counts().values()), 120, "each link has carried enough")
             accepted = builders.stop()
             # The faults stay on, because the nodes must converge without a quiet period.
             check_converged(cluster, listeners, accepted)

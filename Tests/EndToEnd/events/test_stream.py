@@ -451,7 +451,7 @@ def test_signal_updates_are_conflated_for_a_slow_reader(three):
         slow = WebSocketWire(three[0].host, three[0].http, receive_buffer=4_096, seconds=30)
         slow.text({"type": "unsubscribe"})
         slow.text({"type": "subscribe", "signals": True, "filter": {"scope": scope}, "ref": "r"})
-        while json.loads(slow.next_frame()[1]).get("ref") != "r":
+        while slow.next_message().get("ref") != "r":
             pass
         patterns = [f"{n:02d}-{'p' * 900}" for n in range(10)]
         for pattern in patterns:
@@ -463,7 +463,7 @@ def test_signal_updates_are_conflated_for_a_slow_reader(three):
               for signal in three[0].get(f"/api/signals?scope={scope}").json() if signal["pattern"] in patterns}
     last, frames, steps = {}, 0, {}
     while last != wanted:
-        message = json.loads(slow.next_frame()[1])
+        message = slow.next_message()
         if message["type"] == "signal" and message["data"]["pattern"] in patterns:
             frames += 1
             signal = message["data"]
@@ -473,7 +473,7 @@ def test_signal_updates_are_conflated_for_a_slow_reader(three):
     assert frames < 6_000, f"{frames} frames for 8,000 changes to a client that read nothing"
     slow.text({"type": "ping"})
     # No older update may follow the final one.
-    while (message := json.loads(slow.next_frame()[1]))["type"] != "pong":
+    while (message := slow.next_message())["type"] != "pong":
         assert message["type"] != "signal" or message["data"]["last_updated"] == wanted[message["data"]["pattern"]]
     slow.socket.close()
 

@@ -137,6 +137,12 @@ class WebSocketWire(Wire):
             length = struct.unpack(">Q", self.take(8))[0]
         return first & 0x0F, self.take(length)
 
+    def next_message(self):
+        """Returns the next JSON message, and responds to any pings before it."""
+        while (frame := self.next_frame())[0] == PING:
+            self.frame(PONG, frame[1])
+        return json.loads(frame[1])
+
     def closed_with(self) -> int:
         """Skips to the server's close frame and returns its code."""
         while True:
