@@ -13,7 +13,7 @@ from support.cluster import ROOT, poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.gateways import HELLO, Gateway
-from support.history import create_group, eventually, publish, stored
+from support.history import SMALL_LOG, create_group, eventually, publish, segments, stored
 from support.provider import Provider
 from support.retention import consume
 from support.world import call, exists, settle
@@ -458,3 +458,18 @@ def test_mistakes_are_named(source, tmp_path):
     for text, hint in ("", "incomplete"), ("{}", "header"), ('{"kind": "header", "format": 99}', "format 99"):
         file.write_text(text)
         assert hint in load(cluster, file, status=1)["report"]
+
+
+@pytest.mark.soak
+def test_a_backlog_and_a_chat_move_from_archive_to_archive(secured, tmp_path):
+    old, new = (secured(durable=True, flags=SMALL_LOG, anonymous="operator") for _ in range(2))
+    open_chat(old[0], "team", "ada", "bob", "cy")
+    finished = publish(old[0], "jobs", 600)
+    create_group(old[0], "workers", "jobs")
+    pending = publish(old[0], "jobs", 600)
+    file = export(old, tmp_path / "file")
+    load(new, file)
+    poll(lambda: segments(new[0].data), 20, "the events reach the archive")
+    assert load(new, file)["imported"] == 0 and stored(new[0], "jobs") == finished + pending
+    assert read_chat(new[0], "team", "bob") == read_chat(old[0], "team", "bob")
+    assert consume(new[0], "workers", "jobs", 600) == pending
