@@ -62,6 +62,8 @@ extension Chats {
         of former: Table<Participant.Membership>.Entry, in id: Name, _ tx: borrowing Transaction
     ) -> UInt64? {
         refresh(tx)
+        // The index learns of this request's writes only after it.
+        _ = index.read(id, tx)
         guard let chat = index.chat(id), let sender = index[chat].participant(former.key) else { return nil }
         var found: UInt64?
         index[chat].timeline.ascending(from: former.field.stamp.time) { entry in
