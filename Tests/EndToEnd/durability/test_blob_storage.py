@@ -111,8 +111,9 @@ def test_a_restored_node_uses_the_dropped_keys_of_its_key_file(make_cluster, tmp
     reference, old = upload(node, sample(1)), node.get("/api/cluster/keys").json()[0]["id"]
     succeeded(data_command("backup", node.data, backup))
     node.kill()
-    # A start with an unknown key drops the stored one.
+    node.command.append("--replace-keys")
     use_key(succeeded(hypha("key", "new")))
+    node.command.remove("--replace-keys")
     saved = (node.data / "keys").read_text()
     assert f"dropped {old}" in saved
     node.kill()

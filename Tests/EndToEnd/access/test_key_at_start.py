@@ -1,0 +1,88 @@
+"""A key that is given at the start replaces the stored ones only once the cluster has accepted it."""
+
+from concurrent.futures import ThreadPoolExecutor, wait
+
+from support.cluster import poll
+from support.stored_keys import expect_messages, give, keyed, message, new_key, restart, send, stored_keys
+from support.world import call
+
+
+def test_a_wrong_key_leaves_no_trace_and_an_accepted_one_is_stored(make_cluster):
+    cluster, key = keyed(make_cluster, 3)
+    a, b, c = cluster
+    before, wrong = stored_keys(c), new_key()
+    # These two are a majority, and link with each other.
+    for node in b, c:
+        restart(node, wrong)
+    send(c, "meanwhile", copies=2)
+    blob = c.request("POST", "/api/blobs", data=b"bytes", headers={"Content-Type": "image/png"}).json()["$blob"]
+    assert stored_keys(b) == stored_keys(c) == before and a.status() != "locked out"
+    assert "--replace-keys" in c.output() and c.request("POST", "/api/cluster/keys").status_code == 409
+    for node in b, c:
+        restart(node, key)
+    cluster.wait_ready()
+    expect_messages(a, "meanwhile")
+    assert c.get(f"/api/blobs/{blob}").content == b"bytes" and stored_keys(a) == before
+
+    # A node that is given the rotated key must not drop the old one, which the other absent node needs.
+    b.kill()
+    c.kill()
+    rotated = call(a, "POST", "/api/cluster/keys")["key"]
+    restart(b, rotated)
+    poll(lambda: rotated in stored_keys(b), 20, "the accepted key is stored")
+    c.start()
+    cluster.wait_ready()
+    send(b, "rotated", copies=3)
+    assert "dropped" not in stored_keys(b)
+
+    fresh = new_key()
+    for node in cluster:
+        restart(node, fresh)
+    poll(lambda: all(stored_keys(node).count("dropped") == 2 for node in cluster), 20, "the whole roster has the key")
+    expect_messages(c, "meanwhile", "rotated")
+
+
+def test_a_single_node_changes_its_key_only_with_the_flag(make_cluster):
+    [node], key = keyed(make_cluster, 1)
+    before, other = stored_keys(node), new_key()
+    restart(node, other)
+    send(node, "kept")
+    assert stored_keys(node) == before
+    node.kill()
+    give(node, key[:30] + ("A" if key[30] != "A" else "B") + key[31:])
+    node.start()
+    assert "typing error" in node.refused()
+    node.command.append("--replace-keys")
+    restart(node, other)
+    assert other.strip() in stored_keys(node) and key.strip() not in stored_keys(node)
+    # A container is given the first key for ever.
+    node.command.remove("--replace-keys")
+    restart(node, key)
+    assert node.get("/api/cluster/keys").status_code == 401
+    give(node, other)
+    expect_messages(node, "kept")
+    assert "was dropped" in node.output()
+
+
+def test_no_data_is_written_before_its_key(make_cluster):
+    [node], key = keyed(make_cluster, 1)
+    obstacle = node.data / "keys.new"
+
+    def write_with_an_unsaved_key(pool, text: str):
+        obstacle.mkdir()
+        pool.submit(node.request, "POST", "/api/cluster/keys")
+        poll(lambda: "cannot store the cluster's new keys" in node.output(), 20, "the save has failed")
+        reply = pool.submit(node.post, "/api/bus/messages", message(text))
+        assert not wait([reply], timeout=1).done
+        return reply
+
+    with ThreadPoolExecutor(2) as pool:
+        write_with_an_unsaved_key(pool, "never acknowledged")
+        restart(node, key)
+        expect_messages(node)
+        obstacle.rmdir()
+        reply = write_with_an_unsaved_key(pool, "delayed")
+        obstacle.rmdir()
+        assert reply.result().status_code == 201
+    restart(node, key)
+    poll(lambda: "delayed" in node.get("/api/bus/history?agent_id=ada").text, 20, "the message is readable")
