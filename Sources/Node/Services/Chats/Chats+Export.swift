@@ -19,7 +19,11 @@ extension Chats {
             $0.events = events
         },
         ExportRule(.receipts) { document, _, tx in
-            tx.documents.exists(document.name) ? .present : .write { try document.write(&$0) }
+            guard !tx.documents.exists(document.name) else { return .present }
+            return .write { tx in
+                try document.write(&tx)
+                try tx.with(Self.self) { try $0.advanceMarksOverImportedMessages(in: document.key, &$1) }
+            }
         }.part(of: .chat),
         // The queue and the current turn belong to connected agents.
         ExportRule(.turn) { document, _, _ in .write { try document.write(&$0) } }
@@ -75,6 +79,26 @@ extension Chats {
             return false
         }
         return found
+    }
+
+    /// An earlier import may have written messages after the marks that had covered them.
+    private mutating func advanceMarksOverImportedMessages(in id: Name, _ tx: inout Transaction) throws {
+        refresh(tx)
+        guard let chat = index.read(id, tx)?.chat else { return }
+        var marks: [(Int, UInt64)] = []
+        for (agent, mark) in try Self.readMarks(of: id, tx.documents).sorted(by: { $0.key < $1.key }) {
+            var last = mark
+            index[chat].timeline.ascending(from: mark) { entry in
+                guard entry.time > mark,
+                    let message = tx.events.read(at: entry.position, for: .node, { try? ExportedEvent($0.array) })
+                else { return true }
+                guard message.wallMs <= mark >> 16, message.wallMs < tx.wallMs(of: message.stamp) else { return false }
+                last = entry.time
+                return true
+            }
+            if last > mark, let reader = index[chat].participant(agent) { marks.append((reader, last)) }
+        }
+        try write(marks, in: chat, &tx)
     }
 
     // MARK: - Agents
@@ -177,6 +201,10 @@ extension Chats {
             let read = messages.prefix { !$0.event.isPending(for: index[chat].name(of: reader), of: .chat) }
             return read.last.map { (reader, tx.events.stamp(at: $0.position).time) }
         }
+        try write(marks, in: chat, &tx)
+    }
+
+    private mutating func write(_ marks: [(Int, UInt64)], in chat: Int, _ tx: inout Transaction) throws {
         for start in stride(from: 0, to: marks.count, by: Self.receiptsPerPut) {
             let times = Dictionary(uniqueKeysWithValues: marks[start...].prefix(Self.receiptsPerPut))
             _ = try writeReceipts(chat, times, Receipt.readPrefix, &tx)
