@@ -69,7 +69,7 @@ struct Log: Sendable {
     static var isConnectedToJournal: Bool {
         var status = stat()
         guard fstat(STDERR_FILENO, &status) == 0 else { return false }
-        return ProcessEnvironment.current.environment["JOURNAL_STREAM"] == "\(status.st_dev):\(status.st_ino)"
+        return ProcessEnvironment.variables["JOURNAL_STREAM"] == "\(status.st_dev):\(status.st_ino)"
     }
 
     /// The bytes of one record. Control characters are escaped, since messages may contain text from the network.
