@@ -157,10 +157,14 @@ def test_a_slow_client_is_disconnected_and_delays_no_others(node):
     fast.exchange("SUB noise 1\r\n")
     speaker = Wire(node.nats, {"echo": False})
     noise = b"PUB noise x 1000000\r\n" + b"." * 1_000_000 + b"\r\n"
+    last_words, dropped = b"", node.metric("hypha_subscriber_dropped_total")
     for _ in range(30):
         speaker.send(noise)
         assert fast.until(b".\r\n").startswith(b"MSG noise 1 x 1000000\r\n")
-    assert b"-ERR 'Slow Consumer'" in slow.rest()
+        # The node keeps the unsent bytes of a closed connection for only two seconds.
+        if not last_words and node.metric("hypha_subscriber_dropped_total") > dropped:
+            last_words = slow.rest()
+    assert b"-ERR 'Slow Consumer'" in last_words
     assert node.get("/health").status_code == 200
 
 
