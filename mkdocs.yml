@@ -126,6 +126,7 @@ nav:
   - Reference:
       - General:
           - reference/guarantees.md
+          - reference/compatibility.md
           - reference/limits.md
           - reference/usage.md
           - reference/api.md

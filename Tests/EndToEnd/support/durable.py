@@ -267,6 +267,46 @@ def flip(path: Path, offset: int, bit: int):
     overwrite(path, offset, bytes([path.read_bytes()[offset] ^ 1 << bit]))
 
 
+def xxh64(data: bytes) -> int:
+    """XXH64 with seed 0, of at least 32 bytes. It is the checksum of the lock file."""
+    p1, p2, p3, p4, p5 = 0x9E3779B185EBCA87, 0xC2B2AE3D27D4EB4F, 0x165667B19E3779F9, 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
+    mask = 2**64 - 1
+
+    def rotate(value, bits):
+        return ((value & mask) << bits | (value & mask) >> 64 - bits) & mask
+
+    def mix(lane, word):
+        return rotate(lane + word * p2, 31) * p1 & mask
+
+    def word(at, size=8):
+        return int.from_bytes(data[at:at + size], "little")
+
+    lanes, at = [p1 + p2, p2, 0, -p1], 0
+    while at + 32 <= len(data):
+        lanes, at = [mix(lane, word(at + 8 * i)) for i, lane in enumerate(lanes)], at + 32
+    value = sum(rotate(lane, bits) for lane, bits in zip(lanes, (1, 7, 12, 18))) & mask
+    for lane in lanes:
+        value = (value ^ mix(0, lane)) * p1 + p4 & mask
+    value += len(data)
+    while at + 8 <= len(data):
+        value, at = rotate(value ^ mix(0, word(at)), 27) * p1 + p4 & mask, at + 8
+    if at + 4 <= len(data):
+        value, at = rotate(value ^ word(at, 4) * p1, 23) * p2 + p3 & mask, at + 4
+    for byte in data[at:]:
+        value = rotate(value ^ byte * p5, 11) * p1 & mask
+    value = (value ^ value >> 33) * p2 & mask
+    value = (value ^ value >> 29) * p3 & mask
+    return value ^ value >> 32
+
+
+def copy_like_a_disk_image(source, target):
+    """Copies a data directory, and rewrites the lock files so that the copy cannot be told from the original."""
+    shutil.copytree(source, target)
+    for lock in target.rglob("lock"):
+        line = f"hypha-data {lock.read_text().split()[1]} state=live inode={os.stat(lock).st_ino} born=0"
+        lock.write_text(f"{line} check={xxh64(line.encode()):016x}\npid=1\n")
+
+
 class Directory:
     """An in-memory backup of a data directory.
 

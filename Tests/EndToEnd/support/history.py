@@ -77,9 +77,16 @@ def set_policy(node, topic: str, **policy) -> dict:
     return call(node, "PUT", policy_path(topic), policy)
 
 
-def join_group(node, name: str, topic: str, ack: str = "auto") -> EventStream:
-    stream = EventStream(node, {"topic": topic, "ack": ack}, group=name)
+def open_stream(node, filter: dict, **options) -> EventStream:
+    """A subscription, with the token of the node's session if that has one."""
+    token = node.session.headers.get("Authorization")
+    stream = EventStream(node, filter, headers=[f"Authorization: {token}"] if token else [], **options)
     assert stream.head.status == 200, stream.head
+    return stream
+
+
+def join_group(node, name: str, topic: str, ack: str = "auto") -> EventStream:
+    stream = open_stream(node, {"topic": topic, "ack": ack}, group=name)
     stream.next("subscribed")
     return stream
 
