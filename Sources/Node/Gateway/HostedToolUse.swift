@@ -70,7 +70,10 @@ struct HostedToolUse: Sendable {
     }
 
     private static func tools(in object: JSONValue) -> [(type: String, uses: Int)] {
-        let keys = ["mcp_servers", "web_search_options"].filter { ![.null, .array([])].contains(object[$0] ?? .null) }
+        guard case .object(let fields) = object else { return [] }
+        let keys = ["mcp_servers", "web_search_options"].filter { key in
+            fields.contains { VendorJSON.folded($0.key) == key && $0.value != .null && $0.value != .array([]) }
+        }
         var found = keys.map { (type: $0, uses: 1) }
         for tool in object["tools"]?.elements ?? [] {
             if let type = values("type", in: tool).compactMap(\.string).first(where: { isHosted(tool, type: $0) }) {

@@ -54,6 +54,7 @@ def test_hosted_tools_reserve_a_moderate_amount_and_pass_unchanged(one, gateways
         (RESPONSES, ASKED | MCP | {"tool_choice": "none"}, 0), (RESPONSES, ASKED | MCP | {"model": "strict"}, 500_000),
         (MESSAGES, TOLD | {"tools": [{"type": f"web_{kind}_20250910", "max_uses": 2} for kind in ("search", "fetch")]}, 80_000),
         (MESSAGES, TOLD | {"mcp_servers": [{"url": "u"}]}, 20_000),
+        (MESSAGES, TOLD | {"MCP_Servers": [{"url": "u"}]}, 20_000),
     ]:
         put(one, f"/api/model-limits/agent/{(agent := agent_with(one, tokens=tokens + 2_000))}", tokens_per_minute=2_000)
         response = post(one, body, path, f"hypha:{agent}")

@@ -78,7 +78,7 @@ struct LinkWireTests {
 
     @Test("A hello with another magic number or an inverted protocol range is refused")
     func helloRefused() {
-        for (at, value) in [(0, 0x41), (3, 0x51), (4, 9)] as [(Int, UInt8)] {
+        for (at, value) in [(0, 0x41), (3, 0x51), (4, 0xff)] as [(Int, UInt8)] {
             var bytes = encoded(sampleHello())
             bytes[at] = value
             var cursor = ByteCursor(bytes.span.bytes)

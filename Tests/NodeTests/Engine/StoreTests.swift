@@ -313,6 +313,7 @@ import Testing
         // The process has ended just after it marked the directory.
         let midway: [StoreError.Cause?] = [start(old...old, marked: old + 1), start(old...old + 1, marked: old + 1)]
         #expect(midway == [.newerFormat, nil])
+        world.pass(milliseconds: 10_000, step: 100)
         // Without the mark, as in a copy, only a record in the middle of the last segment states the version.
         let files = world.directory.contents
         let refusal = start(old...old)

@@ -232,7 +232,7 @@ struct InvocationTests {
             ("data check", "DIR is missing; usage: hypha data check DIR"),
             ("data backup d", "TARGET is missing; usage: hypha data backup DIR TARGET"),
             ("data check d e", "unexpected argument 'e'; usage: hypha data check DIR"),
-            ("data check --json d", "--json is not a flag of hypha data check; it takes none"),
+            ("data check --json d", "--json is not a flag of hypha data check; the flags are --key-file"),
             (
                 "data restore --acept-loss s d",
                 "--acept-loss is not a flag of hypha data restore; did you mean --accept-loss?"
@@ -241,7 +241,7 @@ struct InvocationTests {
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
         let help = try #require(printed("data backup --help"))
         #expect(help.contains("\n  DIR     A node's directory\n"))
-        #expect(printed("data check --help")?.contains("flags") == false)
+        #expect(printed("key new --help")?.contains("flags") == false)
         #expect(printed("data --help")?.contains("usage: hypha data restore [flags] SOURCE DIR\n") == true)
     }
 

@@ -16,7 +16,7 @@ package enum VendorJSON {
         [lengthFields, choiceFields, fallbackFields, settingFields].joined()
     ).union([
         "model", "stream", "background", "messages", "input", "prompt", "tools", "previous_response_id", "conversation",
-        "web_search_options", "mcp_servers", "max_tool_calls", "context_window_fallback_dict", "store", "include_usage",
+        "web_search_options", "max_tool_calls", "context_window_fallback_dict", "store", "include_usage",
         "budget_tokens",
     ])
     private static let maximumFields = 256

@@ -9,7 +9,7 @@ struct DataCheckCommand: Command {
     static let page = HelpPage(
         name: "data check", summary: "Verify the records, archive and blobs of a data directory.",
         detail:
-            "Changes nothing, and may run while the node runs. Exits with 0 if the data is intact, and with 1 if it is "
+            "Changes nothing, and may run while the node runs. Exits with 0 if the data is intact, and with 1 if it is\n"
             + "damaged, or if --key-file lacks one of its keys.",
         examples: [
             ("data check data/node-1", "a node's directory"), ("data check backups/monday", "a backup"),

@@ -98,7 +98,7 @@ struct Remainder: Sendable {
                 + "reserves the model's context size. Send the input itself, set the provider's context_tokens"
         case .compaction: "a compaction reserves the model's maximum output, so set the provider's max_output_tokens"
         case .tools:
-            "each hosted tool, such as web search or an MCP server, reserves the provider's hosted_tool_tokens. "
+            "each hosted tool, such as web search or file search, reserves the provider's hosted_tool_tokens. "
                 + "Remove these tools, lower the call's length limit"
         }
     }
