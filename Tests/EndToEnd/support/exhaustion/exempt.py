@@ -31,6 +31,8 @@ exempt(REQUEST, "signals in one list")
 exempt(EVICTION, "uncompacted operations of one signal", "readable history of signals")
 
 exempt = Section("Models and programs").exempt
+exempt(REQUEST, "tools of an [MCP server](runner.md#mcp-servers) under `hypha run`; pages of their list",
+       "an MCP tool: description; schema; those of all tools of a server")
 exempt(REQUEST, "requests that a gateway sends in one attempt; names in `Hypha-Dropped`")
 exempt(REQUEST, "body of a model request", "a model request: top-level fields; name of the model; JSON values; completions",
        "a model's response that is not streamed", "a model's stream: one event; all events, if the gateway translates them",
@@ -145,4 +147,5 @@ exempt(PACING, "a segment of the log")
 exempt(PEERS, "bytes that wait for the disk", "free space")
 
 exempt = Section("Retention").exempt
+exempt(REQUEST, "an [import](export.md) request")
 exempt(EVICTION, "the reserve; the archive")
