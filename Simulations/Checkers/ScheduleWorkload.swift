@@ -147,8 +147,9 @@ final class ScheduleWorkload: Workload {
         }
     }
 
+    func stop() { change(.delete, at: cluster.nodes[0]) }
+
     func settle() throws(Violation) {
-        change(.delete, at: cluster.nodes[0])
         let running = Request.get("/api/executions?status=running&workflow=\(Self.workflow)&limit=1")
         try cluster.run(milliseconds: 1_000)
         try cluster.eventually("each scheduled run ends", withinMs: 100_000 + cluster.clockSpreadMs) {

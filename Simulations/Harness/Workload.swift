@@ -12,6 +12,8 @@ import NodeCore
 protocol Workload: AnyObject {
     /// Sends the next requests with `Cluster.send`. It is called about twice a second and must not advance time.
     func step()
+    /// Ends any source of new work, which would pile up while other workloads settle. It must not advance time.
+    func stop()
     /// Finishes pending work after the faults have ended.
     func settle() throws(Violation)
     /// Checks the final state after all other checks have passed.
@@ -19,6 +21,7 @@ protocol Workload: AnyObject {
 }
 
 extension Workload {
+    func stop() {}
     func settle() throws(Violation) {}
 }
 
@@ -118,6 +121,7 @@ extension Cluster {
     func settleWorkloads() throws(Violation) {
         guard !workloads.all.isEmpty else { return }
         workloads.isSettled = true
+        for workload in workloads.all { workload.stop() }
         for workload in workloads.all { try workload.settle() }
         try awaitConvergence(trustMs: 10_000, eventsMs: 30_000 + clockSpreadMs)
     }
