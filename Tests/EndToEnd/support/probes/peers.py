@@ -211,7 +211,7 @@ def retention_policies(t):
     t.fill(256, lambda number: PUT(f"/api/retention/{name(number)}", {}), 507)
 
 
-@probe("an import request")
+@probe("an [import](export.md) request")
 def import_requests(t):
     def request(lines):
         return POST("/api/imports", {"format": 1, "kind": "item", "lines": lines})
