@@ -1,10 +1,10 @@
 // swift-tools-version: 6.2
 import PackageDescription
 
+let wholeModuleFlags = ["-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "1"]
+
 /// CI builds once and runs no debugger. Whole modules without debug information compile in about half the time.
-let cleanBuildFlags = [
-    "-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "1", "-Xfrontend", "-gnone",
-]
+let cleanBuildFlags = wholeModuleFlags + ["-Xfrontend", "-gnone"]
 
 /// Other debug builds keep the line numbers for backtraces, and leave the compiler's checks of its own output to CI.
 /// To inspect variables in a debugger, build with `-Xswiftc -Xfrontend -Xswiftc -g`.
@@ -39,9 +39,11 @@ func module(
     _ name: String, _ path: String? = nil, uses: [Target.Dependency], excluding folders: [String] = [],
     embeds files: [String] = [], settings: [SwiftSetting] = []
 ) -> Target {
-    .target(
+    // An embedded file is a huge array literal, which an incremental build would compile twice.
+    let embedding: [SwiftSetting] = files.isEmpty ? [] : [.unsafeFlags(wholeModuleFlags, .when(configuration: .debug))]
+    return .target(
         name: name, dependencies: uses, path: "Sources/Node/\(path ?? name)", exclude: folders,
-        resources: files.map { .embedInCode($0) }, swiftSettings: strict + settings)
+        resources: files.map { .embedInCode($0) }, swiftSettings: strict + settings + embedding)
 }
 
 let kit: [Target.Dependency] = ["CRDT", "Gossip", "JSON", "Engine", "Kit"]
