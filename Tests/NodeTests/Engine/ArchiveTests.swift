@@ -31,23 +31,25 @@ private struct ArchiveWorld {
         archive.perform(ArchiveJob(ticket: 1, work, ArchiveContext(limitBytes: 1 << 30)), &files).outcome
     }
 
-    /// Stores one segment, whose events are the first entries of a log. `delay` is added to their times.
+    /// Stores one segment, whose events are the first entries of a log, or `sequences`. `delay` is added to their times.
     mutating func store(
-        _ numbers: [UInt64], of log: ReplicaID, bytes: Int, delay: UInt64 = 0, referring: Set<UInt64> = []
+        _ numbers: [UInt64], of log: ReplicaID, bytes: Int, delay: UInt64 = 0, referring: Set<UInt64> = [],
+        sequences: [UInt64]? = nil
     ) {
-        var encoded: [UInt8] = []
+        var (encoded, entries) = ([UInt8](), EntrySet())
         for (at, number) in numbers.enumerated() {
+            let sequence = sequences?[at] ?? UInt64(at + 1)
+            entries.insert(log, sequence...sequence)
             let text = String(repeating: "x", count: bytes)
             let data = referring.contains(number) ? #"{"$blob":"\#(Self.blob(number))"}"# : #""\#(text)""#
             let json = Array(
                 #"{"id":"\#(Self.id(number).text)","topic":"jobs","type":"t","source":"s","data":\#(data),"timestamp":"2026-01-01T00:00:00.000Z"}"#
                     .utf8)
             ArchivedEvent.encode(
-                EntryName(log: log, sequence: UInt64(at + 1)), time: number + delay, wallMs: 1, isCanonical: true,
+                EntryName(log: log, sequence: sequence), time: number + delay, wallMs: 1, isCanonical: true,
                 copies: [],
                 json: json.span.bytes, into: &encoded)
         }
-        let entries = EntrySet([(log, 1, UInt64(numbers.count))])
         stored.formUnion(entries)
         if case .failed(let reason) = perform(.store(entries, events: encoded)) { Issue.record("\(reason)") }
     }
@@ -134,6 +136,26 @@ struct ArchiveTests {
             wanted = wanted.subtracting(page.covered)
         }
         #expect(found == [7] + Array(500...3_000))
+    }
+
+    @Test("The pages of a backlog are in log order if segments interleave", arguments: [1, 50, 2_500] as [UInt64])
+    func interleavedBacklog(run: UInt64) {
+        var (world, filter) = (ArchiveWorld(), Filter.everySEMPEvent)
+        filter.kind = .bus
+        let all: [UInt64] = Array(1...6_000)
+        for half in [0, 1] as [UInt64] {
+            let numbers = all.filter { ($0 / run) % 2 == half }
+            world.store(numbers, of: ReplicaID(1), bytes: 700, sequences: numbers)
+        }
+        var (wanted, found) = (EntrySet([(ReplicaID(1), 1, 6_000)]), [UInt64]())
+        for _ in 0..<20 where !wanted.isEmpty {
+            guard case .backlog(let page) = world.perform(.backlog(wanted, filter)) else { break }
+            #expect(page.covered.count == page.events.count)
+            #expect(page.events.count < 2_000)
+            found += page.events.map(\.name.sequence)
+            wanted = wanted.subtracting(page.covered)
+        }
+        #expect(found == all)
     }
 
     @Test("A replay merges overlapping segments in stamp order, also after a restart", arguments: [1, 700, 5_000])

@@ -51,6 +51,32 @@ package struct BacklogPage: Equatable, Sendable {
 
     package init(_ kind: Kind = .complete) { self.kind = kind }
 
+    /// Those of the entries that the page does not cover, although it covers a later one of their log.
+    package func skipped(among entries: EntrySet) -> EntrySet {
+        entries.intersection(EntrySet(after: VersionVector(), through: covered.ends)).subtracting(covered)
+    }
+
+    /// Ends the page, in each log, before the first of these entries.
+    package mutating func truncate(before entries: EntrySet) {
+        guard !entries.isEmpty else { return }
+        for (log, from, _) in entries.list where from <= covered.end(of: log) {
+            covered.remove(log, from...covered.end(of: log))
+        }
+        events = events.filter { covered.contains($0.name.log, $0.name.sequence) }
+    }
+
+    /// Ends the page with the event that reaches one of the limits.
+    mutating func truncateToLimits() {
+        var (bytes, excess) = (0, EntrySet())
+        for (count, event) in events.enumerated() {
+            if count >= Self.events || bytes >= Self.bytes {
+                excess.insert(event.name.log, event.name.sequence...event.name.sequence)
+            }
+            bytes += event.json.count
+        }
+        truncate(before: excess)
+    }
+
     package func encode(into out: inout [UInt8]) {
         out.append(kind.rawValue)
         covered.encode(into: &out)
@@ -125,9 +151,12 @@ extension Engine {
     mutating func readBacklog(_ entries: EntrySet, for reader: BacklogReader, _ reaction: inout Reaction) {
         guard history.archive?.contents?.covered.intersects(entries) == true else {
             var page = pageInLog(entries)
-            if page.covered.isEmpty {
-                let isOpening = history.archive != nil && history.archive?.contents == nil
-                page = isOpening ? BacklogPage(.failure) : keptPage(entries, abandoning: EntrySet(), reader.filter)
+            let isOpening = history.archive != nil && history.archive?.contents == nil
+            if isOpening, page.covered.isEmpty || !unreadableEntries(among: entries).isEmpty {
+                // The archive may have older entries than the log.
+                page = BacklogPage(.failure)
+            } else if page.covered.isEmpty {
+                page = keptPage(entries, abandoning: EntrySet(), reader.filter)
             }
             return finishBacklogRead(page, for: reader)
         }

@@ -55,6 +55,8 @@ struct QueueGroup: Sendable {
     var logsToMark: Set<ReplicaID> = []
     /// Nil if this node has no entries to read in pages.
     var paging: BacklogPaging?
+    /// A page may skip unread entries up to this vector, because no reachable node has provided them in order.
+    var skippable = VersionVector()
     /// The earliest time for the next progress write.
     var mayWrite = Instant(microseconds: 0)
     /// For temporary groups: the time since which the group has had no consumer on any node.

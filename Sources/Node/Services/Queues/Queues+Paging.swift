@@ -26,6 +26,8 @@ struct BacklogPaging: Sendable {
     fileprivate var lacking: Set<ReplicaID> = []
     /// Whether a request of this round has failed or timed out.
     fileprivate var hasFailure = false
+    /// The end of this round's first page that was refused because it skipped older entries.
+    fileprivate var refusedThrough: VersionVector?
     /// The timeout of the request, or the start of the next round.
     fileprivate(set) var due: Instant?
     /// The pause after the next round without a page.
@@ -88,12 +90,14 @@ extension Queues {
             return groups[name]!.paging = BacklogPaging()
         }
         guard let entries = groups[name]?.decider.entriesToRead(), !entries.isEmpty else {
+            groups[name]?.skippable = VersionVector()
             return groups[name]!.paging = nil
         }
         // A timeout that is noticed this late shows that this node was suspended, and says nothing about the source.
         let wasSuspended = paging.due.map { tx.now.milliseconds(since: $0) > BacklogPaging.timeoutMs } ?? false
         if paging.source == nil || wasSuspended {
             (paging.otherSources, paging.lacking, paging.hasFailure) = (sources(of: entries, tx), [], false)
+            paging.refusedThrough = nil
         } else if paging.due != nil {
             // The request has timed out, which takes longer than all pauses.
             (paging.hasFailure, paging.pauseMs) = (true, BacklogPaging.pausesMs.upperBound)
@@ -116,7 +120,7 @@ extension Queues {
         return tx.retention.hasAll(entries) ? Array(peers) + [view.me] : [view.me] + Array(peers)
     }
 
-    /// Continues after no node has provided a page: with the events in this node's memory, and then with newer events.
+    /// Continues after no node has provided a page: with one that skips entries, with the events in this node's memory, and then with newer events.
     ///
     /// Unchecked entries are abandoned once every node with a disk lacks them, or if they would keep the group from the events in
     /// memory. Spilled ones never are, because they are known to include events.
@@ -128,6 +132,11 @@ extension Queues {
         let unchecked = entries.subtracting(EntrySet(after: VersionVector(), through: spilled))
         let hasFailure = paging.hasFailure
         if !hasFailure || paging.hasWaitedEnough {
+            if let end = paging.refusedThrough {
+                groups[name]?.skippable.merge(end)
+                groups[name]?.paging?.due = tx.now.advanced(milliseconds: 1)
+                return
+            }
             let isFinal = !hasFailure && paging.lacking.isSuperset(of: tx.cluster.durablePeers)
             let crowded = Set(unchecked.list.map(\.replica)).filter {
                 groups[name]?.decider.hasMaximumGaps(in: $0) == true
@@ -187,11 +196,18 @@ extension Queues {
         tx.retention.complete(&page, filter)
         // Kept events leave gaps in the progress. If this node has them too, a later source may avoid that.
         let isUseful = page.kind != .kept || page.events.contains { tx.events.position(of: EntryKey($0.name)) == nil }
+        // Another node may have the entries that this page skips, and they go first.
+        let skippable = EntrySet(after: VersionVector(), through: groups[name]!.skippable)
+        let unread = groups[name]!.decider.entriesToRead().subtracting(skippable)
+        let (end, skipped) = (page.covered.ends, page.skipped(among: unread))
+        page.truncate(before: skipped)
         if isUseful, use(page, of: name, &tx) { return }
         touch(name)
         groups[name]?.paging?.due = nil
         if page.kind == .failure {
             groups[name]?.paging?.hasFailure = true
+        } else if isUseful, !skipped.isEmpty {
+            if groups[name]?.paging?.refusedThrough == nil { groups[name]?.paging?.refusedThrough = end }
         } else {
             groups[name]?.paging?.lacking.insert(node)
         }

@@ -77,15 +77,37 @@ extension Archive {
 
     // MARK: - Reading
 
-    /// Reads a page from the oldest segment that accounts for any of the entries. No policy hides an event here, because the
-    /// reader knows better whether it is pending.
+    /// Reads a page that skips no entry which the archive accounts for. Segments can interleave: one has the pinned events of a
+    /// snapshot, and another the entries between them, which were copied later.
     mutating func backlog(_ entries: EntrySet, _ filter: Filter, _ files: inout some ArchiveFiles) throws(Failure)
         -> BacklogPage
     {
+        var page = try read(entries, filter, inSegmentWith: entries, &files)
+        let skipped = page.skipped(among: entries)
+        guard !skipped.isEmpty else { return page }
+        let stored = skipped.intersection(segments.reduce(into: EntrySet()) { $0.formUnion($1.covered) })
+        guard let first = stored.list.first else { return page }
+        // An empty result would mean that the archive lacks the entries, so this must cover the first skipped one.
+        let earlier = try read(
+            EntrySet(stored.list.filter { $0.replica == first.replica }), filter,
+            inSegmentWith: EntrySet([(first.replica, first.from, first.from)]), &files)
+        guard earlier.covered.contains(first.replica, first.from) else { return BacklogPage(.failure) }
+        page.covered.formUnion(earlier.covered)
+        page.events = (page.events + earlier.events).sorted(by: ArchivedEvent.isOrdered)
+        page.truncate(before: stored.subtracting(earlier.covered))
+        page.truncateToLimits()
+        return page
+    }
+
+    /// Reads a page from the oldest segment that accounts for any of `wanted`. No policy hides an event here, because the
+    /// reader knows better whether it is pending.
+    private mutating func read(
+        _ entries: EntrySet, _ filter: Filter, inSegmentWith wanted: EntrySet, _ files: inout some ArchiveFiles
+    ) throws(Failure) -> BacklogPage {
         var page = BacklogPage()
-        guard let at = segments.firstIndex(where: { $0.covered.intersects(entries) }) else { return page }
+        guard let at = segments.firstIndex(where: { $0.covered.intersects(wanted) }) else { return page }
         // Remove purged events first. They would not be counted as dropped once the group has passed them.
-        if try removeDeleted(from: at, &files) { return try backlog(entries, filter, &files) }
+        if try removeDeleted(from: at, &files) { return try read(entries, filter, inSegmentWith: wanted, &files) }
         page.covered = entries.intersection(segments[at].covered)
         guard Self.mayMatch(try topics(of: at, &files), [filter]) else { return page }
         var (bytes, read) = (0, VersionVector())
