@@ -9,9 +9,6 @@ struct DataImportCommand: AsyncCommand {
     var file = ""
     var overwrites = false, redelivers = false, acceptsTokens = false
 
-    /// Longer lines are read in pieces, each of which is refused.
-    private static let maximumLineBytes = 8 * ExportFormat.maximumRequestBytes
-
     static let page = HelpPage(
         name: "data import", summary: "Write the output of hypha data export into a running cluster.",
         detail: """
@@ -43,15 +40,19 @@ struct DataImportCommand: AsyncCommand {
             printOutput(importer.summary)
         }
 
-        var splitter = LineSplitter(maximum: Self.maximumLineBytes)
-        var (chunk, number) = ([UInt8](repeating: 0, count: 1 << 16), 0)
+        var splitter = LineSplitter(maximum: .max)
+        var (chunk, number, bytesRead) = ([UInt8](repeating: 0, count: 1 << 16), 0, 0)
         while true {
             let count = chunk.withUnsafeMutableBytes { Glibc.read(descriptor, $0.baseAddress, $0.count) }
             if count < 0, errno == EINTR { continue }
             guard count >= 0 else { throw Problem("cannot read \(file): \(systemMessage(errno))") }
             var lines: [[UInt8]] = []
             splitter.feed(chunk[..<count]) { lines.append(Array($0)) }
-            if count == 0 { splitter.finish { lines.append(Array($0)) } }
+            bytesRead += count
+            // An item may have any size, but a header is short. Another kind of file must not fill the memory.
+            if count == 0 || number + lines.count == 0 && bytesRead > chunk.count {
+                splitter.finish { lines.append(Array($0)) }
+            }
             for text in lines {
                 number += 1
                 if !text.isEmpty { try await importer.add(text, line: number) }

@@ -75,10 +75,8 @@ struct Importer {
         case (.importing(let client), "blob"): try await add(piece: json, line: number, client)
         case (.importing, "omitted"):
             report(.omitted, name, json["reason"]?.string ?? "", json["count"]?.wholeNumber ?? 1)
-        case (.importing, "item"), (.importing, "event"), (.importing, "signal"):
-            guard case .object(let all) = json, text.count + 1_024 <= ExportFormat.maximumRequestBytes else {
-                return report(.refused, name, Self.tooLarge)
-            }
+        case (.importing(let client), "item"), (.importing(let client), "event"), (.importing(let client), "signal"):
+            guard case .object(let all) = json else { return }
             if batch.count == ExportFormat.maximumLines || bytesInBatch + text.count > Self.batchBytes {
                 try await flush()
             }
@@ -86,12 +84,15 @@ struct Importer {
             let fields = all.filter { $0.key != "kind" && $0.key != "name" }.map {
                 (key: $0.key, value: $0.key == "event" ? JSONValue.string($0.value.plain) : $0.value)
             }
-            batch.append(Line(number: number, kind: kind, name: name, fields: .object(fields)))
+            let line = Line(number: number, kind: kind, name: name, fields: .object(fields))
+            guard text.count <= ExportFormat.pieceBytes else {
+                return note(try await send(long: line, client), of: line)
+            }
+            batch.append(line)
             bytesInBatch += text.count
         case (.importing, _):
-            let isLong = text.count >= ExportFormat.maximumRequestBytes
             let start = String(decoding: text.prefix(80), as: UTF8.self)
-            report(.refused, "line \(number), \(start)", isLong ? Self.tooLarge : "this is no line of an export")
+            report(.refused, "line \(number), \(start)", "this is no line of an export")
         }
     }
 
@@ -100,9 +101,6 @@ struct Importer {
         try await flush()
         guard case .ended = stage else { throw truncation }
     }
-
-    private static let tooLarge =
-        "it has more than \(ExportFormat.maximumRequestBytes >> 20) MiB; read it from a backup restored with --new-cluster"
 
     private var truncation: Problem {
         Problem("\(command.file) is incomplete, because an export has no last line; export and import it again")
@@ -146,16 +144,9 @@ struct Importer {
         guard case .importing(let client) = stage else { return }
         var most = batch.count
         while let first = batch.first {
-            let body: JSONValue = [
-                "format": JSONValue(format), "kind": .string(first.kind),
-                "lines": .array(batch.prefix(most).map(\.fields)),
-                "overwrite": .bool(command.overwrites), "redeliver": .bool(command.redelivers),
-                "tokens": .bool(command.acceptsTokens),
-            ]
             var results: [JSONValue]
             do {
-                let request = Client.Request(.post, "/api/imports", body: body, retry: .idempotent)
-                results = try await client.send(request).json()["results"]?.elements ?? []
+                results = try await send(first.kind, lines: batch.prefix(most).map(\.fields), client)
             } catch let error as APIError where [413, 422].contains(error.status) {
                 guard min(most, batch.count) == 1 else {
                     most = min(most, batch.count) / 2
@@ -170,6 +161,44 @@ struct Importer {
             batch = Array(batch.dropFirst(results.count))
         }
         bytesInBatch = 0
+    }
+
+    private func send(_ kind: String, lines: [JSONValue] = [], piece: JSONValue? = .none, _ client: Client) async throws
+        -> [JSONValue]
+    {
+        let body = JSONValue.members([
+            "format": JSONValue(format), "kind": .string(kind), "lines": .array(lines), "piece": piece,
+            "overwrite": .bool(command.overwrites), "redeliver": .bool(command.redelivers),
+            "tokens": .bool(command.acceptsTokens),
+        ])
+        let request = Client.Request(.post, "/api/imports", body: body, retry: .idempotent)
+        return try await client.send(request).json()["results"]?.elements ?? []
+    }
+
+    /// Sends a line in pieces, and returns its result. It starts over if a restart or a failover has lost the earlier ones.
+    private func send(long line: Line, _ client: Client) async throws -> JSONValue {
+        var text: [UInt8] = []
+        for part in line.fields["documents"]?.elements ?? [line.fields] {
+            text += part.encoded() + [UInt8(ascii: "\n")]
+        }
+        let id = "\(Entropy.next())"
+        var (offset, restarts) = (0, 0)
+        while offset < text.count {
+            let end = min(offset + ExportFormat.pieceBytes, text.count)
+            let piece: JSONValue = [
+                "id": .string(id), "offset": JSONValue(offset), "last": .bool(end == text.count),
+                "data": .string(Array(text[offset..<end]).base64),
+            ]
+            do {
+                if let result = try await send(line.kind, piece: piece, client).first { return result }
+                offset = end
+            } catch let error as APIError where error.status == 409 && restarts < 3 {
+                (offset, restarts) = (0, restarts + 1)
+            } catch {
+                throw stop(at: line.number, error)
+            }
+        }
+        return ["reason": "it has no documents; export it again"]
     }
 
     // MARK: - Blobs

@@ -48,6 +48,8 @@ package struct EventRule: Sendable {
     package var isWork = true
     /// The reason for not importing an event.
     package var omission: (@Sendable (ExportedEvent, inout Transaction) throws -> String?)?
+    /// Called first for each batch, with the events that an earlier import has written, and the stamps that they got.
+    package var adopt: (@Sendable ([(event: ExportedEvent, stamp: HybridTimestamp)], inout Transaction) throws -> Void)?
     /// Called before a batch of events is written. The result is called afterwards, in the same request.
     package var begin: (@Sendable ([ExportedEvent], inout Transaction) throws -> Finish)?
 

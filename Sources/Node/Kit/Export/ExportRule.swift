@@ -63,6 +63,8 @@ package enum ImportDecision {
     package typealias Write = (inout Transaction) throws -> Void
 
     case write(Write)
+    /// A write that may precede the rest of a large item, because no node acts on this document alone.
+    case writeSeparately(Write)
     /// A write that must not be repeated even after its result was deleted, because it grants access, adds to a counter or
     /// starts work. It is omitted for this reason if the cluster has ever had the document.
     case writeOnce(else: String, Write)

@@ -19,7 +19,7 @@ package struct ExportedDocument: JSONRecord {
             set { if let newValue { value = newValue } }
         }
 
-        private static let base64 = JSONType<String>.text.converting(
+        package static let base64 = JSONType<String>.text.converting(
             expecting: "Base64", read: { try? Base64URL.decode(any: $0) }, write: { Base64URL.padded($0) })
         package static let fields: [JSONField<Self>] = [
             .required("name", \.name, .text(bytes: 0...DocumentMap.maximumNameBytes)), .ifSet("text", \.text, .text),
@@ -120,7 +120,7 @@ package struct ExportedDocument: JSONRecord {
                 ? try tx.put(name, changes, for: writer) : try tx.create(name, changes, for: owner)
             times.add(stamp, fields[0].wallMs)
         }
-        if keepingTimes { try tx.put(name, [times.change], for: owner) }
+        for change in times.changes where keepingTimes { try tx.put(name, [change], for: owner) }
     }
 
     /// Like `write`, and removes the document's other fields unless `isKept` accepts their names.

@@ -2,6 +2,8 @@
 package enum ExportFormat {
     /// A file holds stored fields, so a change of their meaning needs a new version, and a conversion in the import.
     package static let version = 1
-    /// The limits of one request. Its writes must fit into one frame, so that peers apply them together.
-    package static let maximumLines = 256, maximumRequestBytes = 8 << 20
+    /// The limits of one request. It must be small enough to be forwarded to a coordinator.
+    package static let maximumLines = 256, maximumRequestBytes = 4 << 20
+    /// A longer line is sent in pieces of this size.
+    package static let pieceBytes = 1 << 20
 }

@@ -15,15 +15,18 @@ extension Chats {
             events.omission = { event, tx in
                 event.view.kind == .chat ? try tx.with(Self.self) { $0.omission(of: event, $1) } : nil
             }
-            events.begin = { events, tx in try tx.with(Self.self) { $0.begin(importing: events, &$1) } }
+            events.adopt = { events, tx in
+                let messages = events.filter { $0.event.view.kind == .chat }
+                try tx.with(Self.self) { chats, tx in
+                    try chats.endAbsences(before: messages, &tx)
+                    try chats.advanceMarks(over: messages, &tx)
+                }
+            }
+            events.begin = { events, tx in try tx.with(Self.self) { try $0.begin(importing: events, &$1) } }
             $0.events = events
         },
         ExportRule(.receipts) { document, _, tx in
-            guard !tx.documents.exists(document.name) else { return .present }
-            return .write { tx in
-                try document.write(&tx)
-                try tx.with(Self.self) { try $0.advanceMarksOverImportedMessages(in: document.key, &$1) }
-            }
+            tx.documents.exists(document.name) ? .present : .write { try document.write(&$0) }
         }.part(of: .chat),
         // The queue and the current turn belong to connected agents.
         ExportRule(.turn) { document, _, _ in .write { try document.write(&$0) } }
@@ -49,9 +52,7 @@ extension Chats {
             try document.filter { !kept.contains(Name($0.name)) }
                 .replace(&tx) { $0 != Chat.Field.topic.name && $0 != Chat.Field.processor.name }
             for entry in former where !absent.contains(entry.key) {
-                let end = try tx.with(Self.self) { $0.firstImportedMessage(of: entry, in: document.key, $1) }
-                let membership = entry.value.adding(
-                    absence: entry.field.stamp.time, end ?? tx.cluster.uniqueStamp().time)
+                let membership = entry.value.adding(absence: entry.field.stamp.time, tx.cluster.uniqueStamp().time)
                 let changes = [Chat.Field.members[entry.key].set(membership), Chat.Field.roles[entry.key].unset]
                 try tx.put(document.name, changes, for: document.owner)
             }
@@ -60,45 +61,71 @@ extension Chats {
         }
     }
 
-    /// The hybrid time of the first message in memory that a former member has sent before it left, and that an earlier
-    /// import has written afterwards.
-    private mutating func firstImportedMessage(
-        of former: Table<Participant.Membership>.Entry, in id: Name, _ tx: borrowing Transaction
-    ) -> UInt64? {
-        refresh(tx)
-        // The index learns of this request's writes only after it.
-        _ = index.read(id, tx)
-        guard let chat = index.chat(id), let sender = index[chat].participant(former.key) else { return nil }
-        var found: UInt64?
-        index[chat].timeline.ascending(from: former.field.stamp.time) { entry in
-            guard entry.sender == UInt32(sender),
-                let message = tx.events.read(at: entry.position, for: .node, { try? ExportedEvent($0.array) }),
-                message.wallMs <= former.value.sinceMs, message.wallMs < tx.wallMs(of: message.stamp)
-            else { return true }
-            found = entry.time
-            return false
+    private typealias Restamped = (event: ExportedEvent, stamp: HybridTimestamp)
+
+    /// An earlier import has given these messages stamps that may fall into an absence of their senders. Such an absence
+    /// then ends before them, so that they stay visible.
+    private mutating func endAbsences(before messages: [Restamped], _ tx: inout Transaction) throws {
+        for (event, stamp) in messages where omission(of: event, tx) == nil {
+            let (id, sender, time) = (event.address, event.name(event.view.agent), stamp.time)
+            guard let chat = index.chat(id), let number = index[chat].participant(sender),
+                index[chat][number].wasOut(at: time), var membership = index[chat][number].membership
+            else { continue }
+            if !membership.isIn {
+                membership = membership.adding(absence: index[chat][number].changed.time, tx.cluster.uniqueStamp().time)
+            }
+            membership.away = membership.away.map { (from: $0.from, to: $0.from < time ? min($0.to, time) : $0.to) }
+            try put(id, [Chat.Field.members[sender].set(membership)], &tx)
         }
-        return found
     }
 
-    /// An earlier import may have written messages after the marks that had covered them.
-    private mutating func advanceMarksOverImportedMessages(in id: Name, _ tx: inout Transaction) throws {
-        refresh(tx)
-        guard let chat = index.read(id, tx)?.chat else { return }
-        var marks: [(Int, UInt64)] = []
-        for (agent, mark) in try Self.readMarks(of: id, tx.documents).sorted(by: { $0.key < $1.key }) {
-            var last = mark
-            index[chat].timeline.ascending(from: mark) { entry in
-                guard entry.time > mark,
-                    let message = tx.events.read(at: entry.position, for: .node, { try? ExportedEvent($0.array) })
-                else { return true }
-                guard message.wallMs <= mark >> 16, message.wallMs < tx.wallMs(of: message.stamp) else { return false }
-                last = entry.time
-                return true
-            }
-            if last > mark, let reader = index[chat].participant(agent) { marks.append((reader, last)) }
+    /// Likewise, the messages may now follow the read marks that had covered them.
+    private mutating func advanceMarks(over messages: [Restamped], _ tx: inout Transaction) throws {
+        var byChat: [Int: [UInt64: ExportedEvent]] = [:], ranges: [Int: ClosedRange<UInt64>] = [:]
+        for (event, stamp) in messages where omission(of: event, tx) == nil {
+            if let chat = index.chat(event.address) { byChat[chat, default: [:]][stamp.time] = event }
         }
-        try write(marks, in: chat, &tx)
+        for (chat, events) in byChat {
+            let id = index.id(of: chat)
+            index[chat].readReceipts(id, tx)
+            let first = index[chat].members.map { index[chat].readMark(of: $0) }.min()
+            if let first, let last = events.keys.max(), first < last { ranges[chat] = first + 1...last }
+        }
+        let archived = try archivedEntries(in: ranges, tx)
+        for (chat, range) in ranges.sorted(by: { $0.key < $1.key }) {
+            let (state, events) = (index[chat], byChat[chat] ?? [:])
+            var marks: [(Int, UInt64)] = []
+            for reader in state.members where state.readMark(of: reader) >= archived.completeFrom {
+                let (mark, name) = (state.readMark(of: reader), state.name(of: reader))
+                func staysUnread(_ entry: ChatTimeline.Entry) -> Bool {
+                    state.isUnread(entry, by: reader) && events[entry.time]?.isPending(for: name, of: .chat) != false
+                }
+                var end = archived.entries[chat]?.last(where: staysUnread)?.time ?? range.upperBound + 1
+                state.timeline.ascending(from: mark) { entry in
+                    if tx.events.holds(entry.position), staysUnread(entry) { end = min(end, entry.time) }
+                    return entry.time < end
+                }
+                if let last = events.keys.filter({ mark < $0 && $0 < end }).max() { marks.append((reader, last)) }
+            }
+            try write(marks, in: chat, &tx)
+        }
+    }
+
+    /// By chat: the newest archived messages within a range of hybrid times, newest first. Throws to wait for the archive.
+    private mutating func archivedEntries(in ranges: [Int: ClosedRange<UInt64>], _ tx: borrowing Transaction) throws
+        -> (entries: [Int: [ChatTimeline.Entry]], completeFrom: UInt64)
+    {
+        var wanted: [[UInt8]: ClosedRange<UInt64>] = [:], entries: [Int: [ChatTimeline.Entry]] = [:]
+        for (chat, range) in ranges where tx.mayHaveArchived(from: range.lowerBound) {
+            wanted[index.id(of: chat).canonical] = range
+        }
+        guard !wanted.isEmpty else { return ([:], 0) }
+        let page = try tx.archived(
+            ArchiveQuery(.addresses(.chat, wanted), before: nil, most: 8 * ExportFormat.maximumLines))
+        for event in page.events {
+            if let (chat, entry) = index.find(event) { entries[chat, default: []].append(entry) }
+        }
+        return (entries, page.next?.time ?? 0)
     }
 
     // MARK: - Agents
@@ -162,7 +189,7 @@ extension Chats {
         return sender.map { index[chat][$0].wasOut(at: event.stamp.time) } == false ? nil : "its sender was no member"
     }
 
-    private mutating func begin(importing events: [ExportedEvent], _ tx: inout Transaction) -> EventRule.Finish {
+    private mutating func begin(importing events: [ExportedEvent], _ tx: inout Transaction) throws -> EventRule.Finish {
         refresh(tx)
         // Only the marks of these members may advance, because a mark covers all earlier messages.
         var upToDate: [Name: [Int]] = [:]
@@ -182,6 +209,17 @@ extension Chats {
                 membership = membership.adding(absence: index[chat][number].changed.time, tx.cluster.uniqueStamp().time)
             }
             changes[id, default: [:]][sender] = Chat.Field.members[sender].set(membership)
+        }
+        var ranges: [Int: ClosedRange<UInt64>] = [:]
+        for (id, readers) in upToDate {
+            guard let chat = index.chat(id) else { continue }
+            ranges[chat] = readers.compactMap { index[chat].evictedUnreadTimes(of: $0, tx.events) }
+                .min { $0.lowerBound < $1.lowerBound }
+        }
+        for (chat, entries) in try archivedEntries(in: ranges, tx).entries {
+            upToDate[index.id(of: chat)]?.removeAll { reader in
+                entries.contains { index[chat].isUnread($0, by: reader) }
+            }
         }
         return { written, tx in
             let byChat = Dictionary(grouping: written.filter { $0.event.view.kind == .chat }) { $0.event.address }
@@ -209,6 +247,13 @@ extension Chats {
             let times = Dictionary(uniqueKeysWithValues: marks[start...].prefix(Self.receiptsPerPut))
             _ = try writeReceipts(chat, times, Receipt.readPrefix, &tx)
         }
+    }
+}
+
+extension Chat {
+    fileprivate func isUnread(_ entry: ChatTimeline.Entry, by reader: Int) -> Bool {
+        entry.time > readMark(of: reader) && !entry.isCopy && entry.sender != UInt32(reader)
+            && (!entry.isPrivate || entry.receiver == reader) && !isAfterRemoval(entry)
     }
 }
 

@@ -21,9 +21,23 @@ struct ImportRequest: JSONRecord {
         ]
     }
 
+    struct Piece: JSONRecord {
+        var id: Name = "", offset = 0, data: [UInt8] = [], isLast = false
+
+        static let fields: [JSONField<Self>] = [
+            .required("id", \.id, .name, "The same for all pieces of a line."),
+            .required("offset", \.offset, .integer(0...1 << 50), "The number of bytes in the earlier pieces."),
+            .required(
+                "data", \.data, ExportedDocument.Field.base64,
+                "In Base64. Together: the line, or each document of an item, followed by a newline."),
+            .field("last", \.isLast, .bool, "Whether the line ends with this piece."),
+        ]
+    }
+
     enum Kind: String, CaseIterable { case item, event, signal }
 
     var format = 0, kind = Kind.item, lines: [JSONValue] = [], options = ImportOptions()
+    var piece: Piece?
 
     static let fields: [JSONField<Self>] = [
         .required("format", \.format, .integer(1...ExportFormat.version), "The format of the export file."),
@@ -31,6 +45,9 @@ struct ImportRequest: JSONRecord {
         .required(
             "lines", \.lines, .list(of: .object, count: 0...ExportFormat.maximumLines),
             "The lines without `kind` and `name`. The field `event` is sent as a string of JSON."),
+        .ifSet(
+            "piece", \.piece, .record, "Instead of lines: a piece of a long one. Send the next until there is a result."
+        ),
         .inline(\.options),
     ]
 }

@@ -19,12 +19,18 @@ extension Imports {
         }
         let events = parsed.compactMap { try? $0.get() }
         let archived = try Self.archived(among: events.map(\.key).filter { !Self.isHeld($0, tx) }, tx)
-        let missing = events.filter { !archived.contains($0.key) && !Self.isHeld($0.key, tx) }
+        let restamped = events.compactMap { event -> (event: ExportedEvent, stamp: HybridTimestamp)? in
+            let position = Self.isHeld(event.key, tx) ? tx.events.position(of: event.key) : nil
+            guard let stamp = position.map({ tx.events.stamp(at: $0) }) ?? archived[event.key] else { return nil }
+            return stamp == event.stamp ? nil : (event, stamp)
+        }
+        for rule in rules { try rule.events?.adopt?(restamped, &tx) }
+        let missing = events.filter { archived[$0.key] == nil && !Self.isHeld($0.key, tx) }
         let finishers = try rules.compactMap { try $0.events?.begin?(missing, &tx) }
         var written: [(event: ExportedEvent, position: Int)] = []
         let results = try Self.each(parsed, &tx) { line, tx in
             let event = try line.get()
-            if archived.contains(event.key) || Self.isHeld(event.key, tx) { return .present }
+            if archived[event.key] != nil || Self.isHeld(event.key, tx) { return .present }
             if let reason = try omission(of: event, options, &tx) { return .omitted(reason) }
             // The nodes' notifications do not keep blobs alive.
             do throws(NodeError) { try Self.admitBlobs(in: event.json, tx) } catch {
@@ -96,17 +102,19 @@ extension Imports {
     }
 
     /// Throws to wait for the archive.
-    private static func archived(among keys: [EventKey], _ tx: borrowing Transaction) throws -> Set<EventKey> {
-        guard !keys.isEmpty else { return [] }
+    private static func archived(among keys: [EventKey], _ tx: borrowing Transaction) throws -> [EventKey:
+        HybridTimestamp]
+    {
+        guard !keys.isEmpty else { return [:] }
         if tx.retention.archivedThrough == nil, tx.retention.hasArchives, tx.events.hasEvicted(after: VersionVector()) {
             throw NodeError.conflict("this node does not know the archived events; import at a node with --data")
         }
-        var (found, start) = (Set<EventKey>(), HybridTimestamp?.none)
+        var (found, start) = ([EventKey: HybridTimestamp](), HybridTimestamp?.none)
         for _ in 0..<maximumPages {
             let page = try tx.archived(ArchiveQuery(.ids(Set(keys.map(\.id))), before: start, most: 2 * keys.count))
-            found.formUnion(page.events.map(\.key))
+            found.merge(page.events.map { ($0.key, $0.stamp) }) { newest, _ in newest }
             start = page.next
-            if start == nil || found.isSuperset(of: keys) { return found }
+            if start == nil || keys.allSatisfy({ found[$0] != nil }) { return found }
         }
         throw NodeError(.tooMuchWork, "the search of the archive takes too long; send fewer events")
     }

@@ -6,6 +6,7 @@ import Kit
 extension DocumentKind {
     /// By kind: a field for each key that was imported under `ImportDecision.writeOnce`. For queue groups and mailboxes,
     /// `LOG/KEY` has the stamp of the last event of another cluster's log that was imported into the backlog.
+    /// `imported/coordinator` names the node that imports (Imports+Handover.swift).
     static let imported = DocumentKind(rawValue: "imported")
 }
 
@@ -27,47 +28,85 @@ package struct Imports: Service {
         Route(
             .post, "/api/imports", "Import lines of an export file",
             about: "`hypha data import` sends these requests. Only the cluster's operators may, also for a tenant.",
-            tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")]
-        ) { (service: inout Self, request: ImportRequest, tx) in .ok(try service.run(request, &tx)) }
+            tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")],
+            statuses: [409: "The node lacks the earlier pieces of the line, or an archive."], coordinated: coordination
+        ) { (service: inout Self, request: ImportRequest, tx) -> Response<ImportResults> in
+            guard case .peer(let peer, _) = tx.call.client else { return .ok(try service.run(request, &tx)) }
+            try service.handOver(to: peer, &tx)
+            return .proposed()
+        }
         .example(#"{"format":1,"kind":"item","lines":[]}"#)
         .with { $0.maximumBodyBytes = ExportFormat.maximumRequestBytes }
     ]
 
     /// The rules of all services.
     package var rules: [ExportRule] = []
+    var partialLines: [Name: PartialLine] = [:]
+    /// The last handover after which this node has served a request.
+    private(set) var usedHandover: HybridTimestamp?
+
+    /// The writes of one request, for its audit event.
+    struct Audit { var count = 0, names: [String] = [] }
+
+    enum Plan {
+        case skip(ImportResult)
+        /// `recorded` has the documents that must never be imported again.
+        case write([ImportDecision.Write], recorded: [ExportedDocument])
+    }
 
     package init() {}
 
-    private func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> ImportResults {
+    static func checkCaller(_ tx: borrowing Transaction) throws {
         // Imported documents name their authors and owners, and include the caps of a tenant.
         let isOfCluster = if case .key? = tx.caller.credential { true } else { tx.settings.tenant == nil }
         guard tx.caller.isOperator, isOfCluster else {
             throw NodeError.forbidden("only the cluster's operators may import; use --key-file or --data")
         }
+    }
+
+    private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> ImportResults {
+        try Self.checkCaller(tx)
         try tx.checkMemory()
-        var options = request.options
+        var (options, audit) = (request.options, Audit())
         options.applied = tx.cluster.appliedWrites
-        var (results, names) = ([ImportResult](), [String]())
-        switch request.kind {
-        case .event: results = try importEvents(request.lines, options, &tx)
-        case .signal: results = try Self.each(request.lines, &tx) { try ExportedSignal(json: $0).write(&$1) }
-        case .item:
-            results = try Self.each(request.lines, &tx) { line, tx in
-                let documents = try ImportRequest.Item(json: line).documents
-                let result = try importItem(documents, options, &tx)
-                if result.status == .imported, names.last != documents[0].name { names.append(documents[0].name) }
-                return result
-            }
-        }
-        if case let count = results.count(where: { $0.status == .imported }), count > 0 {
+        defer {
             let data: JSONValue = [
-                "kind": .string(request.kind.rawValue), "count": .number(count), "names": .texts(names),
-                "options": options.json,
+                "kind": .string(request.kind.rawValue), "count": .number(audit.count),
+                "names": .texts(Array(audit.names.prefix(ExportFormat.maximumLines))), "options": options.json,
             ]
-            tx.audit("data.imported", data)
+            if audit.count > 0 { tx.audit("data.imported", data) }
         }
+        let results: [ImportResult]
+        if let piece = request.piece {
+            guard request.lines.isEmpty, !piece.data.isEmpty else {
+                throw NodeError.invalid("a `piece` needs `data`, and `lines` must then be empty")
+            }
+            results = try add(piece, of: request.kind, options, &audit, &tx).map { [$0] } ?? []
+        } else {
+            results = try importLines(request.lines, of: request.kind, options, &audit, &tx)
+        }
+        usedHandover = Self.lastHandover(tx)?.stamp
         return ImportResults(results: results)
     }
+
+    func importLines(
+        _ lines: [JSONValue], of kind: ImportRequest.Kind, _ options: ImportOptions, _ audit: inout Audit,
+        _ tx: inout Transaction
+    ) throws -> [ImportResult] {
+        let results: [ImportResult]
+        switch kind {
+        case .event: results = try importEvents(lines, options, &tx)
+        case .signal: results = try Self.each(lines, &tx) { try ExportedSignal(json: $0).write(&$1) }
+        case .item:
+            return try Self.each(lines, &tx) {
+                try importItem(ImportRequest.Item(json: $0).documents, options, &audit, &$1)
+            }
+        }
+        audit.count += results.count { $0.status == .imported }
+        return results
+    }
+
+    static func affectsLaterLines(_ error: NodeError) -> Bool { [429, 503, 507].contains(error.status) }
 
     /// Imports lines until the request has done enough work, or an error would affect the later lines too. That error is
     /// thrown only for the first line, so that the results of the others reach the client.
@@ -79,7 +118,7 @@ package struct Imports: Service {
         for line in lines where results.isEmpty || !tx.meter.isOver(slice) {
             do { results.append(try work(line, &tx)) } catch {
                 let error = NodeError(error)
-                if [429, 503, 507].contains(error.status) {
+                if affectsLaterLines(error) {
                     if results.isEmpty { throw error }
                     break
                 }
@@ -89,25 +128,34 @@ package struct Imports: Service {
         return results
     }
 
-    private func importItem(
-        _ documents: [ExportedDocument], _ options: ImportOptions, _ tx: inout Transaction
-    ) throws -> ImportResult {
+    func plan(_ documents: [ExportedDocument], _ options: ImportOptions, _ tx: inout Transaction) throws -> Plan {
         var (writes, recorded) = ([ImportDecision.Write](), [ExportedDocument]())
         for document in documents {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
-            case .present: if writes.isEmpty { return .present }
-            case .omitted(let reason): return .omitted(writes.isEmpty ? reason : "\(document.name): \(reason)")
-            case .write(let write): writes.append(write)
+            case .present: if writes.isEmpty { return .skip(.present) }
+            case .omitted(let reason): return .skip(.omitted(writes.isEmpty ? reason : "\(document.name): \(reason)"))
+            case .write(let write), .writeSeparately(let write): writes.append(write)
             case .writeOnce(let reason, let write):
                 let record = tx.documents.value(of: document.key.text, in: Self.record(of: document.kind))
                 guard record == nil, !options.isFromThisCluster(document) else {
-                    return writes.isEmpty && tx.documents.exists(document.name) ? .present : .omitted(reason)
+                    return .skip(writes.isEmpty && tx.documents.exists(document.name) ? .present : .omitted(reason))
                 }
                 try Self.checkAllMembersArePresent(tx)
                 writes.append(write)
                 recorded.append(document)
             }
+        }
+        return .write(writes, recorded: recorded)
+    }
+
+    func importItem(
+        _ documents: [ExportedDocument], _ options: ImportOptions, _ audit: inout Audit, _ tx: inout Transaction
+    ) throws -> ImportResult {
+        let writes: [ImportDecision.Write], recorded: [ExportedDocument]
+        switch try plan(documents, options, &tx) {
+        case .skip(let result): return result
+        case .write(let all, let once): (writes, recorded) = (all, once)
         }
         for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
         let new = documents.filter { !tx.documents.exists($0.name) }
@@ -120,10 +168,12 @@ package struct Imports: Service {
         for document in recorded {
             try tx.putOrCreate(Self.record(of: document.kind), [.set(field: document.key.text, value: [])])
         }
+        audit.count += 1
+        if audit.names.last != documents[0].name { audit.names.append(documents[0].name) }
         return .imported
     }
 
-    private func decide(
+    func decide(
         _ document: ExportedDocument, _ options: ImportOptions, _ tx: inout Transaction
     ) throws -> ImportDecision {
         guard let rule = rules.first(where: { $0.kind == document.kind }), !document.key.isEmpty else {

@@ -77,7 +77,7 @@ struct TaskCache: Sendable {
     /// False for a field that changes the meaning of others, or depends on the order in which they are read.
     private static func isIncremental(_ field: DocumentMap.Field, prefix: String) -> Bool {
         field.name != TaskField.terms.name && field.name != TaskField.incarnation.name
-            && field.name != OriginalTimes.field
+            && !OriginalTimes.isTable(field.name)
             && !MovedDetails.isBookkeeping(field.name) && !field.name.hasPrefix(prefix + TaskField.payments.prefix)
     }
 

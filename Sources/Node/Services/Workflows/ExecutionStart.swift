@@ -88,7 +88,7 @@ extension Execution {
     func mayChangeStart(_ field: DocumentMap.Field) -> Bool {
         field.name.utf8.starts(with: ExecutionField.termsPrefix.utf8) || field.name == ExecutionField.incarnation.name
             || field.name.utf8.starts(with: ExecutionRetry.stored.prefix.utf8)
-            || field.name == OriginalTimes.field
+            || OriginalTimes.isTable(field.name)
             || !lostStarts.isEmpty && field.name.utf8.starts(with: ExecutionStart.ends.prefix.utf8)
     }
 

@@ -104,9 +104,12 @@ extension Workflows {
             throw NodeError.invalid("the execution has no terms; export it again")
         }
         let execution = try Execution(id, starts: starts, created: created, fields, tx.meter)
-        return .work(hasEnded: execution.isAtRest) { tx in
+        let write: ImportDecision.Write = { tx in
             try document.write(keepingTimes: true, &tx)
             if execution.end == nil { try Self.requestKey(for: id, execution.terms, execution.workflow, &tx) }
         }
+        // After its retention, only a parent that awaits its outcome keeps it from being deleted.
+        let isRetained = (execution.end?.atMs ?? 0) > tx.nowMs + 3_600_000 - min(tx.nowMs, tx.settings.keepFinishedMs)
+        return execution.isAtRest && isRetained ? .writeSeparately(write) : .work(hasEnded: execution.isAtRest, write)
     }
 }
