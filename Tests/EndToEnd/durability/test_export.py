@@ -1,8 +1,10 @@
 """`hypha data export` and `hypha data import` with every kind of state (docs/reference/export.md)."""
 
+import base64
 import json
 import re
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -275,6 +277,94 @@ def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secur
         assert without(call(third[0], "GET", path), *READS[path]) == source.state[path]
 
 
+def test_concurrent_imports_at_three_nodes_write_each_line_once(source, secured):
+    target, alone = secured(3, flags=SMALL_MEMORY, anonymous="operator"), secured(flags=SMALL_MEMORY)
+    with ThreadPoolExecutor() as pool:
+        counts = list(pool.map(lambda at: load(target, source.file, at=at)["imported"], range(3)))
+    assert sum(counts) == load(alone, source.file)["imported"]
+    for node in target:
+        assert read_all(node) == source.state
+    assert consume(target[1], "fast", "jobs", 2) == source.jobs[-2:] and take(target[2], "bob") == ["waiting"]
+
+
+@pytest.mark.soak
+def test_an_import_that_is_interrupted_again_and_again_has_the_same_result(source, secured, tmp_path):
+    target = secured(2, durable=True, flags=SMALL_MEMORY, anonymous="operator")
+    lines, part = source.file.read_text().splitlines(keepends=True), tmp_path / "part"
+    kinds = [re.split("[/.]", json.loads(line).get("name", ""))[:1] for line in lines]
+    cuts = [at for at in range(1, len(lines)) if kinds[at] != kinds[at - 1] or "hypha.chats." in lines[at] or at % 100 == 0]
+    for turn, cut in enumerate(cuts):
+        part.write_text("".join(lines[:cut]) + lines[cut][:20])
+        load(target, part, at=turn % 2, status=1)
+        if turn % 25 == 24:
+            target.restart()
+    load(target, source.file)
+    for node in target:
+        assert read_all(node) == source.state
+    assert consume(target[0], "slow", "jobs", 302) == source.jobs and take(target[1], "bob") == ["waiting"]
+
+
+@pytest.mark.parametrize("children", [3, pytest.param(40, marks=pytest.mark.soak)])
+def test_a_large_execution_moves_with_its_descendants_also_after_an_interruption(live, secured, tmp_path, children):
+    old, node, id = secured(durable=True, anonymous="operator"), live[1], f"large{children}"
+    call(old[0], "PUT", "/api/workflows/part", {"steps": [{"id": "work", "agent_id": "bulk"}]})
+    steps = [{"id": f"own{n}", "agent_id": "bulk"} for n in range(14)] + [{"id": f"child{n}", "workflow": "part"} for n in range(children)]
+    last = {"id": "ask", "approve": {}, "input": 1, "depends_on": [step["id"] for step in steps]}
+    call(old[0], "PUT", f"/api/workflows/{id}", {"steps": [*steps, last]})
+    start(old[0], id, id)
+    for _ in steps:
+        complete(old[0], claim(old[0], "bulk"), "bulk", "x" * 1_000_000)
+    poll(lambda: call(old[0], "GET", "/api/approvals"), 20, "only the last step is open")
+    load(live, export(old, tmp_path / "workflows", "--only", "workflow"))
+    file = export(old, tmp_path / "file", "--only", "execution")
+
+    documents = json.loads(max(file.read_text().splitlines(), key=len))["documents"]
+    text, size = "".join(json.dumps(document) + "\n" for document in documents[:2]).encode(), 2 << 20
+    for offset in range(0, len(text), size):
+        piece = {"id": id, "offset": offset, "data": base64.b64encode(text[offset:offset + size]).decode()}
+        assert call(live[0], "POST", "/api/imports", {"format": 1, "kind": "item", "lines": [], "piece": piece})["results"] == []
+    paths = [document["name"].replace("execution/", "/api/executions/") for document in documents]
+    assert [exists(live[0], path) for path in paths[:3]] == [False, True, False]
+
+    with ThreadPoolExecutor() as pool:
+        assert sorted(pool.map(lambda at: load(live, file, at=at)["imported"], range(2))) == [0, 1]
+    if children > 3:
+        live.restart()
+    for path in paths:
+        before = without(call(old[0], "GET", path), "decided_by")
+        assert [without(call(peer, "GET", path), "decided_by") == before for peer in live] == [True, True], path
+    assert call(node, "POST", "/api/tasks/claim", {"agent_id": "bulk"}) == []
+    call(node, "POST", f"/api/executions/{id}/steps/ask/answer", {"approved": True})
+    assert outcome(node, id) == "completed"
+
+
+def test_a_later_version_and_a_return_to_the_origin_are_named_and_add_nothing(live, secured, tmp_path):
+    node, other, file = live[0], secured(durable=True, anonymous="operator"), tmp_path / "file"
+    names = "account/rich", "task/trial"
+    selection = [flag for name in ("agent/rich", *names) for flag in ("--only", name)]
+    call(node, "PUT", "/api/agents/rich", {})
+    call(node, "POST", "/api/accounts/rich/grants", {"amount": 10})
+    call(node, "POST", "/api/tasks", {"id": "trial", "description": "d"}, "rich")
+    load(other, export(live, file, *selection))
+    assert load(other, file)["omitted"] == 0
+    call(node, "POST", "/api/accounts/rich/grants", {"amount": 5})
+    call(node, "POST", "/api/tasks/trial/cancel", agent="rich")
+    later = load(other, export(live, file, *selection), "--overwrite")["report"]
+    call(node, "DELETE", "/api/tasks?id=trial")
+    back = load(live, export(other, file, *selection), "--overwrite")["report"]
+    assert balances(node, "rich") + balances(other[0], "rich") == [15, 10] and not exists(node, "/api/tasks/trial")
+    assert all(f"omitted {name}" in report for name in names for report in (later, back))
+
+
+def test_the_largest_event_comes_back(live, tmp_path):
+    node, body = live[0], event("quotes") | {"data": {"text": '"' * ((1 << 19) - 70)}}
+    id = call(node, "POST", "/api/events", body)["id"]
+    file = export(live, tmp_path / "file", "--topic", "quotes")
+    assert max(map(len, file.read_text().splitlines())) > 1 << 20
+    call(node, "POST", "/api/purges", {"topic": "quotes"})
+    assert load(live, file)["imported"] == 1 and call(live[1], "GET", f"/api/events/{id}")["data"] == body["data"]
+
+
 def test_a_token_logs_in_only_on_request_and_never_after_its_revocation(source, secured, tmp_path):
     target, file = secured(), export(source.cluster, tmp_path / "tokens", "--only", "access/token/")
 
@@ -312,7 +402,7 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     call(node, "DELETE", "/api/agents/ben")
     load(live, agent)
     assert call(live[1], "GET", "/api/agents/ben")["public_profile"] == {"motto": "ben"}
-    assert read_chat(live[1], "room", "ben")[:2] == before[:2]
+    assert read_chat(live[1], "room", "ben")[:3] == before[:3]
 
     call(node, "DELETE", "/api/chats/room")
     call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
@@ -455,6 +545,7 @@ def test_mistakes_are_named(source, tmp_path):
     for name, hint in ("chat/taem", "chat/team"), ("chats", "schedule"):
         done = data_command("export", cluster[0].data, "--key-file", cluster.key_file, "--only", name)
         assert (done.returncode, done.stdout) == (1, "") and name in done.stderr and hint in done.stderr
+    assert "create it first" in load(cluster, source.file, "--tenant", "nope", status=1)["report"]
     for text, hint in ("", "incomplete"), ("{}", "header"), ('{"kind": "header", "format": 99}', "format 99"):
         file.write_text(text)
         assert hint in load(cluster, file, status=1)["report"]
@@ -473,3 +564,21 @@ def test_a_backlog_and_a_chat_move_from_archive_to_archive(secured, tmp_path):
     assert load(new, file)["imported"] == 0 and stored(new[0], "jobs") == finished + pending
     assert read_chat(new[0], "team", "bob") == read_chat(old[0], "team", "bob")
     assert consume(new[0], "workers", "jobs", 600) == pending
+
+
+@pytest.mark.soak
+def test_an_archived_chat_keeps_former_members_messages_and_read_marks_in_every_import(secured, tmp_path):
+    old, new = (secured(durable=True, flags=SMALL_LOG, anonymous="operator") for _ in range(2))
+    open_chat(old[0], "team", "ada", "bob", "cy")
+    call(old[0], "POST", "/api/chats", {"id": "filler"}, "ada")
+    for content in "soon archived", "last":
+        # Messages leave the reserve only for other messages.
+        for _ in range(100):
+            call(old[0], "POST", "/api/chats/filler/messages", {"content": "x" * 30_000}, "ada")
+        call(old[0], "POST", "/api/chats/team/messages", {"content": content}, "ada")
+    before, file = read_chat(old[0], "team", "bob"), export(old, tmp_path / "file")
+    for _ in range(3):
+        load(new, file)
+        poll(lambda: segments(new[0].data), 20, "the events reach the archive")
+        assert read_chat(new[0], "team", "bob") == before
+        call(new[0], "DELETE", "/api/chats/team")

@@ -103,7 +103,8 @@ struct Importer {
     }
 
     private var truncation: Problem {
-        Problem("\(command.file) is incomplete, because an export has no last line; export and import it again")
+        Problem(
+            "\(command.file) is incomplete, because it lacks the `end` line of an export; export and import it again")
     }
 
     private mutating func begin(_ header: JSONValue, line: Int) throws {
@@ -263,6 +264,10 @@ struct Importer {
     }
 
     private func stop(at line: Int, _ error: any Error) -> Problem {
-        Problem("\(command.file): line \(line): \(describe(error)); the import stopped here, and is safe to repeat")
+        let mayLackTenant = (error as? APIError)?.status == 401
+        let hint =
+            tenant.flatMap { mayLackTenant ? "; if the tenant \($0) does not exist, create it first" : nil } ?? ""
+        return Problem(
+            "\(command.file): line \(line): \(describe(error))\(hint); the import stopped here, and is safe to repeat")
     }
 }

@@ -37,12 +37,16 @@ package struct ExportedDocument: JSONRecord {
     package var name = "", contents: [Field] = []
     /// Set if this is one entry of a document whose entries are imported separately.
     package var entry: String?
+    /// If it was imported under `ImportDecision.writeOnce`: one of its stamps in each cluster that has had it before.
+    package var origins: [HybridTimestamp] = []
     private var creator: Name = ""
 
+    package static let maximumOrigins = 64
     private static let ownerName = JSONType<Name>.name(bytes: 0...DocumentMap.maximumNameBytes)
     package static let fields: [JSONField<Self>] = [
         .required("name", \.name, .text(bytes: 1...DocumentMap.maximumNameBytes)), .ifSet("entry", \.entry, .text),
         .field("owner", \.creator, ownerName).omitting(json: "\"\""), .required("fields", \.contents, .record),
+        .field("origins", \.origins, .list(of: .stamp, count: 0...maximumOrigins)).omitting(json: "[]"),
     ]
 
     package init() {}

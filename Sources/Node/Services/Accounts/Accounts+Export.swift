@@ -37,7 +37,15 @@ extension Accounts {
         return summary
     }
 
-    /// The grants have fixed ids, so one of two concurrent imports is reversed like any duplicate payment.
+    /// Requests credits from the peers that hold them, as one does if it has imported the account. Throws 503 until they arrive.
+    package static func gather(_ amount: Int, of agent: Name, _ tx: inout Transaction) throws(NodeError) {
+        let counter = try credits(of: agent, tx)
+        guard counter.value >= amount, case let share = counter.share(of: tx.cluster.me), share < amount else { return }
+        try ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount) - share)]).askRichestPeer(&tx)
+        throw .unavailable("other nodes hold the credits of \(agent.shown); retry, or import at one of them")
+    }
+
+    /// The grants have fixed ids, so one of two imports in a partition is reversed like any duplicate payment.
     private static func grant(_ credits: Int, to agent: Name, _ tx: inout Transaction) throws(NodeError) {
         for granted in stride(from: 0, to: credits, by: amounts.upperBound) {
             let terms = PaymentTerms(payee: agent, amount: min(credits - granted, amounts.upperBound), note: "import")

@@ -19,7 +19,9 @@ extension Agents {
                 try agent.replace(&tx)
                 for field in document.contents {
                     guard let chat = field.name.dropping(prefix: chatPrefix) else { continue }
-                    try tx.with(Chats.self) { try $0.reinstate(agent.key, in: Name(chat), role: field.value, &$1) }
+                    try tx.with(Chats.self) {
+                        try $0.reinstate(agent.key, in: Name(chat), role: field.value, sinceMs: field.wallMs, &$1)
+                    }
                 }
             }
         }.with {
@@ -40,10 +42,15 @@ extension Agents {
         .whole(.prompt).with { $0.selectedWith = { DocumentKind.agent.name($0) } },
         .whole(.attention).part(of: .agent),
         // The fields are named after the nodes that have counted, so they add to those of another cluster.
-        ExportRule(.reputation) { document, _, tx in
+        ExportRule(.reputation) { document, options, tx in
             let missing = document.filter { tx.documents.value(of: $0.name, in: document.name) == nil }
             guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
-            guard missing.contents.count == document.contents.count else { return .present }
+            guard missing.contents.count == document.contents.count else {
+                let isIncluded =
+                    options.isFromThisCluster(document)
+                    || document.contents.allSatisfy { tx.documents.value(of: $0.name, in: document.name) == $0.value }
+                return isIncluded ? .present : .omitted(reason: "the cluster has counted another version of it")
+            }
             return .writeOnce(else: "it was counted before") { try document.write(&$0) }
         }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
     ]

@@ -130,24 +130,34 @@ extension Chats {
 
     // MARK: - Agents
 
-    /// By agent: its chats, with the fields that store its roles.
+    /// By agent: its chats, with the fields that store its roles. The time of each is that of joining.
     package static func roles(in documents: DocumentMap) -> [Name: [(chat: Name, role: DocumentMap.Field)]] {
         var found: [Name: [(chat: Name, role: DocumentMap.Field)]] = [:]
         let prefix = Chat.Field.roles.prefix
         for chat in documents.names(prefix: DocumentKind.chat.prefix).map({ Name(bytes: $0) }) {
             for field in documents.fields(of: DocumentKind.chat.name(chat), prefix: prefix) {
-                found[Name(field.name.dropping(bytes: prefix.utf8.count)), default: []].append((chat, field))
+                let agent = Name(field.name.dropping(bytes: prefix.utf8.count))
+                let membership = documents.value(of: Chat.Field.members[agent].name, in: DocumentKind.chat.name(chat))
+                let sinceMs = membership.flatMap { try? Participant.Membership(json: JSONValue($0)).sinceMs }
+                let role = DocumentMap.Field(
+                    name: field.name, value: field.value, stamp: field.stamp, wallMs: sinceMs ?? field.wallMs)
+                found[agent, default: []].append((chat, role))
             }
         }
         return found
     }
 
     /// Returns an imported agent to a chat that it has left by retiring. A new owner keeps that role.
-    package mutating func reinstate(_ agent: Name, in id: Name, role: [UInt8], _ tx: inout Transaction) throws {
+    /// The time of joining is the original one, because earlier messages count as read.
+    package mutating func reinstate(_ agent: Name, in id: Name, role: [UInt8], sinceMs: UInt64, _ tx: inout Transaction)
+        throws
+    {
         refresh(tx)
         guard let chat = index.chat(id), index[chat].membership(of: agent)?.absence == .retired else { return }
         let role = try ChatRole.jsonType.read(stored: role, at: "the role in chat \(id.shown)")
-        _ = try bring(agent, into: chat, role: role == .owner && index[chat].owner != nil ? .admin : role, by: nil, &tx)
+        _ = try bring(
+            agent, into: chat, role: role == .owner && index[chat].owner != nil ? .admin : role, by: nil,
+            sinceMs: sinceMs, &tx)
     }
 
     // MARK: - Messages

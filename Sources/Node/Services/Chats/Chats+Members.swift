@@ -112,7 +112,7 @@ extension Chats {
     /// Adds an agent to a chat and publishes the change.
     @discardableResult
     mutating func bring(
-        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, _ tx: inout Transaction
+        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, sinceMs: UInt64? = nil, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
@@ -120,7 +120,7 @@ extension Chats {
             away.append((before.changed.time, tx.cluster.uniqueStamp().time))
         }
         let membership = Participant.Membership(
-            isIn: true, sinceMs: tx.nowMs, by: by, away: away.suffix(Participant.Membership.maximumAway))
+            isIn: true, sinceMs: sinceMs ?? tx.nowMs, by: by, away: away.suffix(Participant.Membership.maximumAway))
         let id = index.id(of: chat)
         let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
         try Self.publishUpdate(

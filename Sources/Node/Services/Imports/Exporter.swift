@@ -123,7 +123,8 @@ package struct Exporter {
             let prepared: [[ExportedDocument]]
             do {
                 prepared = try family(of: root).map { name in
-                    let document = try read(name, output)
+                    var document = try read(name, output)
+                    document.origins = ImportRecord.find(for: document, in: data.documents)?.origins ?? []
                     return try preparers[document.kind]?(document) ?? [document]
                 }
             } catch {

@@ -10,9 +10,7 @@ import Kit
 /// successor. That write follows its imports in the log, so the successor has applied those when it takes over.
 extension Imports {
     private static let key: Name = "coordinator"
-    private static let successor = Stored<ReplicaID>(
-        .imported, "node",
-        JSONType<String>.text.converting(expecting: "a node id", read: { ReplicaID(text: $0) }, write: { "\($0)" }))
+    private static let successor = Stored<ReplicaID>(.imported, "node", .replica)
     /// How long a new coordinator keeps the role for its first request. Two nodes could otherwise pass it back and forth.
     private static let reservedMs: UInt64 = 1_000
 

@@ -12,6 +12,8 @@ struct PartialLine: Sendable {
     var text: [ArraySlice<UInt8>] = []
     /// The complete documents of an item that have not been written.
     var documents: [ExportedDocument] = [], documentBytes = 0
+    /// Whether the cluster has the root, so that the other documents are only compared.
+    var isPresent = false
     var expires = Instant(microseconds: 0)
 
     var bytes: Int { text.reduce(documentBytes) { $0 + $1.count } }
@@ -56,7 +58,7 @@ extension Imports {
             }
             if result == nil, piece.isLast {
                 guard rest.isEmpty, !line.documents.isEmpty else { throw NodeError.invalid("it is incomplete") }
-                result = try importItem(line.documents, options, &audit, &tx)
+                result = line.isPresent ? .present : try importItem(line.documents, options, &audit, &tx)
             }
         } catch  where !Self.affectsLaterLines(NodeError(error)) {
             result = .refused(NodeError(error).message)
@@ -89,7 +91,14 @@ extension Imports {
         _ tx: inout Transaction
     ) throws -> ImportResult? {
         if line.documents.isEmpty {
-            if case .skip(let result) = try plan([document], options, &tx) { return result }
+            if case .skip(let result) = try plan([document], options, &tx) {
+                guard result.status == .present, ImportRecord.find(for: document, in: tx.documents) != nil else {
+                    return result
+                }
+                line.isPresent = true
+            }
+        } else if line.isPresent {
+            return ImportRecord.divergence(of: document, options, tx)
         } else if line.documentBytes > Self.atomicBytes {
             switch try decide(document, options, &tx) {
             case .present: return nil

@@ -4,7 +4,7 @@ import JSON
 import Kit
 
 extension DocumentKind {
-    /// By kind: a field for each key that was imported under `ImportDecision.writeOnce`. For queue groups and mailboxes,
+    /// By kind: an `ImportRecord` for each key that may be imported only once. For queue groups and mailboxes,
     /// `LOG/KEY` has the stamp of the last event of another cluster's log that was imported into the backlog.
     /// `imported/coordinator` names the node that imports (Imports+Handover.swift).
     static let imported = DocumentKind(rawValue: "imported")
@@ -129,17 +129,21 @@ package struct Imports: Service {
     }
 
     func plan(_ documents: [ExportedDocument], _ options: ImportOptions, _ tx: inout Transaction) throws -> Plan {
+        func present(_ tx: borrowing Transaction) -> ImportResult {
+            documents.compactMap { ImportRecord.divergence(of: $0, options, tx) }.first ?? .present
+        }
         var (writes, recorded) = ([ImportDecision.Write](), [ExportedDocument]())
         for document in documents {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
-            case .present: if writes.isEmpty { return .skip(.present) }
+            case .present: if writes.isEmpty { return .skip(present(tx)) }
             case .omitted(let reason): return .skip(.omitted(writes.isEmpty ? reason : "\(document.name): \(reason)"))
             case .write(let write), .writeSeparately(let write): writes.append(write)
             case .writeOnce(let reason, let write):
-                let record = tx.documents.value(of: document.key.text, in: Self.record(of: document.kind))
-                guard record == nil, !options.isFromThisCluster(document) else {
-                    return .skip(writes.isEmpty && tx.documents.exists(document.name) ? .present : .omitted(reason))
+                guard ImportRecord.find(for: document, in: tx.documents) == nil, !options.isFromThisCluster(document),
+                    !document.origins.contains(where: { options.applied.covers($0) })
+                else {
+                    return .skip(writes.isEmpty && tx.documents.exists(document.name) ? present(tx) : .omitted(reason))
                 }
                 try Self.checkAllMembersArePresent(tx)
                 writes.append(write)
@@ -165,9 +169,7 @@ package struct Imports: Service {
             guard NodeError(error).code == .limitReached else { throw error }
             return .refused(NodeError(error).message)
         }
-        for document in recorded {
-            try tx.putOrCreate(Self.record(of: document.kind), [.set(field: document.key.text, value: [])])
-        }
+        for document in recorded { try ImportRecord.add(for: document, &tx) }
         audit.count += 1
         if audit.names.last != documents[0].name { audit.names.append(documents[0].name) }
         return .imported
@@ -184,8 +186,6 @@ package struct Imports: Service {
         case .imported(let decide): return try decide(document, options, &tx)
         }
     }
-
-    static func record(of kind: DocumentKind) -> String { DocumentKind.imported.name(Name(kind.rawValue)) }
 
     static func checkAllMembersArePresent(_ tx: borrowing Transaction) throws(NodeError) {
         guard !tx.cluster.isWholeRosterAlive else { return }

@@ -1,3 +1,4 @@
+import Accounts
 import CRDT
 import Engine
 import JSON
@@ -18,6 +19,7 @@ extension Tasks {
                 try BoundedCounter(TaskField.reward, of: document.name, adding: shares).value > 0
                 && state.record.paid == nil
             return .work(hasEnded: state.status.isFinal && !isUnpaid) { tx in
+                if isUnpaid { try Accounts.gather(state.terms.reward, of: state.terms.createdBy, &tx) }
                 try document.filter { !$0.name.hasPrefix(prefix) }.write(keepingTimes: true, &tx)
                 if isUnpaid {
                     guard let reward = try reserveReward(for: state.terms, &tx) else {

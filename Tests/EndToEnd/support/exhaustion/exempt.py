@@ -148,4 +148,4 @@ exempt(PEERS, "bytes that wait for the disk", "free space")
 
 exempt = Section("Retention").exempt
 exempt(REQUEST, "an [import](export.md) request")
-exempt(EVICTION, "the reserve; the archive")
+exempt(EVICTION, "the reserve; the archive", "incomplete lines of imports at a node")

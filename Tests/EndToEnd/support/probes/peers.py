@@ -218,8 +218,21 @@ def import_requests(t):
 
     t.send(request([{}] * 256))
     t.send(request([{}] * 257), 400)
-    t.send(request([{"padding": "x" * (8 * MIB - KIB)}]))
-    t.send(request([{"padding": "x" * 8 * MIB}]), 413)
+    t.send(request([{"padding": "x" * (4 * MIB - KIB)}]))
+    t.send(request([{"padding": "x" * 4 * MIB}]), 413)
+
+
+@probe("incomplete lines of imports at a node", flags=("--documents-bytes", str(64 * MIB)), slow=True)
+def incomplete_lines(t):
+    def piece(number, offset, data="eHh4"):
+        return POST("/api/imports", {"format": 1, "kind": "item", "lines": [], "piece": {"id": f"{number:02}", "offset": offset, "data": data}})
+
+    for number in range(17):
+        t.send(piece(number, 0))
+    t.send(piece(0, 3), 409)
+    t.send(piece(1, 3))
+    results = [t.send(piece(0, count * 3 * MIB // 2, "eHh4" * (MIB // 2)))["results"] for count in range(86)]
+    assert not any(results[:-1]) and "--documents-bytes" in results[-1][0]["reason"]
 
 
 @probe("purged patterns; erased ids", flags=("--limit", "purged_patterns=100", "--limit", "erased_ids=100"))
