@@ -504,7 +504,8 @@ package struct Cluster: Sendable {
                         .error,
                         "\(address) runs under this node's id (epoch \(epoch), nonce \(nonce)): a copied data directory; "
                             + "the one that started later takes a new id"))
-                mesh.visit(address, isSeed: false, now: now, into: &meshEffects)
+                // These reports are rate-limited already, and a failed dial must not suppress the next ones.
+                mesh.visit(address, isSeed: false, isExpected: true, now: now, into: &meshEffects)
             case .wake(let at): membershipWake = at
             case .log(let severity, let text): effects.append(.log(severity, text))
             case .left: beginDraining(now: now)
