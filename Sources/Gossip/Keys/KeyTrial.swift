@@ -4,7 +4,7 @@ import CRDT
 ///
 /// Either the cluster has replaced its key while the node was away, or the operator has made a mistake. In the first case an
 /// evicted machine has the stored keys, so `Secrets.ring` lists them as dropped. In the second case the start must leave no
-/// trace. So the node neither saves that ring nor reports the drops, and it still encrypts its data with the stored key.
+/// trace. So the node neither saves that ring nor sends it to peers, and it still encrypts its data with the stored key.
 package struct KeyTrial: Sendable {
     package var stored: KeyRing
     package let storageKey: ClusterKey.ID
@@ -32,10 +32,10 @@ extension Cluster.Secrets {
         return keys
     }
 
-    /// The keys that peers receive.
+    /// The keys that peers receive. A node on trial reports none, so that it does not vouch for the given key.
     var sharedRing: KeyRing {
-        let shared = trial == nil ? ring : KeyRing(ring.live)
-        return isDerived ? shared.namesOnly : shared
+        guard trial == nil else { return KeyRing() }
+        return isDerived ? ring.namesOnly : ring
     }
 
     /// Replaces these stored keys by the given ones: on trial, unless that is forced or they come from the same cluster.
@@ -48,12 +48,13 @@ extension Cluster.Secrets {
 }
 
 extension Cluster {
-    /// Whether a peer's ring proves that the key on trial is the cluster's. A link alone does not, because several nodes may
-    /// have been given the same wrong key. A node that is still joining has no better evidence, and may have generated its
-    /// stored key.
+    /// Whether the peers' rings prove that the key on trial is the cluster's. A link alone does not, because all nodes may
+    /// have been given the same wrong key, and an empty node stores any key.
+    ///
+    /// If no peer knows the stored keys, this node may have generated them, or stored a wrong key while it was empty.
     func endsTrial(_ trial: KeyTrial, _ theirs: KeyRing) -> Bool {
-        let me = membership.me
-        return trial.isRelated(to: theirs) || !me.admission.isComplete
-            || roster.members.allSatisfy { $0.replica == me.replica || holders.keys[$0.replica] != nil }
+        if trial.isRelated(to: theirs) || id == nil { return true }
+        let witnesses = holders.keys.count { !$0.value.isEmpty && membership.member($0.key)?.admission == .voter }
+        return witnesses > (membership.me.admission.isComplete ? roster.members.count / 2 : 0)
     }
 }

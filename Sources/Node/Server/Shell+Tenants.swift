@@ -65,6 +65,7 @@ extension Shell {
     var tenantProblem: HealthProblem? {
         let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
         if let fault = [.diskFull, .diskStuck].first(where: problems.contains) { return fault }
+        if tenants.current.values.contains(where: { tenants.instances[$0.id] == nil }) { return .tenantFailed }
         if problems.contains(.copyingMissed) { return .copyingTenant }
         // The list is the core's, because a durable node starts the tenants only after its next commit.
         let isIncomplete = own.core.service(Access.self).tenants.contains { identity in

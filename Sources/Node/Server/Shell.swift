@@ -150,7 +150,7 @@ final class Shell {
                 log(
                     .warning,
                     "the given key \(secrets.sealing) is not in \(directory)/keys, and is stored only once a member accepts it; if it "
-                        + "is wrong, restart without it; to change the key of a node without peers, restart with --replace-keys"
+                        + "is wrong, restart without it; to change the key of the whole cluster, restart with --replace-keys"
                 )
             }
         }

@@ -2,8 +2,12 @@
 
 from concurrent.futures import ThreadPoolExecutor, wait
 
+import pytest
+
 from support.cluster import poll
-from support.stored_keys import expect_messages, give, keyed, message, new_key, restart, send, stored_keys
+from support.commands import succeeded
+from support.durable import data_command
+from support.stored_keys import ACME, expect_messages, give, keyed, message, new_key, restart, send, stored_keys
 from support.world import call
 
 
@@ -35,11 +39,68 @@ def test_a_wrong_key_leaves_no_trace_and_an_accepted_one_is_stored(make_cluster)
     send(b, "rotated", copies=3)
     assert "dropped" not in stored_keys(b)
 
+    # One member that has replaced its keys convinces the others.
     fresh = new_key()
+    c.command.append("--replace-keys")
     for node in cluster:
         restart(node, fresh)
     poll(lambda: all(stored_keys(node).count("dropped") == 2 for node in cluster), 20, "the whole roster has the key")
+    cluster.wait_ready()
     expect_messages(c, "meanwhile", "rotated")
+
+
+@pytest.mark.parametrize("disk", ["kept", *(pytest.param(disk, marks=pytest.mark.soak) for disk in ("restored", "wiped"))])
+def test_members_do_not_accept_a_wrong_key_from_each_other(make_cluster, disk):
+    cluster, key = keyed(make_cluster, 3)
+    a, b, c = cluster
+    before, wrong = stored_keys(a), new_key()
+    send(a, "before", copies=3)
+    for node in cluster:
+        node.kill()
+    if disk == "restored":
+        succeeded(data_command("restore", "--replace", "--key-file", a.data / "keys", a.data, c.data))
+    elif disk == "wiped":
+        c.wipe()
+    for node in cluster:
+        restart(node, wrong)
+    send(c, "meanwhile", copies=3)
+    for node in (a, b) if disk == "wiped" else cluster:
+        assert stored_keys(node) == before
+        poll(lambda: node.status() == "key not accepted", 20, f"{node.name} reports the key")
+    for node in cluster:
+        restart(node, key)
+    cluster.wait_ready()
+    for node in cluster:
+        assert key.strip() in stored_keys(node) and wrong.strip() not in stored_keys(node)
+        expect_messages(node, "before", "meanwhile")
+
+
+def test_a_tenant_that_lacks_a_key_makes_the_node_unhealthy(make_cluster):
+    cluster, _ = keyed(make_cluster, 1)
+    [node] = cluster
+    call(node, "POST", "/api/cluster/keys")
+    assert node.post("/api/bus/messages", message("kept"), headers=ACME).ok
+    current = call(node, "POST", "/api/cluster/keys")["key"]
+    node.kill()
+    saved = stored_keys(node)
+    (node.data / "keys").unlink()
+    restart(node, current + "\n" + saved.splitlines()[-1])
+    poll(lambda: "cannot serve the tenant acme" in node.output(), 20, "the tenant has failed")
+    poll(lambda: node.status() == "tenant failed", 10, "the node reports it")
+    assert node.get("/api/agents", headers=ACME).status_code == 503
+
+    # The operator copies the saved keys into a directory that others can enter.
+    node.kill()
+    (node.data / "keys").write_text(saved)
+    (node.data / "keys").chmod(0o644)
+    node.data.chmod(0o755)
+    restart(node, current)
+    cluster.wait_ready()
+    assert "kept" in node.get("/api/bus/history?agent_id=ada", headers=ACME).text
+    assert node.request("POST", "/api/blobs", data=b"bytes", headers={"Content-Type": "image/png"}).ok
+    node.kill()
+    succeeded(data_command("restore", "--replace", node.data, node.data))
+    assert [path for path in node.data.rglob("*") if path.stat().st_mode & 0o077] == []
 
 
 def test_a_single_node_changes_its_key_only_with_the_flag(make_cluster):

@@ -17,6 +17,8 @@ package enum HealthProblem: String, Sendable {
     case diskStuck = "disk stuck"
     case farBehind = "far behind"
     case notReplicating = "not replicating"
+    case keyOnTrial = "key not accepted"
+    case tenantFailed = "tenant failed"
 
     /// The value of `status` in `/health`.
     var status: String {
@@ -73,6 +75,13 @@ package enum HealthProblem: String, Sendable {
         case .notReplicating:
             "no peer applies the writes of this node, or no link to a peer opens; check that TCP packets of all sizes "
                 + "pass between the nodes, and the logs of the peers"
+        case .keyOnTrial:
+            "this node was started with a key that differs from its stored ones, and the cluster has not accepted it; "
+                + "correct HYPHA_KEY or --key-file, and restart. If the key is right, start a member that has stored it, "
+                + "or start this node once with --replace-keys"
+        case .tenantFailed:
+            "this node could not start a tenant, for example because a key for its data is missing; the log gives the "
+                + "cause after \"cannot serve the tenant\". Fix it, and restart this node"
         }
     }
 
@@ -107,7 +116,9 @@ struct DiskWatch: Sendable {
 /// The health of this node, and its place on the roster.
 extension Engine {
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
-    package var problem: HealthProblem? { serviceProblem ?? historyProblem ?? blobProblem }
+    package var problem: HealthProblem? { serviceProblem ?? keyProblem ?? historyProblem ?? blobProblem }
+
+    private var keyProblem: HealthProblem? { cluster.secrets?.trial == nil ? nil : .keyOnTrial }
 
     private var blobProblem: HealthProblem? { blobs.isBehind && !blobs.comparison.isExempt ? .copyingBlobs : nil }
 

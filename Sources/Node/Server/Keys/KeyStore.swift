@@ -68,6 +68,8 @@ struct KeyStore {
     /// may turn out to need other keys.
     func open(_ options: ServeCommand, log: Log) throws -> (secrets: Cluster.Secrets?, isNew: Bool) {
         var secrets = try stored()
+        // An operator may have copied the file here, and other users may be able to enter the directory.
+        if secrets != nil { chmod(path, 0o600) }
         var source = KeySource()
         source.keyFile = options.keyFile
         var isNew = false
