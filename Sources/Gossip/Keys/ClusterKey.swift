@@ -125,9 +125,19 @@ package struct KeyRing: Equatable, Sendable {
         }
     }
 
-    /// Revokes a key permanently. The revocation spreads when rings are merged.
+    /// Revokes a key. The revocation spreads when rings are merged.
     package mutating func drop(_ id: ClusterKey.ID) {
         if let at = keys.firstIndex(where: { $0.id == id }) { keys[at].secret = [] }
+    }
+
+    /// Undoes the drop of a key in this ring only, for an operator who has replaced it by mistake. A mistyped secret is ignored.
+    package mutating func reinstate(_ key: ClusterKey, _ cipher: some DatagramCipher) {
+        var given = KeyRing([key])
+        given.prepareContents(cipher)
+        guard let at = keys.firstIndex(where: { $0.id == key.id && $0.content == given.keys[0].content }) else {
+            return
+        }
+        keys[at].secret = key.secret
     }
 
     /// Excludes a member from future key exchanges. Pass `number` to restore an earlier eviction.

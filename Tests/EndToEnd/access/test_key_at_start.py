@@ -123,6 +123,12 @@ def test_a_single_node_changes_its_key_only_with_the_flag(make_cluster):
     give(node, other)
     expect_messages(node, "kept")
     assert "was dropped" in node.output()
+    # The flag also undoes a mistaken replacement.
+    send(node, "meanwhile")
+    node.command.append("--replace-keys")
+    restart(node, key)
+    expect_messages(node, "kept", "meanwhile")
+    assert key.strip() in stored_keys(node) and other.strip() not in stored_keys(node)
 
 
 def test_no_data_is_written_before_its_key(make_cluster):

@@ -103,11 +103,13 @@ struct KeyStore {
             if let file, let (saved, _) = try? Self.read(file, options.keyFile), saved[key.id] != nil {
                 ring.merge(saved)
             }
+            if options.replacesKeys, let cipher = secrets?.cipher { secrets?.ring.reinstate(key, cipher) }
             if secrets?.ring[key.id]?.isDropped == true, !options.replacesKeys {
                 // A container gets the same key at every start, also after a rotation.
                 log(
                     .warning,
-                    "the given key \(key.id) was dropped, so the stored keys are used; replace it by the one that "
+                    "the given key \(key.id) was dropped, so the stored keys are used; to undo a mistaken --replace-keys, "
+                        + "start once more with that flag; otherwise replace the key by the one that "
                         + "`hypha key show` prints, because an empty node cannot join with it")
             } else {
                 secrets = try combine(secrets, with: key, in: ring, replaces: options.replacesKeys)
