@@ -175,6 +175,22 @@ struct CloneTests {
         #expect(world.renamed == [2])
     }
 
+    @Test("try again soon if the first dial between them fails")
+    func failedDial() {
+        for third: UInt64 in [1, 9] {
+            var world = LinkWorld(0, profile: .fast)
+            (world.hasNetwork, world.unreachable) = (true, [[1, 2]])
+            world.add(ReplicaID(third))
+            world.add(ReplicaID(7))
+            world.run(milliseconds: 2_000)
+            world.add(ReplicaID(7))
+            world.run(milliseconds: 1_000)
+            world.unreachable = []
+            world.run(milliseconds: 1_500)
+            #expect(world.renamed == [2])
+        }
+    }
+
     @Test("do not include a node that meets itself")
     func mirror() {
         var world = LinkWorld(1)

@@ -43,6 +43,8 @@ struct LinkWorld {
     var secrets: Cluster.Secrets?
     /// One side of the current partition.
     private var cutOff: Set<Int> = []
+    /// Pairs of nodes between which datagrams are lost and dials fail.
+    var unreachable: Set<Set<Int>> = []
     /// Stopped nodes, which receive no input.
     var isDown: Set<Int> = []
     /// If set, links report `linkDrained` only when the test calls `drain`.
@@ -188,7 +190,9 @@ struct LinkWorld {
         for a in side { for b in clusters.indices where !side.contains(b) { disconnect(a, b) } }
     }
 
-    private func isCut(_ a: Int, _ b: Int) -> Bool { cutOff.contains(a) != cutOff.contains(b) }
+    private func isCut(_ a: Int, _ b: Int) -> Bool {
+        cutOff.contains(a) != cutOff.contains(b) || !unreachable.isEmpty && unreachable.contains([a, b])
+    }
 
     func linkID(_ a: Int, _ b: Int) -> LinkID? { clusters[a].mesh.link(to: clusters[b].membership.me.replica) }
     func isLinked(_ a: Int, _ b: Int) -> Bool { linkID(a, b) != nil }
