@@ -307,9 +307,9 @@ def test_an_import_that_is_interrupted_again_and_again_has_the_same_result(sourc
 @pytest.mark.parametrize("children", [3, pytest.param(40, marks=pytest.mark.soak)])
 def test_a_large_execution_moves_with_its_descendants_also_after_an_interruption(live, secured, tmp_path, children):
     old, node, id = secured(durable=True, anonymous="operator"), live[1], f"large{children}"
-    call(old[0], "PUT", "/api/workflows/part", {"steps": [{"id": "work", "agent_id": "bulk"}]})
+    call(old[0], "PUT", "/api/workflows/part", {"steps": [{"id": "work", "agent_id": "bulk"}, {"id": "rest", "wait": {"for_ms": 1}, "depends_on": ["work"]}]})
     steps = [{"id": f"own{n}", "agent_id": "bulk"} for n in range(14)] + [{"id": f"child{n}", "workflow": "part"} for n in range(children)]
-    last = {"id": "ask", "approve": {}, "input": 1, "depends_on": [step["id"] for step in steps]}
+    last = {"id": "ask", "approve": {}, "depends_on": [step["id"] for step in steps]}
     call(old[0], "PUT", f"/api/workflows/{id}", {"steps": [*steps, last]})
     start(old[0], id, id)
     for _ in steps:
@@ -348,7 +348,7 @@ def test_a_later_version_and_a_return_to_the_origin_are_named_and_add_nothing(li
     load(other, export(live, file, *selection))
     assert load(other, file)["omitted"] == 0
     call(node, "POST", "/api/accounts/rich/grants", {"amount": 5})
-    call(node, "POST", "/api/tasks/trial/cancel", agent="rich")
+    call(node, "DELETE", "/api/tasks/trial", agent="rich")
     later = load(other, export(live, file, *selection), "--overwrite")["report"]
     call(node, "DELETE", "/api/tasks?id=trial")
     back = load(live, export(other, file, *selection), "--overwrite")["report"]
@@ -570,12 +570,12 @@ def test_a_backlog_and_a_chat_move_from_archive_to_archive(secured, tmp_path):
 def test_an_archived_chat_keeps_former_members_messages_and_read_marks_in_every_import(secured, tmp_path):
     old, new = (secured(durable=True, flags=SMALL_LOG, anonymous="operator") for _ in range(2))
     open_chat(old[0], "team", "ada", "bob", "cy")
-    call(old[0], "POST", "/api/chats", {"id": "filler"}, "ada")
-    for content in "soon archived", "last":
-        # Messages leave the reserve only for other messages.
-        for _ in range(100):
-            call(old[0], "POST", "/api/chats/filler/messages", {"content": "x" * 30_000}, "ada")
-        call(old[0], "POST", "/api/chats/team/messages", {"content": content}, "ada")
+    call(old[0], "POST", "/api/chats", {"id": "filler", "participants": ["cy"]}, "ada")
+    # Messages leave the reserve only for others of their sender.
+    for sender in ["ada", "cy"] * 20:
+        call(old[0], "POST", "/api/chats/filler/messages", {"content": "x" * 30_000}, sender)
+    publish(old[0], "filler", 1_200)
+    call(old[0], "POST", "/api/chats/team/messages", {"content": "last"}, "ada")
     before, file = read_chat(old[0], "team", "bob"), export(old, tmp_path / "file")
     for _ in range(3):
         load(new, file)

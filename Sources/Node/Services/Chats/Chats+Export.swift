@@ -223,8 +223,7 @@ extension Chats {
         var ranges: [Int: ClosedRange<UInt64>] = [:]
         for (id, readers) in upToDate {
             guard let chat = index.chat(id) else { continue }
-            ranges[chat] = readers.compactMap { index[chat].evictedUnreadTimes(of: $0, tx.events) }
-                .min { $0.lowerBound < $1.lowerBound }
+            ranges[chat] = readers.map { index[chat].readMark(of: $0) }.min().map { $0...UInt64.max }
         }
         for (chat, entries) in try archivedEntries(in: ranges, tx).entries {
             upToDate[index.id(of: chat)]?.removeAll { reader in
