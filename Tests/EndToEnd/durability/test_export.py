@@ -570,13 +570,13 @@ def test_a_backlog_and_a_chat_move_from_archive_to_archive(secured, tmp_path):
 def test_an_archived_chat_keeps_former_members_messages_and_read_marks_in_every_import(secured, tmp_path):
     old, new = (secured(durable=True, flags=SMALL_LOG, anonymous="operator") for _ in range(2))
     open_chat(old[0], "team", "ada", "bob", "cy")
-    call(old[0], "POST", "/api/chats", {"id": "filler", "participants": ["cy"]}, "ada")
-    # Messages leave the reserve only for others of their sender.
-    for sender in ["ada", "cy"] * 20:
-        call(old[0], "POST", "/api/chats/filler/messages", {"content": "x" * 30_000}, sender)
+    # Messages leave the reserve only for other messages.
+    for _ in range(40):
+        call(old[0], "POST", "/api/chats/team/messages", {"content": "x" * 30_000}, "ada")
     publish(old[0], "filler", 1_200)
     call(old[0], "POST", "/api/chats/team/messages", {"content": "last"}, "ada")
     before, file = read_chat(old[0], "team", "bob"), export(old, tmp_path / "file")
+    assert before[2]["unread"] == 43
     for _ in range(3):
         load(new, file)
         poll(lambda: segments(new[0].data), 20, "the events reach the archive")

@@ -50,6 +50,9 @@ struct Sweep: Sendable {
     private let pinnedLimit: Int, pinnedEvents: Int, reserveLimit: Int
     private let policies: [RetentionPolicy]
     private let isReserved: [Bool]
+    /// The rules of which an event has left the reserve for the archive. Older ones follow even if they are small enough
+    /// to stay, because readers search the archive only before the first event in memory.
+    private var overflowed: Set<Int> = []
     /// The wall time; nil while the clock cannot be trusted.
     private let nowMs: UInt64?
     /// By rule: the size of the events so far.
@@ -150,7 +153,7 @@ struct Sweep: Sendable {
         }
         let (share, isPastLimit) = (bytes + Self.overheadBytes, isOversized || isExpired)
         let fitsReserve =
-            event.place.isKept && isReserved[rule]
+            event.place.isKept && isReserved[rule] && !overflowed.contains(rule)
             && totals.reserved[rule] + share <= last.reserved.allowance(of: rule, limit: reserveLimit)
         // A known answer is checked again before the event is removed, because a consumer may have appeared since.
         let isAtRisk = isPastLimit || event.place.isKept && !fitsReserve
@@ -169,6 +172,7 @@ struct Sweep: Sendable {
         switch place {
         case .deleted: return delete(position, stamp, rule: isOversized ? rule : nil)
         case .archived:
+            if isReserved[rule], archiveLimit != nil { overflowed.insert(rule) }
             hasRemovals = true
             return released.append(position)
         case .reserved: totals.reserved.add(share, to: rule)
