@@ -30,6 +30,8 @@ final class Cluster {
     var sessions: [Session] = []
     var ledger = Ledger()
     var deliveries = DeliveryInvariants()
+    /// Nil unless the scenario installs several releases.
+    var upgrade: VersionInvariants?
     var clientPool: ClientPool
     var collaboration: Collaboration
     var workerPool: WorkerPool
@@ -266,7 +268,6 @@ final class Cluster {
         // A voter that takes a new id or joins another cluster may need the operator, who has left since its start.
         if wasVoter, node.core?.engine.admission != .voter { summonOperator() }
         if !node.isMember { checkJoining(node) }
-        if node.versions.upperBound > Frame.protocols.upperBound { checkVersion(of: node) }
         node.noteID()
         if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
         if node.disk != nil { inputTaken(input, node) }
@@ -290,6 +291,7 @@ final class Cluster {
         if node.disk != nil, let broken = unsyncedEffectViolation(effect, node) {
             return fail(broken.invariant, broken.detail)
         }
+        if upgrade != nil { checkVersions(in: effect, bytes, of: node) }
         if carryOutForGateway(effect, node) { return }
         switch effect {
         case .relay: break

@@ -4,10 +4,10 @@ import Gossip
 import JSON
 import NodeCore
 
-/// This release and its two successors, which run the same code with other ranges of versions.
+/// Three consecutive releases, which run the same code with other ranges of versions.
 private enum Release {
-    static let version = Frame.protocols.upperBound
-    static let old = Frame.protocols, new = version...version + 1, later = version + 1...version + 2
+    static let version = VersionInvariants.old
+    static let old = version...version, new = version...version + 1, later = version + 1...version + 2
 }
 
 /// Under load, nodes change between two releases. One is replaced, and the upgrade is then finished amid power failures
@@ -26,7 +26,7 @@ struct UpgradeUnderFaults: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func anyNode() -> Int { Int(cluster.faults.below(UInt64(cluster.nodes.count))) }
-        try cluster.startTogether()
+        try cluster.startOldRelease()
         cluster.startClientPool()
         try cluster.roll(out: Release.new)
         let replaced = anyNode()
@@ -50,7 +50,7 @@ struct UpgradeUnderFaults: Scenario {
         cluster.heal()
         try cluster.run(milliseconds: 5_000)
         for node in cluster.nodes where node.versions != Release.new { cluster.install(Release.new, at: node.index) }
-        try cluster.awaitUpgrade("finished", version: Release.version + 1)
+        try cluster.awaitUpgrade("finished")
         cluster.stopClientPool()
         try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 10_000)
         try cluster.checkFinalState()
@@ -65,8 +65,7 @@ struct UpgradeRace: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 4, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        for node in 0..<3 { cluster.start(node) }
-        try cluster.awaitVoters(withinMs: 60_000)
+        try cluster.startOldRelease(spares: 1)
         try cluster.roll(out: Release.new, to: [0, 1, 2])
         try cluster.awaitUpgrade("ready")
         cluster.inject(.partition([2, 3]))
@@ -82,7 +81,7 @@ struct UpgradeRace: Scenario {
         try cluster.expectKey("old", 1, at: [0, 1, 2], Self.invariant)
         try cluster.awaitUpgrade("finishing")
         cluster.install(Release.new, at: old)
-        try cluster.awaitUpgrade("finished", version: Release.version + 1)
+        try cluster.awaitUpgrade("finished")
     }
 }
 
@@ -94,8 +93,7 @@ struct OutdatedNodes: Scenario {
     func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 4, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
-        for node in 0..<3 { cluster.start(node) }
-        try cluster.awaitVoters(withinMs: 60_000)
+        try cluster.startOldRelease(spares: 1)
         try cluster.roll(out: Release.new, to: [0, 1])
         cluster.inject(.partition([2]))
         try cluster.run(milliseconds: 60_000)
@@ -120,7 +118,7 @@ struct OutdatedNodes: Scenario {
         try cluster.expect(503..<504, Self.invariant, .put("/api/context/a/b"), Array(#"{"value":1}"#.utf8), at: 2)
         try check(cluster, "no release is skipped") { !$0.install(Release.later, at: 2) }
         for node in [2, 3] { cluster.install(Release.new, at: node) }
-        try cluster.awaitUpgrade("finished", version: Release.version + 1)
+        try cluster.awaitUpgrade("finished")
         try cluster.run(milliseconds: 10_000)
         try cluster.expectKey("apart", 1, at: [0, 1, 3], Self.invariant)
     }
@@ -135,7 +133,7 @@ struct BackupsAcrossUpgrade: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         let (first, second) = (cluster.nodes[0], cluster.nodes[1])
-        try cluster.startTogether()
+        try cluster.startOldRelease()
         try cluster.writeKey("kept", 1, at: 0)
         try cluster.roll(out: Release.new)
         cluster.inject(.backup(0))
@@ -148,10 +146,10 @@ struct BackupsAcrossUpgrade: Scenario {
         }
         try cluster.awaitUpgrade("ready")
         try cluster.finishUpgrade(at: 1)
-        try cluster.awaitUpgrade("finished", version: Release.version + 1)
+        try cluster.awaitUpgrade("finished")
         restoreFirst(as: .restored)
         try cluster.awaitVoters(withinMs: 60_000)
-        try cluster.awaitUpgrade("finished", version: Release.version + 1)
+        try cluster.awaitUpgrade("finished")
 
         cluster.crash(1)
         cluster.restore(second)
@@ -166,6 +164,14 @@ struct BackupsAcrossUpgrade: Scenario {
 }
 
 extension Cluster {
+    /// Installs the old release everywhere, and founds the cluster without the last `spares` machines.
+    fileprivate func startOldRelease(spares: Int = 0) throws(Violation) {
+        upgrade = VersionInvariants()
+        for node in nodes { node.versions = Release.old }
+        for node in nodes.dropLast(spares) { start(node.index) }
+        try awaitVoters(withinMs: 60_000)
+    }
+
     /// Kills a node and starts another release. If that refuses the disk, the machine stays down with its earlier one.
     @discardableResult
     fileprivate func install(_ release: Versions, at index: Int) -> Bool {
@@ -181,6 +187,10 @@ extension Cluster {
                     rng: SeededRandom(seed: 1), progress: { _, _ in })
             } catch {
                 if [.newerFormat, .olderFormat].contains(error.cause) { return false }
+            }
+            if !release.contains(disk.statedVersion) || disk.requiredVersion > release.upperBound {
+                fail("a release opens only the versions that it supports", "\(release) opens the disk of node \(index)")
+                return false
             }
         }
         node.versions = release
@@ -204,18 +214,24 @@ extension Cluster {
     }
 
     fileprivate func finishUpgrade(at index: Int, expecting status: Int = 200) throws(Violation) {
+        // The effects precede the response, and any other status ends the run.
+        if status == 200 { upgrade?.finishing.insert(nodes[index].clusterID) }
         try expect(
             status..<status + 1, "an upgrade can be finished once every member runs the new release",
             .post("/api/cluster/upgrade"), by: nodes[index].operatorClaim, [], at: index)
     }
 
-    fileprivate func awaitUpgrade(_ state: String, version: UInt8 = Release.version) throws(Violation) {
+    fileprivate func awaitUpgrade(_ state: String) throws(Violation) {
+        let version = state == "finished" ? VersionInvariants.new : VersionInvariants.old
         try eventually("the upgrade is \(state) at version \(version)", withinMs: 60_000) {
             (cluster) throws(Violation) in
             for node in cluster.running {
                 let (_, upgrade) = try cluster.response(.get("/api/cluster/upgrade"), at: node.index)
                 if upgrade["state"]?.text != state || upgrade["cluster_version"]?.number != Double(version) {
                     return "node \(node.index): \(upgrade)"
+                }
+                if let stated = node.disk?.statedVersion, stated != version {
+                    return "the files of node \(node.index) have version \(stated)"
                 }
             }
             return nil
