@@ -57,6 +57,8 @@ package struct NodeSettings: Sendable {
     package var founding: Founding
     /// Distinguishes this machine from others with the same host name, for `Founding.local`.
     package var machine = ""
+    /// The ids of the clusters that had a node on this machine's loopback interface when this one started.
+    package var runningClusters: Set<String> = []
     /// The cluster's keys. If nil, any node that can reach the cluster may join.
     package var secrets: Cluster.Secrets?
     /// Whether the node discovers peers by multicast while it is alone.

@@ -50,6 +50,7 @@ final class Shell {
     var datagrams: DatagramSocket!
     var keyBarrier = KeyBarrier()
     let certificates: Certificates
+    var presence: LoopbackPresence?
     var warnings = WarningChecks()
     private var turns = Histogram(.seconds)
     private var orders: StandardInputCommands?
@@ -118,6 +119,7 @@ final class Shell {
         // Clones of a virtual machine may share the first, and a sandbox may hide the second.
         let identifiers = ["/etc/machine-id", "/proc/sys/kernel/random/boot_id"]
         settings.machine = identifiers.compactMap { try? ProcessEnvironment.current.readFile($0) }.joined()
+        if options.founding == .local, !settings.joins { settings.runningClusters = LoopbackPresence.runningClusters() }
         settings.secrets = found.secrets
         settings.searchesNetwork = options.discovers
         settings.isInsecure =
@@ -157,6 +159,7 @@ final class Shell {
         noteAdmission()
         loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
             noteAdmission()
+            announcePresence()
             announceRoster()
             announcePrices()
             announceUsage()

@@ -99,14 +99,50 @@ def test_a_new_cluster_has_the_newest_version_that_its_founders_support(make_clu
     assert {node.metric("hypha_cluster_version") for node in cluster} == {newest}
 
 
-def test_an_empty_first_node_does_not_upgrade_its_former_cluster(make_cluster):
-    cluster = make_cluster(2)
+@pytest.mark.parametrize("durable", [False, True])
+def test_an_empty_first_node_rejoins_its_cluster_at_each_stage_of_an_upgrade(make_cluster, durable):
+    cluster = make_cluster(2, durable=durable)
     first, second = cluster
     first.join([])
     cluster.start()
     old = first.get("/health").json()["cluster_version"]
+    assert first.request("PUT", "/api/context/a/b?ack=mem:2", json={"value": 1}).ok
+
+    def replace_first(is_next: bool):
+        first.kill()
+        if durable:
+            first.wipe()
+        install(first, is_next)
+
+    def await_return(*state):
+        poll(lambda: first.alive() and first.get("/api/context/a/b").ok, 20, "the first node has the data")
+        await_state(cluster, *state)
+
+    replace_first(True)
+    await_return("waiting", old, [second.name])
+    install(first, False)
+    await_return("finished", old)
     install(second, True)
-    await_state(cluster, "waiting", old, [first.name])
-    install(first, True).wait_for_output("correct --join")
-    install(first.join(cluster), True)
-    await_state(cluster, "ready", old)
+    await_return("waiting", old, [first.name])
+    install(first, True)
+    await_return("ready", old)
+    assert second.request("POST", "/api/cluster/upgrade").ok
+    await_return("finished", old + 1)
+    replace_first(False)
+    poll(lambda: first.status() == "outdated", 20, "the old release stops serving")
+    replace_first(True)
+    await_return("finished", old + 1)
+
+
+def test_an_empty_first_node_does_not_upgrade_a_cluster_that_was_stopped(make_cluster):
+    cluster = make_cluster(2, durable=True)
+    first, second = cluster
+    first.join([])
+    cluster.start()
+    old = first.get("/health").json()["cluster_version"]
+    for node in cluster:
+        node.kill()
+    first.wipe()
+    poll(install(first, True).alive, 20, "the first node has founded a cluster")
+    install(second, True).wait_for_output("correct --join")
+    assert second.get("/health").json()["cluster_version"] == old

@@ -59,11 +59,8 @@ struct Affiliation: Equatable, Sendable {
         switch settings.founding {
         case .shared(let id, let isFounder): self.init(id, isFounder ? .voter : .joining)
         case .local where settings.standsAlone:
-            // The id depends on the node's place, so a first node that restarts without data finds its cluster again. It also
-            // depends on the version, because a founder writes the newest formats, which an older cluster must not get.
-            let version = settings.supportedVersions.upperBound
-            let place = Array("\(settings.machine) \(settings.name) \(settings.advertise) \(version)".utf8)
-            self.init(ClusterID(origin: XXH64.hash(place.span.bytes)), .voter, isProvisional: true)
+            let version = settings.versionOfFormerCluster ?? settings.supportedVersions.upperBound
+            self.init(settings.localID(foundedAt: version), .voter, isProvisional: true)
         case .local, .onRequest: self.init(nil, .joining)
         }
     }
@@ -145,4 +142,17 @@ struct Affiliation: Equatable, Sendable {
 extension NodeSettings {
     /// Whether nothing in these settings says that the node has peers.
     fileprivate var standsAlone: Bool { !joins && clusterSize == 1 }
+
+    /// The id depends on the node's place, so a first node that restarts without data finds its cluster again. It also
+    /// depends on the version, because a founder writes the newest formats, which an older cluster must not get.
+    fileprivate func localID(foundedAt version: UInt8) -> ClusterID {
+        let place = Array("\(machine) \(name) \(advertise) \(version)".utf8)
+        return ClusterID(origin: XXH64.hash(place.span.bytes))
+    }
+
+    /// The version at which any release has founded a cluster in this node's place; nil unless that is still running.
+    var versionOfFormerCluster: UInt8? {
+        guard founding == .local, !runningClusters.isEmpty else { return nil }
+        return (ClusterVersion.first...UInt8.max).last { runningClusters.contains(localID(foundedAt: $0).description) }
+    }
 }

@@ -4,10 +4,12 @@ import JSON
 
 extension NodeSettings {
     /// The version with which a node starts. A founder has no earlier release to go back to, and any other empty node
-    /// must be able to join a cluster whose upgrade is unfinished. A tenant's core follows its host.
+    /// must be able to join a cluster whose upgrade is unfinished. That includes a first node whose cluster from an earlier
+    /// release is still running. A tenant's core follows its host.
     func startingVersion(stored: UInt8? = nil, isFounder: Bool) -> UInt8 {
         if let hosts { return max(stored ?? 0, hosts.clusterVersion) }
-        return isFounder ? supportedVersions.upperBound : stored ?? supportedVersions.lowerBound
+        let isNewest = isFounder && versionOfFormerCluster ?? .max >= supportedVersions.upperBound
+        return isNewest ? supportedVersions.upperBound : stored ?? supportedVersions.lowerBound
     }
 }
 
@@ -50,10 +52,11 @@ extension Engine {
     }
 
     /// Whether this node can form a majority without the members that refuse its release. A minority that has finished
-    /// an upgrade by itself, after forced removals, must not stop the others.
+    /// an upgrade by itself, after forced removals, must not stop the others. A provisional voter does not know the roster.
     @inline(never) func outvotesUpgrade() -> Bool {
         let me = cluster.membership.me
-        return admission.hasState && majority { $0.state == .alive && me.supports($0.version.active) }.isHere
+        guard admission.hasState, !joining.isProvisional else { return false }
+        return majority { $0.state == .alive && me.supports($0.version.active) }.isHere
     }
 }
 
