@@ -24,7 +24,7 @@ struct Command: Sendable {
 }
 
 extension Command {
-    static let all = [partition, list, runScenario, sweep, hash, flips, cost, mutants]
+    static let all = [partition, list, runScenario, sweep, hash, flips, messages, cost, mutants]
 
     private static let seed: Option = ("--seed N", "the random seed (default: 1)")
     private static let jobs: Option = ("--jobs N", "the number of parallel runs (default: the number of processors)")

@@ -7,6 +7,7 @@ extension Cluster {
             return fail("a datagram has at most 1,400 bytes", "node \(node.index) sent one of \(bytes.count)")
         }
         statistics.add(.datagramsSent)
+        wiretap?(bytes, true)
         if let to = machine(at: address) { eavesdrop(from: node.index, to: to, bytes) }
         traffic.datagramBytes += bytes.count
         guard let to = machine(at: address) else { return statistics.add(.datagramsLost) }

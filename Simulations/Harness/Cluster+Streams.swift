@@ -72,6 +72,7 @@ extension Cluster {
         // The connection has just closed, and the node has not been notified yet.
         guard wires[wire].ends[side].isOpen else { return }
         statistics.add(.framesSent)
+        wiretap?(frame, false)
         traffic.streamBytes += frame.count + 4
         let other = wires[wire].ends[1 - side]
         if other.wasOpen, !other.isOpen, !network.isCut(node.index, other.node) {

@@ -51,6 +51,8 @@ final class Cluster {
     var violation: Violation?
     /// Collects the data for an HTML report; nil if none was requested.
     var recorder: Recorder?
+    /// Receives every frame and datagram that a node sends.
+    var wiretap: ((_ message: [UInt8], _ isDatagram: Bool) -> Void)?
     var traffic = Traffic()
     /// Damaged disks that have not been repaired.
     var damages: [Damage] = []
