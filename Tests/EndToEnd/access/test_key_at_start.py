@@ -32,6 +32,8 @@ def test_a_wrong_key_leaves_no_trace_and_an_accepted_one_is_stored(make_cluster)
     b.kill()
     c.kill()
     rotated = call(a, "POST", "/api/cluster/keys")["key"]
+    poll(lambda: [one["state"] for one in call(a, "GET", "/api/cluster")["members"]].count("dead") == 2, 20, "both are dead")
+    assert sorted(call(a, "GET", "/api/cluster/keys")[0]["missing"]) == [b.name, c.name]
     restart(b, rotated)
     poll(lambda: rotated in stored_keys(b), 20, "the accepted key is stored")
     c.start()
@@ -99,7 +101,9 @@ def test_a_tenant_that_lacks_a_key_makes_the_node_unhealthy(make_cluster):
     assert "kept" in node.get("/api/bus/history?agent_id=ada", headers=ACME).text
     assert node.request("POST", "/api/blobs", data=b"bytes", headers={"Content-Type": "image/png"}).ok
     node.kill()
-    succeeded(data_command("restore", "--replace", node.data, node.data))
+    later = node.data.with_suffix(".later")
+    later.write_text(saved + "keyset of-a-later-release\n")
+    succeeded(data_command("restore", "--replace", "--key-file", later, node.data, node.data))
     assert [path for path in node.data.rglob("*") if path.stat().st_mode & 0o077] == []
 
 

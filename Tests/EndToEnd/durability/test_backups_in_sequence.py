@@ -7,7 +7,7 @@ import pytest
 
 from support.cluster import poll
 from support.commands import succeeded
-from support.durable import data_command, files, flip, overwrite, records
+from support.durable import data_command, files, flip, overwrite, records, xxh64
 from support.history import SMALL_LOG, expect_stored, flood, publish
 from support.stored_keys import expect_messages, give, keyed, new_key, restart, send, stored_keys
 from support.world import call
@@ -175,6 +175,14 @@ def test_a_restore_keeps_the_directory_of_a_volume_or_a_service(make_cluster, tm
     flip_record(files(shutil.copytree(backup, tmp_path / "damaged"))[0])
     assert "--accept-loss --replace" in output(1, "restore", "--replace", tmp_path / "damaged", link)
     assert {path.name: path.stat().st_ino for path in volume.iterdir()} == before
+
+    # A backup that is killed keeps this mark.
+    killed, mark = shutil.copytree(backup, tmp_path / "killed"), "hypha-data format=10 state=copying inode=1 born=0"
+    (killed / "lock").write_text(f"{mark} check={xxh64(mark.encode()):016x}\npid=0\n")
+    for command in "check", "export":
+        assert "never finished" in output(1, command, killed)
+    (killed / "lock").write_text("garbage")
+    assert "lock is missing or damaged" in output(0, "check", killed)
 
     owner = os.geteuid() or 61_234
     os.chown(volume, owner, -1)

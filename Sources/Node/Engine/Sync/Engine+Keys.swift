@@ -94,11 +94,15 @@ extension Engine {
     package func listKeys() throws(NodeError) -> [KeyStatus] {
         try checkHasKeys()
         func name(_ peer: ReplicaID) -> String { cluster.membership.member(peer)?.name ?? "\(peer)" }
-        let others = cluster.membership.members.filter { $0.isPresent && $0.replica != replica }.map(\.replica)
+        // A member that is down would be locked out if the older keys were dropped.
+        let roster: Set<ReplicaID> = Set(cluster.roster.members.map(\.replica))
+        let others: [Member] = listedMembers.filter {
+            $0.replica != replica && ($0.isPresent || roster.contains($0.replica))
+        }
         return cluster.keys.map { key, holders in
             KeyStatus(
                 key: key, isInUse: key.id == cluster.secrets?.sealing, holders: [settings.name] + holders.map(name),
-                missing: others.filter { !holders.contains($0) }.map(name))
+                missing: others.filter { !holders.contains($0.replica) }.map(\.name))
         }
     }
 

@@ -174,7 +174,8 @@ struct KeyStore {
         var first: ClusterKey.ID?
         for (number, line) in text.split(omittingEmptySubsequences: false, whereSeparator: \.isNewline).enumerated() {
             let words = line.split(separator: " ").map { String($0) }
-            guard let word = words.first, !word.hasPrefix("#") else { continue }
+            // The next release adds `keyset` lines. Its file must still restore a backup from before the upgrade.
+            guard let word = words.first, !word.hasPrefix("#"), word != "keyset" else { continue }
             let last = words.last ?? ""
             if let key = ClusterKey(word, createdMs: UInt64(last) ?? 0) {
                 ring.add(key)

@@ -24,7 +24,12 @@ struct DataCheckCommand: Command {
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
 
     func run() throws {
-        let (report, _) = try DataReport.read(directory, keyFile: keyFile)
+        try DirectoryLock.checkVersion(directory)
+        try DirectoryCopy.checkSource(directory)
+        let (report, purpose) = try DataReport.read(directory, keyFile: keyFile)
+        if purpose == nil {
+            printError("warning: \(directory)/lock is missing or damaged; a node that starts there takes a new id")
+        }
         printOutput(checkText(report, directory: directory) + report.keyNote)
         guard report.isComplete, keyFile.isEmpty || !report.needsKey else { throw ExitCode.failure }
     }

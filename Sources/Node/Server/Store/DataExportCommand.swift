@@ -57,6 +57,7 @@ struct DataExportCommand: Command {
 
     func run() throws {
         let secrets = try KeyStore(directory: directory).secretsForReading(keyFile: keyFile)
+        try DirectoryCopy.checkSource(directory)
         let selection = Exporter.Selection(names: names + namespaces.map { "context/\($0)" }, topics: topics)
         let header = JSONValue.members([
             "kind": "header", "format": .number(ExportFormat.version),

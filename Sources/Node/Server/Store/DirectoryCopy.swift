@@ -78,7 +78,8 @@ enum DirectoryCopy {
         }
     }
 
-    private static func checkSource(_ source: String) throws(Problem) {
+    /// Throws unless this is a data directory, or a finished copy of one.
+    static func checkSource(_ source: String) throws(Problem) {
         let directory = try DirectoryPath.open(source)
         defer { close(directory) }
         if DirectoryLock.state(directory) == .copying {

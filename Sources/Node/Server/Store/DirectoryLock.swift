@@ -161,7 +161,7 @@ final class DirectoryLock {
                 "\(path) is a backup, which no node may change; restore it first:\n  \(restoreCommand(path))")
         case .copying:
             throw Problem(
-                "a copy into \(path) was never finished; restore the backup again:\n"
+                "a copy into \(path) was never finished; restore the backup again, with the same flags as before:\n"
                     + "  \(programName) data restore --replace BACKUP \(shellQuoted(path))")
         }
     }

@@ -80,7 +80,7 @@ struct DirectoryLockTests {
         #expect(try DirectoryLock(folder["data"]).source == .own)
         for (state, words) in [
             (LockMark.State.backup, "is a backup, which no node may change; restore it first:\n"),
-            (.copying, "was never finished; restore the backup again:\n"),
+            (.copying, "was never finished; restore the backup again, with the same flags as before:\n"),
         ] {
             try DirectoryLock.mark(directory, folder["data"], state)
             #expect(refusal(folder["data"])?.contains(words) == true)
