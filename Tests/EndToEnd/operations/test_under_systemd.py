@@ -9,9 +9,9 @@ import subprocess
 import pytest
 
 from support import packages
-from support.cluster import hypha_binary
+from support.cluster import ROOT, hypha_binary
 from support.containers import Container, blocks, documented, image, machines
-from support.releases import previous_binary
+from support.releases import previous_binary, previous_sources
 
 pytestmark = pytest.mark.soak
 
@@ -31,10 +31,14 @@ def health(machine: Container) -> dict:
     return json.loads(machine.run(API + "api /health"))
 
 
-def install(machine: Container, package):
+def release_of(package) -> str:
+    return re.search("_(.+)-1_", package.name)[1].replace("~", "-")
+
+
+def install(machine: Container, package, page: str = INSTALL):
     machine.run("rm -f *.deb")
     machine.copy(package)
-    follow(machine, "apt install", INSTALL)
+    follow(machine, "apt install", page)
 
 
 def key_of(machine: Container) -> str:
@@ -55,6 +59,10 @@ def log_in_remotely(client: Container, node: Container):
     """Root logs in, so that the administrator's login at the local node stays."""
     client.run("cat >ada.token", "root", node.run("sudo hypha token create ada --data /var/lib/hypha").encode())
     follow(client, "hypha login https", "operations/remote-clients.md", user="root")
+    use_login(client)
+
+
+def use_login(client: Container):
     assert json.loads(follow(client, "$HYPHA_NODES/api/access/me", "operations/remote-clients.md", user="root"))["subject"] == "ada"
 
 
@@ -100,9 +108,12 @@ class Data:
 def test_the_documented_life_of_a_cluster(first_version, tmp_path):
     """The run that begins with the current version ends with the same package, which then claims the next cluster version."""
     root, data = image("bookworm"), Data()
+    if first_version == "previous" and not previous_binary():
+        pytest.skip("there is no earlier release")
     old = new = packages.build("deb", hypha_binary(), tmp_path / "new")
     if first_version == "previous":
-        old = packages.build("deb", previous_binary() or pytest.skip("there is no earlier release"), tmp_path / "old")
+        old = packages.build("deb", previous_binary(), tmp_path / "old", previous_sources() or ROOT)
+        assert release_of(old) != release_of(new)
     with machines(root, tmp_path, 4) as nodes:
         one, two, three, four = nodes
         for machine in (two, four):
@@ -156,7 +167,7 @@ def test_the_documented_life_of_a_cluster(first_version, tmp_path):
         assert two.run("sudo ls /var/lib/hypha/quarantine")
 
         follow(two, "data backup")
-        saved = two.execute("tar c /var/backups/hypha /root/hypha-keys.backup", "root").stdout
+        saved = two.execute("tar c /var/backups/hypha ~admin/hypha-keys.backup", "root").stdout
         assert two.run("sudo find /var/lib/hypha ! -user hypha") == ""
         two.run(documented(SERVICE, "data restore").replace(" --new-cluster", ""))
         data.check("replaced", nodes)
@@ -179,8 +190,12 @@ def test_the_documented_life_of_a_cluster(first_version, tmp_path):
         data.check("restored", nodes)
         assert health(one)["cluster_id"] != lost
 
-        version = subprocess.check_output([hypha_binary(), "--version"], text=True).split()[1]
-        for machine in nodes:
+        def check_release(machine: Container, package, stage: str):
+            follow(machine, "until hypha health", UPGRADES)
+            assert health(machine)["version"] == release_of(package)
+            data.check(stage, nodes)
+
+        def upgrade(machine: Container, stage: str):
             state = "systemctl show -p MainPID hypha; cat /etc/hypha/hypha.conf"
             before = machine.run(state)
             machine.run("""echo 'APT::Get::ReInstall "true";' | sudo tee /etc/apt/apt.conf.d/again""")
@@ -189,16 +204,25 @@ def test_the_documented_life_of_a_cluster(first_version, tmp_path):
             if first_version == "current":
                 machine.run(CLAIM_NEXT_VERSION, "root")
             follow(machine, "systemctl restart", UPGRADES)
-            follow(machine, "until hypha health", UPGRADES)
-            assert health(machine)["version"] == version
-            data.check(f"upgraded-{machine.name}", nodes)
+            check_release(machine, new, stage)
+
+        log_in_remotely(two, one)
+        upgrade(one, "tried")
+        install(one, old, SERVICE)
+        check_release(one, old, "abandoned")
+        for machine in nodes:
+            upgrade(machine, f"upgraded-{machine.name}")
         # A real release need not raise the cluster version.
-        assert re.match("ready" if first_version == "current" else "ready|finished", follow(one, "hypha upgrade status", UPGRADES))
+        target = int(one.run(API + "api /metrics | grep ^hypha_cluster_version_supported").split()[-1])
+        expected = "ready" if first_version == "current" or target > health(one)["cluster_version"] else "finished"
+        assert follow(one, "hypha upgrade status", UPGRADES).startswith(expected)
         follow(one, "hypha upgrade finish", UPGRADES)
         for machine in nodes:
             machine.until(API + """api /api/cluster/upgrade | jq -e '.state == "finished"'""")
         follow(one, "systemctl restart", UPGRADES)
         data.check("finished", nodes)
+        assert {health(machine)["cluster_version"] for machine in nodes} == {target}
+        use_login(two)
         log_in_remotely(two, one)
 
         follow(three, "apt purge")
