@@ -1,6 +1,9 @@
 """Uses a cluster through the SDK until its standard input closes, and then checks every node. Any failed request ends it.
 
-The arguments are the URLs of the nodes. It prints a line after each round. Each node is the first choice of one client.
+The arguments are the URLs of the nodes. Each node is the first choice of one client. A round has one order for each client.
+
+Writes do not wait for the slowest node, which an endless load could keep behind for ever. So the program pauses `BURST` rounds after the
+latest line of input. It prints its progress, and leaves it to the test to notice a stall.
 """
 
 import asyncio
@@ -12,7 +15,12 @@ import uuid
 import hypha_cluster as hypha
 
 URLS = sys.argv[1:]
+BURST = 20
 steps = collections.Counter()
+
+
+def report(*progress):
+    print("done:", *progress, flush=True)
 
 
 def content(number: int) -> bytes:
@@ -21,6 +29,8 @@ def content(number: int) -> bytes:
 
 async def count(name: str, number: int) -> bytes:
     steps[name, number] += 1
+    if steps[name, number] == 1:
+        report(name, number)
     return content(number)
 
 
@@ -53,17 +63,22 @@ async def write(client, operator, number: int):
 
 async def finish(client, number: int):
     await client.send_message(f"order-{number}", number, topic="go")
-    assert await client.result(f"order-{number}", timeout=120) is True
+    assert await client.result(f"order-{number}") is True
+    report("order", number)
 
 
 async def expect(name: str, read, total: int):
     """Waits until `read()` has enough numbers, and asserts that it has each one once."""
-    for _ in range(120):
-        if len(found := await read()) >= total:
-            break
+    most = idle_reads = 0
+    while len(found := await read()) < total and idle_reads < 120:
+        idle_reads += 1
+        if len(found) > most:
+            most, idle_reads = len(found), 0
+            report(most, "of", name)
         await asyncio.sleep(0.5)
     wrong = {number: found.count(number) for number in range(total) if found.count(number) != 1}
     assert not wrong, f"{name} has these numbers not exactly once: {wrong}"
+    report(name)
 
 
 async def collect(items, number) -> list[int]:
@@ -79,6 +94,7 @@ async def check(url: str, total: int):
         assert (await bob.request("GET", "/api/accounts/bob"))["balance"] == total
         for number in range(total):
             assert (await bob.get_context(str(number))).value == content(number)
+            report("value", number)
 
 
 async def main():
@@ -97,12 +113,17 @@ async def main():
     (await ada.consume("backlog", "orders", print)).close()
     await asyncio.sleep(1)
 
-    total, closed = 0, asyncio.StreamReader()
-    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(closed), sys.stdin)
-    while not closed.at_eof():
-        await asyncio.gather(*(write(client, operator, total + offset) for offset, client in enumerate(clients)))
-        total += len(clients)
-        print("round", total, flush=True)
+    total, lines = 0, asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    line = asyncio.create_task(lines.read(1_000))
+    while await line:
+        line = asyncio.create_task(lines.read(1_000))
+        for _ in range(BURST):
+            await asyncio.gather(*(write(client, operator, total + offset) for offset, client in enumerate(clients)))
+            total += len(clients)
+            report("round", total)
+            if line.done():
+                break
 
     async def read_mail():
         mail.extend(message.content for message in await bob.receive(limit=100))

@@ -20,6 +20,11 @@ from support.world import call
 
 pytestmark = pytest.mark.soak
 
+# Longer than a task's lease and than the SDK's retries, so that the load reports its own failures first.
+STALL_S = 150
+# This only ends a hang. A slow node may need the load to pause before it can catch up.
+PATIENCE_S = 900
+
 
 def end(node):
     """Stops a node, which must have understood all messages of its peers."""
@@ -42,7 +47,21 @@ class Load:
     def rounds(self) -> int:
         if self.child.poll() is not None:
             pytest.fail(self.log.read_text()[-4_000:])
-        return self.log.read_text().count("round ")
+        return self.log.read_text().count("done: round ")
+
+    def resume(self):
+        self.rounds()
+        self.child.stdin.write(b"\n")
+        self.child.stdin.flush()
+
+    def wait_until(self, condition):
+        """Waits for as long as the load makes progress, however slowly."""
+        def progress() -> int:
+            return self.log.read_text().count("done: ")
+
+        while not condition():
+            before = progress()
+            poll(lambda: condition() or progress() > before, STALL_S, f"{self.log} shows progress", every=0.2)
 
 
 class Upgrade:
@@ -59,18 +78,27 @@ class Upgrade:
         node.command = release + node.command[node.command.index("--name"):]
         return node
 
+    def resume_loads(self):
+        for load in self.loads:
+            load.resume()
+
     def await_progress(self):
-        for load, rounds in [(load, load.rounds()) for load in self.loads]:
-            poll(lambda: load.rounds() >= rounds + 2, 150, f"{load.log} shows progress")
+        """Waits for a whole round of each load, and leaves them running for the next step."""
+        before = [(load, load.rounds()) for load in self.loads]
+        self.resume_loads()
+        for load, rounds in before:
+            load.wait_until(lambda: load.rounds() >= rounds + 2)
+        self.resume_loads()
 
     def restart(self, node, release: list[str]):
         """A peer's consumer then gets the jobs that the node had accepted before, and none that were finished earlier."""
         jobs = publish(node, "jobs", 10, copies=2)
         self.jobs += jobs
+        self.resume_loads()
         end(node)
         self.await_progress()
         self.install(node, release).start()
-        self.cluster.wait_ready(60)
+        self.cluster.wait_ready(PATIENCE_S)
         peer = next(other for other in self.cluster if other is not node)
         assert sorted(consume(peer, "builders", "jobs", len(jobs))) == sorted(jobs)
         self.await_progress()
@@ -81,13 +109,13 @@ class Upgrade:
         node = self.cluster.add(self.cluster.directory / "visitor.data")
         node.session.headers.update(first.session.headers)
         self.install(node, release).start()
-        self.cluster.wait_ready(60)
-        node.wait_for_output("the state is merged", 60)
+        self.cluster.wait_ready(PATIENCE_S)
+        node.wait_for_output("the state is merged", PATIENCE_S)
         expect_stored(node, "jobs", self.jobs)
         blob = "/api/blobs/" + call(node, "GET", "/api/context/global/0")["value"]["$blob"]
-        poll(lambda: len(node.get(blob).content) == 150_000, 60, "the new node has a blob")
+        poll(lambda: len(node.get(blob).content) == 150_000, PATIENCE_S, "the new node has a blob")
         end(node)
-        poll(lambda: first.request("DELETE", f"/api/cluster/members/{node.name}").ok, 60, "it is removed")
+        poll(lambda: first.request("DELETE", f"/api/cluster/members/{node.name}").ok, PATIENCE_S, "it is removed")
         self.cluster.nodes.remove(node)
         node.wipe()
 
@@ -108,13 +136,14 @@ def upgrade(tmp_path):
 def test_three_nodes_are_upgraded_under_load_and_one_goes_back(upgrade, tmp_path):
     cluster, old, new = upgrade.cluster, upgrade.old, upgrade.new
     a, b, c = (upgrade.install(node, old) for node in cluster)
-    cluster.start(60)
+    cluster.start(PATIENCE_S)
     [version] = upgrade.versions()
     call(a, "PUT", "/api/access/tenants/acme?ack=3")
     for name, flags in ("cluster", ()), ("tenant", ("--tenant", "acme")):
         token = cluster.operate("token", "create", "load", "--role", "operator", *flags).strip()
         upgrade.loads.append(Load(cluster, token, tmp_path / f"load-of-{name}.log"))
     create_group(a, "builders", "jobs")
+    upgrade.await_progress()
     upgrade.restart(a, old)
     publish(a, "filler", 50, size=50_000, copies=3)
     upgrade.visit(new)
@@ -135,7 +164,8 @@ def test_three_nodes_are_upgraded_under_load_and_one_goes_back(upgrade, tmp_path
     upgrade.restart(a, new)
     assert upgrade.versions() == {version}
 
-    poll(lambda: a.get("/api/cluster/upgrade").json()["state"] != "waiting", 60, "all members run the new release")
+    poll(lambda: a.get("/api/cluster/upgrade").json()["state"] != "waiting", PATIENCE_S, "all members run the new release")
+    upgrade.resume_loads()
     cluster.operate("upgrade", "finish")
     assert upgrade.versions() == {target}
     assert all(authority(node) == trusted for node in cluster)
@@ -146,7 +176,8 @@ def test_three_nodes_are_upgraded_under_load_and_one_goes_back(upgrade, tmp_path
     for load in upgrade.loads:
         load.child.stdin.close()
     for load in upgrade.loads:
-        assert load.child.wait(600) == 0, load.log.read_text()[-4_000:]
+        load.wait_until(lambda: load.child.poll() is not None)
+        assert load.child.returncode == 0, load.log.read_text()[-4_000:]
         print(load.log.name, load.log.read_text().splitlines()[-1])
     for node in cluster:
         expect_stored(node, "jobs", upgrade.jobs)

@@ -22,8 +22,8 @@ def number(release: str) -> tuple[int, ...]:
     return tuple(int(part) for part in re.findall(r"\d+", release)[:3])
 
 
-def current() -> str:
-    return re.search(r'let version = "(.+)"', (ROOT / "Sources/Node/Server/Release.swift").read_text())[1]
+def current(sources: Path = ROOT) -> str:
+    return re.search(r'let version = "(.+)"', (sources / "Sources/Node/Server/Release.swift").read_text())[1]
 
 
 def commits() -> dict[str, str | None]:
@@ -60,6 +60,7 @@ def previous_sources() -> Path | None:
             partial.mkdir()
             subprocess.run(["tar", "-x", "-C", partial], input=archive.stdout, check=True)
             partial.rename(CACHE / commit)
+    assert (found := current(CACHE / commit)) == release, f"the commit {commit} is of {found}; correct it in the section {release} of CHANGELOG.md"
     return CACHE / commit
 
 
