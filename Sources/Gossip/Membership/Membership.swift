@@ -280,6 +280,8 @@ package struct Membership: Sendable {
     /// members' secret tokens (`cookie`).
     var includesCookies = false
     var logThrottle = LogThrottle<ReplicaID>()
+    /// Its subject is a stall's order of magnitude, so that short stalls do not hide a long one.
+    var stallLogThrottle = LogThrottle<Int>()
     /// When unresponsive seeds and unverified dead members are next contacted.
     var nextVisit: Instant
 
@@ -387,7 +389,7 @@ package struct Membership: Sendable {
         self.requestedWake = now
         effects.list.append(
             .log(
-                .warning,
+                stallLogThrottle.isDue(String(lateMs).count, now: now) ? .warning : .debug,
                 "the event loop was \(lateMs) ms late; no member is suspected because of it (is the machine overloaded?)"
             )
         )
