@@ -154,4 +154,5 @@ def test_no_run_starts_while_an_earlier_one_is_running(world):
     call(node, "PUT", "/api/workflows/slow", {"steps": [{"id": "work", "agent_id": "absent"}]})
     seen = {call(node, "PUT", "/api/schedules/s", {"workflow": "slow", "every_ms": 1_000})["last_at"]}
     poll(lambda: seen.add(call(node, "GET", "/api/schedules/s")["last_at"]) or len(seen) > 4, 30, "four times have passed")
-    assert len(call(node, "GET", "/api/executions")) == 1
+    assert [run["id"] for run in call(node, "GET", "/api/executions")] == [call(node, "GET", "/api/schedules/s")["last_execution"]]
+    assert call(node, "PUT", "/api/schedules/new", {"workflow": "slow", "cron": "@yearly"})["last_execution"] is None

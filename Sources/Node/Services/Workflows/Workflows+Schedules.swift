@@ -31,19 +31,20 @@ extension Workflows {
             .computed(
                 "stopped", \.schedule.stopped, .optional(.text),
                 "The reason why the schedule has stopped. Setting it again resumes it."),
-            .computed("paused", \.schedule.isPaused, .bool), .computed("last_execution", \.lastExecution, .anyName),
+            .computed("paused", \.schedule.isPaused, .bool),
+            .computed("last_execution", \.lastExecution, .optional(.anyName), "The latest run; null before the first."),
             .fixed(["paused"], \.fixed), .readOnly(["last_at", "next_at", "author", "stopped", "last_execution"]),
         ]
 
         var nextMs: UInt64? {
             schedule.stopped == nil && !schedule.isPaused ? schedule.next(after: schedule.lastMs) : nil
         }
-        var lastExecution: Name {
+        var lastExecution: Name? {
             let current = schedule.version.id
             let last = schedule.lastRuns.max {
                 ($0.atMs, $0.version == current ? 1 : 0) < ($1.atMs, $1.version == current ? 1 : 0)
             }
-            return (last ?? ScheduledRun(version: current, atMs: schedule.lastMs)).execution(of: name)
+            return last?.execution(of: name)
         }
     }
 
