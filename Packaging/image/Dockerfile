@@ -3,6 +3,7 @@
 # docs/guides/containers.md shows how to run it.
 FROM debian:12-slim AS unpacked
 ADD hypha-*-linux-*.tar.xz /
+RUN set -- /hypha-* && [ "$#" = 1 ] || { echo "the folder must have one archive, but has $*; delete the others" >&2; exit 1; }
 RUN mv /hypha-* /hypha && mkdir /data
 
 # glibc, libstdc++, OpenSSL and time zones; no shell.

@@ -131,6 +131,7 @@ def test_the_packaged_config_file_is_valid(installed):
 
 @pytest.mark.parametrize("name, settings", [
     ("hypha.service", ["--config /etc/hypha/hypha.conf", "MemoryMax=4G", "AF_NETLINK"]),
+    ("hypha-run.service", ["MemoryMax=4G"]),
     ("hypha.conf", ["lan = true", "cluster-size = 3", "log-bytes = 256MiB", "documents-bytes = 256MiB"]),
     ("image/Dockerfile", ["--lan", "HYPHA_CLUSTER_SIZE=3", "HYPHA_LOG_BYTES=256MiB", "HYPHA_DOCUMENTS_BYTES=256MiB"]),
     ("image/compose.yaml", ["HYPHA_KEY: ${HYPHA_KEY:?", "HYPHA_CLUSTER_SIZE", "mem_limit: 4g"]),

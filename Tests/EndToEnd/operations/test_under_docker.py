@@ -56,20 +56,35 @@ def test_one_container_keeps_its_key_and_its_data(machine):
     machine.until(LOGGED_IN + "hypha events | grep kept")
 
 
-def test_compose_survives_a_rotation_and_the_loss_of_a_volume(machine):
+def test_compose_survives_a_rotation_the_loss_of_volumes_and_a_new_image(machine):
     here = "cd Packaging/image\n"
     assert b"hypha key new" in machine.execute(here + "docker compose up --wait").stderr
-    assert "3 of 3 reachable" in machine.run(documented(GUIDE, "umask"))
+    assert "3 of 3 reachable" in machine.run(documented(GUIDE, "test -e .env"))
     old = machine.run(here + "cut -d = -f 2 .env")
     machine.run(LOGGED_IN + "hypha emit --topic jobs --type kept --agent ada; hypha key rotate")
     machine.until(here + f"docker compose exec -T -e HYPHA_KEY= hypha-1 hypha key show | grep -vF {old}")
-    machine.run(here + documented(GUIDE, "for node in"))
+    machine.run(here + documented(GUIDE, "key=$(docker"))
     machine.run(LOGGED_IN + here + """
         docker compose exec -T hypha-1 hypha key drop "$(hypha key list --json | jq -rs last.id)"
         docker compose down
         docker volume rm hypha_data-1""")
-    machine.run(documented(GUIDE, "umask"))
+    machine.run(documented(GUIDE, "test -e .env"))
     machine.until(LOGGED_IN + "hypha events | grep kept")
+
+    machine.run(LOGGED_IN + "hypha agents ada --register; hypha chats lab --create --agent ada; hypha chats lab --say sealed --agent ada")
+    machine.run(here + documented(GUIDE, "data backup"))
+    assert machine.run(here + "stat -c %a hypha-keys.backup") == "600"
+    machine.run(here + "docker compose down --volumes; rm .env; sudo chown -R root /var/backups/hypha")
+    machine.run(here + documented(GUIDE, "data restore"))
+    before = set(machine.run("docker ps -q").split())
+    machine.run(documented(GUIDE, "docker build").replace("docker build", "docker build --label next"))
+    assert "finished" in machine.run(here + documented(GUIDE, "hypha-1 hypha upgrade"))
+    assert before.isdisjoint(machine.run("docker ps -q").split())
+    machine.until(LOGGED_IN + "hypha members | grep '3 of 3'; hypha events | grep kept; hypha chats lab --agent ada | grep sealed")
+
+
+def with_docker(command: str) -> str:
+    return command.replace("kubectl", "docker").replace(" -- ", " ")
 
 
 def test_the_pods_of_the_manifest_found_a_cluster_and_return_with_new_addresses_and_an_outdated_secret(machine):
@@ -100,12 +115,15 @@ def test_the_pods_of_the_manifest_found_a_cluster_and_return_with_new_addresses_
             for probe in ("startupProbe", "livenessProbe"):
                 machine.run(f"docker exec {name} {shlex.join(container[probe]['exec']['command'])}")
         machine.run(f"{show_key} >key; mv key secret/key")
-        token = machine.run(documented(GUIDE, "kubectl apply").splitlines()[-1].replace("kubectl", "docker").replace(" -- ", " "))
+        token = machine.run(with_docker(documented(GUIDE, "kubectl apply").splitlines()[-1]))
         for host in ("hypha", "hypha.agents.svc.cluster.local", f"hypha-0.{headless}.agents.svc.cluster.local"):
             machine.run(f"""sudo sed -i '/hypha/d; 1a {addresses["hypha-0"]} {host}' /etc/hosts
                 HYPHA_TOKEN={token} hypha login https://{host}:{service["spec"]["ports"][0]["port"]}""")
         machine.until(LOGGED_IN + "hypha members | grep '3 of 3'; test $(hypha members | grep -c 'alive.*voter') = 3")
         assert machine.run(LOGGED_IN + "hypha emit --topic jobs --type kept --agent ada; hypha events").count("kept") == generation
+        machine.run(with_docker(documented(GUIDE, "data export")) + "grep kept all.ndjson")
+        assert " 0 refused" in machine.run(LOGGED_IN + "hypha data import all.ndjson")
+        assert "finished" in machine.run(with_docker(documented(GUIDE, "-- hypha upgrade")))
         machine.run("docker exec hypha-0 hypha key rotate")
         machine.until(f"{show_key} | grep -vFf secret/key")
         machine.run('docker exec hypha-0 hypha key drop "$(docker exec hypha-0 hypha key list --json | jq -rs last.id)"')

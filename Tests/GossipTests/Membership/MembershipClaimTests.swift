@@ -217,6 +217,22 @@ struct MembershipClaimTests {
         #expect(one.swim.member(bob.replica)?.state == .dead, "the suspicion still expires eventually")
     }
 
+    @Test("A repeated stall causes another warning only if it is much longer")
+    func stallWarnings() {
+        var one = OneNode()
+        one.learn(ada)
+        one.give(.tick)
+        var severities: [Severity] = []
+        for lateMs in [2_000, 3_000, 20_000] as [UInt64] {
+            one.now = (one.swim.requestedWake ?? one.now).advanced(milliseconds: lateMs)
+            one.give(.tick)
+            for case .log(let severity, let text) in one.effects.list where text.hasPrefix("the event loop") {
+                severities.append(severity)
+            }
+        }
+        #expect(severities == [.warning, .debug, .warning])
+    }
+
     @Test("On an indirect probe, a node pings the target and relays the ack or a nack")
     func relay() {
         var one = OneNode()
