@@ -100,8 +100,8 @@ PLACE = "origin", "replica", "seq", "stamp"
 TIMES = "created_at", "updated_at", "createdAt", "updatedAt", "lastInteraction"
 # By path: the fields that an import changes.
 READS = {
-    "/api/executions/done": (), "/api/executions/small": (), "/api/tasks/paid": (), "/api/tasks/paid/journal": (),
-    "/api/tasks/paid/events": (*PLACE, "cursor"), "/api/context/plans": (), "/api/workflows": (), "/api/schedules": ("last_at", "last_execution"),
+    "/api/executions/done": (), "/api/executions/small": (), "/api/tasks/paid": ("decided_by",), "/api/tasks/paid/journal": (),
+    "/api/tasks/paid/events": (*PLACE, "cursor", "decided_by"), "/api/context/plans": (), "/api/workflows": (), "/api/schedules": ("last_at", "last_execution"),
     "/api/agents/ada": TIMES, "/api/agents/ada/attention": (*TIMES, "priority"), "/api/prompt-agents": (), "/api/capabilities": (),
     "/api/agents/bob/reputation": (), "/api/access/roles": (), "/api/prices": (), "/api/model-limits": (), "/api/costs/summary": (),
     "/api/budgets": ("shares",), "/api/retention/kept": (), "/api/votes": TIMES, "/api/graph/nodes": TIMES,
