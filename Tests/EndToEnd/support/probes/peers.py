@@ -97,8 +97,10 @@ def backlog_on_disk(t):
 @probe("unfinished events of one group that were read from the disk", flags=("--log-bytes", "1MiB"), durable=True)
 def paged_events(t):
     create_group(t.node, "builders", "probe")
-    t.fill(80, lambda _: publish(bus("x" * 500_000)))
-    poll(lambda: t.metric("spilled_total") > 60, PATIENCE_S, "the backlog is on the disk")
+    # A publisher that is far ahead of the disk would be refused.
+    for published in range(20, 81, 20):
+        t.fill(20, lambda _: publish(bus("x" * 500_000)))
+        poll(lambda: t.metric("spilled_total") > published - 10, PATIENCE_S, "the backlog is on the disk")
     with EventStream(t.node, {"topic": "probe", "ack": "manual", "max_in_flight": 1}, group="builders") as stream:
         stream.next("subscribed")
         held = []

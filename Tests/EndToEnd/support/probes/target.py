@@ -63,7 +63,8 @@ class Subscribers:
             "WebSocket with payload filters": (target.socket().subscribe(filters=conditions), pong),
             "WebSocket for signals": (target.socket().subscribe(signals=True), pong),
             "event stream": (target.stream({"topic": ">"}), b""),
-            "queue group": (target.stream({"topic": ">", "ack": "auto", "max_in_flight": 1_000}, group="subscribers"), b""),
+            # Any subscriber may fall behind and be disconnected. By default, its group would then refuse the probe's events.
+            "queue group": (target.stream({"topic": ">", "ack": "auto", "max_in_flight": 1_000, "when_full": "drop"}, group="subscribers"), b""),
             "NATS": (nats, b"PONG\r\n"),
         }
         self.thread = threading.Thread(target=self.drain, daemon=True)
