@@ -3,12 +3,13 @@
 import pytest
 
 from support.cluster import poll
+from support.commands import succeeded
 from support.durable import data_command
 from support.events import bus
 from support.history import MIB, PATIENCE_S, SMALL_LOG, create_group, eventually, flood, join_group, publish, segments, segments_with, set_policy, stored
 from support.readers import EventStream
 from support.retention import announced_drops, consume, publish_until_refused, wait_for_acks
-from support.world import MINUTE, call, exists, settle
+from support.world import MINUTE, call, exists, respond, settle
 
 
 def spill(*nodes, on: str = "jobs", group: str = "builders") -> list[str]:
@@ -49,6 +50,48 @@ def test_a_backlog_outgrows_the_memory_and_survives_restarts(world, policy):
         eventually(lambda: segments_with(node.data, jobs[0]), [], "finished jobs leave the disk")
 
 
+@pytest.mark.parametrize("interruption", ["kill", *(pytest.param(one, marks=pytest.mark.soak) for one in ("stop", "restore"))])
+def test_a_backlog_stays_in_order_if_a_start_finds_its_newer_part_in_the_log(make_cluster, tmp_path, interruption):
+    """The log can be read at once, while the archive with the older part is still opening."""
+    cluster = make_cluster(1, durable=True, extra=("--log-bytes", "3MiB")).start()
+    cluster.extra = SMALL_LOG
+    node, small = cluster[0], cluster.add(tmp_path / "small").start()
+    cluster.wait_ready()
+    create_group(node, "builders", "jobs")
+    jobs = publish(node, "jobs", 1_000, size=8_000, copies=2)
+    poll(lambda: small.metric("hypha_spilled_total") > 800, PATIENCE_S, "the peer has spilled jobs that are still in the node's log")
+    settle([node, small])
+    # A node without peers waits for nobody when it starts.
+    small.end()
+    poll(lambda: respond(node, "DELETE", f"/api/cluster/members/{small.name}?force=true").ok, PATIENCE_S, "the peer is removed")
+    call(node, "POST", "/api/events?ack=1", bus("telemetry"))
+    if interruption == "restore":
+        succeeded(data_command("backup", node.data, tmp_path / "backup"))
+    node.end() if interruption == "stop" else node.kill()
+    if interruption == "restore":
+        node.wipe()
+        succeeded(data_command("restore", "--new-cluster", tmp_path / "backup", node.data))
+    settle([node.start()])
+    assert consume(node, "builders", "jobs", len(jobs)) == jobs
+
+
+def test_a_backlog_stays_in_order_at_a_node_that_has_joined_with_a_snapshot(make_cluster, tmp_path):
+    """Its archive gets the pinned jobs first, and the older jobs and the entries between them later."""
+    cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
+    first, jobs = cluster[0], []
+    create_group(first, "builders", "jobs.*")
+    # The jobs of a policy that drops stay pinned, while those around them are spilled.
+    set_policy(first, "jobs.pinned", when_full="drop")
+    for _ in range(20):
+        jobs += publish(first, "jobs.pinned", 1, size=10) + publish(first, "jobs.spilled", 20, size=8_000)
+    poll(lambda: first.metric("hypha_spilled_total") > 150, PATIENCE_S, "the backlog is on the disk")
+    added = cluster.add(tmp_path / "added").start()
+    settle([first, added])
+    poll(lambda: segments_with(added.data, jobs[1]) and not added.metric("hypha_archive_missing_entries"), PATIENCE_S, "the backlog is copied")
+    first.end()
+    assert consume(added, "builders", "jobs.*", len(jobs)) == jobs
+
+
 def test_a_survivor_takes_over_a_backlog_with_its_unacknowledged_jobs(make_cluster):
     a, b, c = make_cluster(3, durable=True, extra=SMALL_LOG).start()
     create_group(a, "builders", "jobs")
@@ -64,7 +107,7 @@ def test_a_survivor_takes_over_a_backlog_with_its_unacknowledged_jobs(make_clust
     settle([a, b, c])
     a.kill()
     settle([b, c])
-    assert sorted(consume(c, "builders", "jobs", len(jobs) - 2)) == sorted(jobs[2:])
+    assert consume(c, "builders", "jobs", len(jobs) - 2) == jobs[2:]
 
 
 def test_a_job_on_disk_can_be_acknowledged_at_any_node_and_becomes_a_dead_letter(world):

@@ -84,7 +84,7 @@ def test_a_cluster_keeps_its_state_and_finishes_its_work(stored, past, is_suppor
     with open_stream(b, {"topic": "news"}, cursor=manifest["cursor"]) as stream:
         assert stream.next("resumed")["gaps"] == []
         assert [stream.event()["id"] for _ in manifest["after_cursor"]] == manifest["after_cursor"]
-    assert sorted(consume(a, "builders", "jobs", len(manifest["backlog"]))) == sorted(manifest["backlog"])
+    assert consume(a, "builders", "jobs", len(manifest["backlog"])) == manifest["backlog"]
     assert publish(a, "jobs", 1) == consume(a, "builders", "jobs", 1)
     call(a, "POST", "/api/accounts/bob/transfers", {"to": "ada", "amount": 7})
     call(b, "POST", "/api/executions/declared/steps/ask/answer", {"approved": True})
@@ -102,7 +102,7 @@ def test_a_node_without_a_key_keeps_its_state(stored, is_supported, tmp_path):
     with Past(tmp_path, stored.manifest["plain_time"]) as world:
         node = stored.start_plain(world)
         stored.check_responses(node, "plain_reads")
-        assert sorted(consume(node, "builders", "jobs", len(backlog := stored.manifest["plain_backlog"]))) == sorted(backlog)
+        assert consume(node, "builders", "jobs", len(backlog := stored.manifest["plain_backlog"])) == backlog
 
         # The comparison notices a changed value, and a deleted one that returns.
         call(node, "PUT", "/api/context/plans/logged", {"value": "planted"})
