@@ -10,7 +10,8 @@ from pathlib import Path
 
 from support import releases
 from support.compatibility.fixture import FOLDER, SUFFIX, Fixture, archives
-from support.compatibility.recording import carry_forward, record
+from support.compatibility.messages import record_messages
+from support.compatibility.recording import BEGINNING, carry_forward, record
 
 
 def main(directory: Path):
@@ -31,6 +32,7 @@ def main(directory: Path):
     for name, fixture in fixtures.items():
         fixture.pack(archive := FOLDER / (name + SUFFIX))
         print(f"{archive}: {archive.stat().st_size // 1_024} KiB")
+    record_messages(release, directory / "messages", BEGINNING)
 
 
 if __name__ == "__main__":
