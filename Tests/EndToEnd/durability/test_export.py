@@ -284,7 +284,7 @@ def test_concurrent_imports_at_three_nodes_write_each_line_once(source, secured)
     assert sum(counts) == load(alone, source.file)["imported"]
     for node in target:
         assert read_all(node) == source.state
-    assert consume(target[1], "fast", "jobs", 2) == source.jobs[-2:] and take(target[2], "bob") == ["waiting"]
+    assert sorted(consume(target[1], "fast", "jobs", 2)) == sorted(source.jobs[-2:]) and take(target[2], "bob") == ["waiting"]
 
 
 @pytest.mark.soak
@@ -301,7 +301,9 @@ def test_an_import_that_is_interrupted_again_and_again_has_the_same_result(sourc
     load(target, source.file)
     for node in target:
         assert read_all(node) == source.state
-    assert consume(target[0], "slow", "jobs", 302) == source.jobs and take(target[1], "bob") == ["waiting"]
+    assert stored(target[0], "jobs") == source.jobs
+    # A group keeps the order only among the events of one node.
+    assert sorted(consume(target[0], "slow", "jobs", 302)) == sorted(source.jobs) and take(target[1], "bob") == ["waiting"]
 
 
 @pytest.mark.parametrize("children", [3, pytest.param(40, marks=pytest.mark.soak)])
