@@ -127,6 +127,8 @@ final class ToyCipher: DatagramCipher, @unchecked Sendable {
         return Self.bytes(XXH64.hash(message.span.bytes, seed: seed)) + Self.bytes(seed ^ 1)
     }
 
+    func authority(of key: ClusterKey) -> [UInt8] { [0, 0, 0, 0] + mac(key.secret, [0]) + mac(key.secret, [1]) }
+
     private static func bytes(_ number: UInt64) -> [UInt8] {
         (0..<8).map { UInt8(truncatingIfNeeded: number >> (8 * $0)) }
     }

@@ -38,6 +38,10 @@ struct EvictedNode: Scenario {
             guard keys.count == 1, !known.contains(keys[0]) else {
                 throw Violation("an evicted node has none of the current keys", "node \(node): \(keys), it: \(known)")
             }
+            guard let current = cluster.nodes[node].secrets, let evicted = cluster.nodes[out].secrets,
+                evicted.ring.dataKey(current.storageKey) == nil,
+                !evicted.authorities.contains(where: current.authorities.contains)
+            else { throw Violation("an evicted node has neither the authority nor the data key", "node \(node)") }
         }
         try check(cluster, "an evicted node is not healthy") { (cluster) throws(Violation) in
             try cluster.ask(cluster.nodes[out], .get("/health")).status == 503

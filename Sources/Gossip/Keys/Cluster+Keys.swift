@@ -47,18 +47,47 @@ extension Cluster {
         }
     }
 
-    /// Adds a key, which is used as soon as all linked peers have it. With `evicting`, all other keys are dropped
-    /// immediately and the evicted member does not receive the new one.
+    /// The effect of a new cluster key on the existing secrets.
+    package enum Rotation: Sendable {
+        /// The old keys stay valid for a while, and the new one inherits the keyset.
+        case routine
+        /// The old keys are dropped immediately, and the keyset is replaced. An evicted member receives neither.
+        case revoking(evicted: ReplicaID?)
+    }
+
+    /// Adds a key, which is used as soon as all linked peers have it.
     package mutating func rotate(
-        to key: ClusterKey, evicting member: ReplicaID? = nil, now: Instant, into effects: inout [Effect],
-        _ out: inout [UInt8]
+        to key: ClusterKey, _ rotation: Rotation, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        guard var ring = secrets?.ring else { return }
-        if let member {
-            for old in ring.live { ring.drop(old.id) }
-            ring.evict(member)
-        }
+        guard let secrets else { return }
+        var ring = secrets.ring
         ring.add(key)
+        switch rotation {
+        case .routine: ring.passKeyset(to: key, secrets.cipher)
+        case .revoking(let evicted):
+            for old in secrets.ring.live { ring.drop(old.id) }
+            if let evicted { ring.evict(evicted) }
+            ring.replaceKeyset(for: key, secrets.cipher)
+        }
+        learn(ring, now: now, into: &effects, &out)
+    }
+
+    private var sharesKeyset: Bool {
+        hasKeys && version.active >= Keyset.firstVersion && secrets?.isDerived == false && secrets?.trial == nil
+    }
+
+    /// Whether this node should create a keyset. A node that is still joining receives one instead.
+    package var needsKeyset: Bool { sharesKeyset && secrets?.ring.keyset == nil && membership.me.admission == .voter }
+
+    /// Creates a keyset with a random authority, or else with the authorities that clients may already trust.
+    package mutating func createKeyset(
+        hasNewAuthority: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        guard let secrets else { return }
+        var ring = secrets.ring
+        ring.createKeyset(
+            authorities: hasNewAuthority ? [secrets.cipher.random(Keyset.authorityBytes)] : secrets.authorities,
+            dataKey: secrets.sealing, nowMs: clock.milliseconds(monotonicMs: now.milliseconds))
         learn(ring, now: now, into: &effects, &out)
     }
 
@@ -111,6 +140,7 @@ extension Cluster {
         out.append(littleEndian: seal.salt.last)
         out.append(varint: seal.counter(at: now))
         secrets.sharedRing.encode(into: &out)
+        if sharesKeyset { secrets.ring.encodeKeyset(into: &out) }
         effects.append(.write(link, Frame.end(start, into: &out)))
     }
 
@@ -122,7 +152,8 @@ extension Cluster {
         var cursor = cursor
         let salt = DatagramSalt(first: try cursor.u64(bytes), last: try cursor.u32(bytes))
         seal?.introduce(salt, after: try cursor.varint(bytes), now: now)
-        let theirs = try KeyRing(&cursor, bytes)
+        var theirs = try KeyRing(&cursor, bytes)
+        if cursor.remaining > 0 { try theirs.decodeKeyset(&cursor, bytes) }
         holders.keys[peer] = theirs.live.map(\.id)
         if !secrets.isDerived, let trial = secrets.trial, endsTrial(trial, theirs) {
             var accepted = KeyRing(secrets.ring.keys.filter { trial.stored[$0.id] == nil })
@@ -155,10 +186,11 @@ extension Cluster {
             return effects.append(
                 .log(.error, "ignoring a key update from a peer that would drop all keys of this node"))
         }
+        let hasOtherKeys = self.secrets?.ring.keys != secrets.ring.keys
         self.secrets = secrets
         if secrets.ring[secrets.sealing]?.isDropped ?? true { self.secrets?.sealing = secrets.ring.live[0].id }
         let names = secrets.ring.live.map { "\($0.id)" }.joined(separator: ", ")
-        effects.append(.log(.info, "the cluster's keys are now \(names)"))
+        if hasOtherKeys { effects.append(.log(.info, "the cluster's keys are now \(names)")) }
         for link in mesh.linkIDs {
             if let peer = mesh.peer(on: link) { sendKeys(to: peer, on: link, now: now, into: &effects, &out) }
             // Close a link whose key was revoked. Queued frames are still sent, but nothing more is read, because an

@@ -28,8 +28,8 @@ package struct ClusterKey: Equatable, Sendable {
     package let id: ID
     /// 32 random bytes; empty once the key is dropped.
     package internal(set) var secret: [UInt8]
-    /// A 32-byte key for encrypting restricted content on disk. It is derived from the secret, and is kept after the
-    /// key is dropped so that old messages stay readable. Empty until `prepareContents` has run.
+    /// A 32-byte key that wraps the keyset on disk, and may serve as a `DataKey`. It is derived from the secret, and is kept
+    /// after the key is dropped so that old backups stay readable. Empty until `prepareContents` has run.
     package internal(set) var content: [UInt8] = []
     /// When the key was made, in milliseconds since the Unix epoch; 0 if that is not known here.
     package internal(set) var createdMs: UInt64
@@ -69,7 +69,7 @@ package struct KeyRing: Equatable, Sendable {
     /// The maximum number of live keys.
     package static let limit = 8
     /// The maximum number of keys including dropped ones. The oldest dropped keys are forgotten first.
-    private static let maximumKnown = 64
+    static let maximumKnown = 64
 
     /// The number of evictions that are remembered. The dropped keys lock a member out, and its record only keeps a new
     /// key from reaching it over a link that is still open. So the oldest records can be forgotten.
@@ -85,6 +85,10 @@ package struct KeyRing: Equatable, Sendable {
     package private(set) var keys: [ClusterKey] = []
     /// The latest eviction of each member, oldest first.
     package private(set) var evictions: [Eviction] = []
+    /// Nil before `Keyset.firstVersion`, and at a node that has only been given a cluster key.
+    package internal(set) var keyset: Keyset?
+    /// The data keys of this keyset and of all earlier ones, by id.
+    package internal(set) var dataKeys: [DataKey] = []
     /// These members are never sent keys.
     var evicted: [ReplicaID] { evictions.map(\.member) }
 
@@ -158,6 +162,7 @@ package struct KeyRing: Equatable, Sendable {
         let before = self
         for key in other.keys { add(key) }
         for eviction in other.evictions { evict(eviction.member, number: eviction.number) }
+        mergeKeysets(of: [before, other])
         while keys.count > Self.maximumKnown {
             guard let oldest = keys.filter(\.isDropped).min(by: { ($0.createdMs, $0.id) < ($1.createdMs, $1.id) }),
                 let at = keys.firstIndex(of: oldest)
@@ -175,6 +180,8 @@ package struct KeyRing: Equatable, Sendable {
             if !keys[at].isDropped { derived.keys[at].secret = derive(keys[at].secret) }
             if !keys[at].content.isEmpty { derived.keys[at].content = derive(keys[at].content) }
         }
+        for at in dataKeys.indices { derived.dataKeys[at].secret = derive(dataKeys[at].secret) }
+        derived.keyset?.authorities = []
         return derived
     }
 

@@ -1,4 +1,4 @@
-/// The cryptographic primitives for `DatagramSeal`. The server implements them with OpenSSL, and simulations use an
+/// The cryptographic primitives for `DatagramSeal` and `Keyset`. The server implements them with OpenSSL, and simulations use an
 /// insecure substitute.
 package protocol DatagramCipher: Sendable {
     /// Cryptographically secure random bytes.
@@ -7,6 +7,8 @@ package protocol DatagramCipher: Sendable {
     func senderKey(_ secret: [UInt8], salt: DatagramSalt) -> any SenderKey
     /// A 16-byte message authentication code.
     func mac(_ secret: [UInt8], _ message: [UInt8]) -> [UInt8]
+    /// Derives the 36-byte secret of a certificate authority from a cluster key.
+    func authority(of key: ClusterKey) -> [UInt8]
 }
 
 /// Encrypts or decrypts the datagrams of one sender.

@@ -23,7 +23,7 @@ package struct KeyTrial: Sendable {
 
 extension Cluster.Secrets {
     /// The key for new data on the disk.
-    package var storageKey: ClusterKey.ID { trial?.storageKey ?? sealing }
+    package var storageKey: ClusterKey.ID { trial?.storageKey ?? ring.keyset?.dataKey ?? sealing }
 
     /// The keys by which stored work is authorized. A mistaken start must not end the operator's schedules.
     package var authorizingRing: KeyRing {
@@ -40,7 +40,7 @@ extension Cluster.Secrets {
 
     /// Replaces these stored keys by the given ones: on trial, unless that is forced or they come from the same cluster.
     package func replaced(by given: KeyRing, sealing key: ClusterKey.ID, isForced: Bool) -> Self {
-        let trial = KeyTrial(stored: ring, storageKey: sealing)
+        let trial = KeyTrial(stored: ring, storageKey: storageKey)
         var secrets = Self(trial.adopting(given), sealing: key, cipher: cipher)
         if !isForced, !trial.isRelated(to: given) { secrets.trial = trial }
         return secrets

@@ -96,6 +96,8 @@ extension Client {
         public let clock: String?
         package let clockBehind: String?
         package let clockLost: String?
+        /// The header `Hypha-Authority` of `/authority.pem`.
+        package let authority: String?
         /// The time at which signals were evaluated, in milliseconds since the Unix epoch.
         package let tick: UInt64?
         /// The next page of a list (RFC 8288).
@@ -106,6 +108,7 @@ extension Client {
             node = reader.connection.node
             status = reader.head.status
             body = try await reader.body(until: deadline)
+            authority = reader.header("hypha-authority")
             clock = reader.header("hypha-clock")
             clockBehind = reader.header("hypha-clock-behind")
             clockLost = reader.header("hypha-clock-lost")

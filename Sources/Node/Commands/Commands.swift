@@ -39,12 +39,12 @@ package enum Commands {
         TokenCreateCommand.self, TokenListCommand.self, TokenRenewCommand.self, TokenRevokeCommand.self,
         RoleSetCommand.self,
         RoleListCommand.self, RoleRemoveCommand.self, CanCommand.self, TenantCreateCommand.self,
-        TenantListCommand.self, TenantCapCommand.self, TenantRemoveCommand.self, CertificateCommand.self,
-        LoginCommand.self,
+        TenantListCommand.self, TenantCapCommand.self, TenantRemoveCommand.self, LoginCommand.self,
         EnvironmentCommand.self,
     ]
     package static let keys: [any Command.Type] = [
         KeyListCommand.self, KeyRotateCommand.self, KeyDropCommand.self, KeyShowCommand.self,
+        KeyFingerprintCommand.self,
     ]
     package static let data: [any Command.Type] = [DataImportCommand.self]
     package static let benchmarks: [any Command.Type] = [

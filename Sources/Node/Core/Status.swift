@@ -7,9 +7,12 @@ import Kit
 /// Random bytes for a new key of the cluster, which the server attaches to the request.
 package struct KeyMaterial: Sendable {
     let bytes: [UInt8]
+    let fingerprint: @Sendable (Cluster.Secrets) -> String?
 
-    /// `bytes` must be 36 random bytes.
-    package init(_ bytes: [UInt8]) { self.bytes = bytes }
+    /// `bytes` must be 36 random bytes. `fingerprint` identifies the certificate authority that signs.
+    package init(_ bytes: [UInt8], fingerprint: @escaping @Sendable (Cluster.Secrets) -> String? = { _ in nil }) {
+        (self.bytes, self.fingerprint) = (bytes, fingerprint)
+    }
 }
 
 /// The measurements that need clocks and sockets, which the server attaches to `/health` and `/metrics`.
@@ -197,21 +200,26 @@ extension NodeCore {
 
     private struct Rotation: JSONRecord {
         var evicted: String?
+        var revokes = false
         var isForced = false
         static let fields: [JSONField<Self>] = [
             .field(
                 "evict", \.evicted, .optional(.text(bytes: 1...Int.max)),
-                "The name or replica id of a member to evict. It does not get the new key, and all older keys are "
-                    + "dropped at once."
+                "The name or replica id of a member to evict. It does not get the new key. Implies `revoke`."
             ).inQuery,
-            .field("force", \.isForced, .bool, "Evict the member although this node reaches no majority.").inQuery,
+            .field(
+                "revoke", \.revokes, .bool,
+                "Drop all older keys at once, and replace the certificate authority and the data key."
+            ).inQuery,
+            .field("force", \.isForced, .bool, "Evict or revoke although this node reaches no majority.").inQuery,
         ]
     }
 
     private struct NewKey: JSONView {
-        let key: ClusterKey
+        let key: ClusterKey, fingerprint: String?
         static let fields: [JSONField<Self>] = [
             .computed("id", { "\($0.key.id)" }, .text), .computed("key", \.key.text, .text),
+            .computed("fingerprint", \.fingerprint, .optional(.text), "Identifies the certificate authority."),
         ]
     }
 
@@ -240,13 +248,16 @@ extension NodeCore {
             statuses: [
                 201: "The new key. A machine that is offline when the old key is dropped must be given it by hand.",
                 401: forOperator,
-                404: "There is no such member.", 409: noKeys + " An eviction also needs a majority, or `force`.",
+                404: "There is no such member.",
+                409: noKeys + " `evict` and `revoke` also need a majority, or `force`.",
             ]
         ) {
             $0.attachment = KeyMaterial.self
         } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
-            guard rotation.evicted != nil || !rotation.isForced else {
-                throw NodeError.invalid(field: "force", "only an eviction can be forced; add `evict`, or omit `force`")
+            guard rotation.evicted != nil || rotation.revokes || !rotation.isForced else {
+                throw NodeError.invalid(
+                    field: "force",
+                    "only an eviction or a revocation can be forced; add `evict` or `revoke`, or omit `force`")
             }
             guard let material = request.attachment as? KeyMaterial else {
                 throw NodeError.unavailable("this node has no source of random bytes")
@@ -254,10 +265,12 @@ extension NodeCore {
             // A node whose disk has an entry, such as the audit event below, does not found a cluster by itself.
             try core.engine.checkJoined()
             let key = try core.engine.rotateKey(
-                random: material.bytes, evicting: rotation.evicted, force: rotation.isForced, &reaction)
+                random: material.bytes, evicting: rotation.evicted, revokes: rotation.revokes, force: rotation.isForced,
+                &reaction)
             try core.audit(
                 rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
-            return .created(NewKey(key: key))
+            if rotation.revokes || rotation.evicted != nil { try core.audit("authority.replaced", "", &reaction) }
+            return .created(NewKey(key: key, fingerprint: core.engine.cluster.secrets.flatMap(material.fingerprint)))
         }
         let drop = route(
             .delete, "/api/cluster/keys/{id}", "Drop a key",

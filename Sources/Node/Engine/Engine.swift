@@ -200,6 +200,7 @@ package struct Engine: ~Copyable, Sendable {
         tickSearches(&reaction)
         renewLease(&reaction)
         confirmDroppedKeys()
+        createKeysetIfNeeded(&reaction)
         announceStatus(&reaction)
     }
 

@@ -392,7 +392,7 @@ final class Shell {
 
     /// Updates `/authority.pem` after the keys or the name constraints have changed.
     private func publishAuthorities() {
-        clients.authorities = Array(certificates.authorities.joined().utf8)
+        clients.authorities = (Array(certificates.authorities.utf8), certificates.authorityHeaders)
     }
 
     /// Serves until the node has left, and returns the exit code.
@@ -503,9 +503,11 @@ final class Shell {
     /// token, or measurements.
     private func attachment(for request: Request, _ instance: Instance) -> (any Sendable)? {
         let type = request.endpoint?.operation.attachment
-        if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) }
+        if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) { $0.fingerprint } }
         if type == HostUsage.self { return usage(around: instance) }
-        if type == NewToken.self { return try? Credentials.draw(certificates.fingerprint, tenant: instance.tenant) }
+        if type == NewToken.self {
+            return try? Credentials.draw(own.core.engine.cluster.secrets?.fingerprint, tenant: instance.tenant)
+        }
         if loop.now >= warnings.allowed { checkWarnings() }
         let metrics = ServerMetrics(
             clients: clients.metrics, links: links.counters, traffic: links.traffic, datagrams: datagrams.counters,

@@ -8,6 +8,7 @@ private struct NoCipher: DatagramCipher, SenderKey {
     func random(_ count: Int) -> [UInt8] { [UInt8](repeating: 1, count: count) }
     func senderKey(_ secret: [UInt8], salt: DatagramSalt) -> any SenderKey { self }
     func mac(_ secret: [UInt8], _ message: [UInt8]) -> [UInt8] { random(16) }
+    func authority(of key: ClusterKey) -> [UInt8] { random(36) }
     func seal(_ bytes: inout [UInt8], from start: Int, counter: UInt64) {}
     func open(_ datagram: RawSpan, counter: UInt64) -> [UInt8]? { nil }
 }

@@ -308,7 +308,8 @@ struct LinkWorld {
     /// Rotates the cluster key at a node.
     mutating func rotate(_ i: Int, to key: ClusterKey, evicting member: ReplicaID? = nil) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
-        clusters[i].rotate(to: key, evicting: member, now: now, into: &effects, &out)
+        clusters[i].rotate(
+            to: key, member == nil ? .routine : .revoking(evicted: member), now: now, into: &effects, &out)
         perform(effects, out, from: i)
     }
 

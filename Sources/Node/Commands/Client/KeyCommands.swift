@@ -1,6 +1,7 @@
 import HyphaClient
 import CLISupport
 import JSON
+import Transport
 
 struct KeyListCommand: AsyncCommand {
     var settings = OperatorOptions()
@@ -28,14 +29,17 @@ struct KeyListCommand: AsyncCommand {
 struct KeyRotateCommand: AsyncCommand {
     var settings = OperatorOptions()
     var evicted: String?
+    var revokes = false
     var isForced = false
 
     static let page = HelpPage(
         name: "key rotate", summary: "Rotate the cluster key without a restart.",
         detail: """
             The old key stays valid for --forget-after, and until every member has the new one, so that offline
-            members can rejoin. With --evict, the old key is dropped immediately and the named member does not receive
-            the new one. Other members that are offline at that time must be given the new key manually (HYPHA_KEY).
+            members can rejoin. Clients keep their tokens and the certificate authority.
+
+            With --revoke or --evict, the old keys are dropped immediately, and the authority and the data key are
+            replaced. Members that are offline at that time must be given the new key manually (HYPHA_KEY).
             """,
         examples: [
             ("key rotate --data ~/hypha", "rotate the key"),
@@ -45,17 +49,45 @@ struct KeyRotateCommand: AsyncCommand {
         [
             .value(
                 "evict", "NODE", \.evicted, "Evict this member by withholding the new key", variable: false, Read.text),
-            .toggle("force", \.isForced, "Evict the member without a majority", variable: false),
+            .toggle("revoke", \.revokes, "Revoke the old keys and the authority, after a leak", variable: false),
+            .toggle("force", \.isForced, "Evict or revoke without a majority", variable: false),
         ]
             + OperatorOptions.flags(\.settings, includesTenant: false)
     }
 
     func execute() async throws {
         let response = try await settings.client().request(
-            .post, Client.Path("/api/cluster/keys").query(["evict": evicted, "force": isForced ? "true" : nil]))
+            .post,
+            Client.Path("/api/cluster/keys").query([
+                "evict": evicted, "revoke": revokes ? "true" : nil, "force": isForced ? "true" : nil,
+            ]))
         guard !settings.options.json else { return printOutput(line(response)) }
         printOutput("the cluster's new key is \(response["id"]?.plain ?? "")\n")
-        if evicted != nil { printOutput("members that were offline need this key: \(response["key"]?.plain ?? "")\n") }
+        guard evicted != nil || revokes, let key = response["key"]?.string else { return }
+        // Nodes of version 0.2 send no fingerprint, and derive their authority from the key.
+        let library = try OpenSSL.shared.get()
+        let derived = ClusterAuthority.make(library, secret: ClusterAuthority.secret(library, derivedFrom: key))
+        let fingerprint = response["fingerprint"]?.string ?? derived.fingerprint ?? ""
+        printOutput("remote clients must log in again: hypha login URL --fingerprint \(printable(fingerprint))\n")
+        printOutput("members that were offline need this key: \(printable(key))\n")
+    }
+}
+
+struct KeyFingerprintCommand: AsyncCommand {
+    var settings = OperatorOptions()
+
+    static let page = HelpPage(
+        name: "key fingerprint", summary: "Print the fingerprint of the cluster's certificate authority.",
+        detail: "Reads it from a node, and verifies it with the cluster key. The fingerprint is not a secret.",
+        examples: [("key fingerprint --data ~/hypha", "for `hypha login --fingerprint`")])
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings, includesTenant: false) }
+
+    func execute() async throws {
+        guard let key = try settings.source.key(), let node = settings.options.nodes.first else {
+            throw Self.usageError("pass a data directory with --data, or a key file with --key-file")
+        }
+        let found = try await ClusterAuthority.Download(from: node).fingerprint(forKey: key)
+        printOutput(settings.options.json ? line(.object([("fingerprint", .string(found))])) : found + "\n")
     }
 }
 

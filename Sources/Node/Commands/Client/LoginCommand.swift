@@ -7,6 +7,7 @@ import Transport
 struct LoginCommand: AsyncCommand {
     var url = ""
     var usesSystemAuthorities = false
+    var fingerprint: String?
     var source = KeySource()
 
     static let page = HelpPage(
@@ -15,7 +16,8 @@ struct LoginCommand: AsyncCommand {
             Reads the token from HYPHA_TOKEN, or prompts for it. The token contains the fingerprint of its cluster's
             certificate authority, and is sent only after the node has presented a certificate from that authority.
             Public names and addresses are verified with the system's authorities instead. The login is saved in
-            ~/.config/hypha, which only you can read.
+            ~/.config/hypha, which only you can read. An eviction replaces the authority, so older tokens then need
+            --fingerprint.
 
             With --data or --key-file, you log in as the operator, whose token is derived from the cluster key. For a
             node on a loopback address, the key can also be in HYPHA_KEY.
@@ -30,7 +32,10 @@ struct LoginCommand: AsyncCommand {
             .toggle(
                 "system-ca", \.usesSystemAuthorities,
                 "Use the system's authorities to verify a node that has --tls-cert",
-                variable: false)
+                variable: false),
+            .value(
+                "fingerprint", "HEX", \.fingerprint, "Trust this authority instead of the one in the token",
+                variable: false, Read.text),
         ] + KeySource.flags(\.source, readsVariables: false)
     }
 
@@ -39,11 +44,18 @@ struct LoginCommand: AsyncCommand {
         guard node.isSecure || node.target.isLoopback else {
             throw Problem("\(node) cannot be verified without TLS, so the token is not sent; use its https:// address")
         }
-        let (token, fingerprint) = try credential(for: node)
+        if let fingerprint, fingerprint.utf8.count != 22 || !fingerprint.allSatisfy(\.isHexDigit) {
+            throw Self.usageError(
+                "--fingerprint: expected the 22 hexadecimal digits that `hypha key fingerprint` prints")
+        }
+        guard node.isSecure || fingerprint == nil else {
+            throw Self.usageError("--fingerprint needs an https:// address")
+        }
+        let (token, key) = try credential(for: node)
         var trust = Login.trust
         var authority: String?
         if node.isSecure {
-            let found = try await Self.fetchAuthority(fingerprint, from: node)
+            let found = try await fetchAuthority(from: node, token: token, key: key)
             let isPrivate = NameConstraints([node.target.host]).permits(node.target.host)
             if usesSystemAuthorities || !isPrivate {
                 trust = .system(andFile: nil)
@@ -52,7 +64,7 @@ struct LoginCommand: AsyncCommand {
             } else {
                 throw Problem(
                     "the token has no fingerprint with which to verify \(node); use one from `hypha token create`, or add "
-                        + "--system-ca if the node has a certificate of its own (--tls-cert)")
+                        + "--fingerprint, or --system-ca if the node has a certificate of its own (--tls-cert)")
             }
             authority = found ?? ""
         }
@@ -71,20 +83,19 @@ struct LoginCommand: AsyncCommand {
         printOutput("logged in as \(printable(me["subject"]?.plain ?? "anonymous")) at \(node)\n")
     }
 
-    /// The token, and the fingerprint of its cluster's authority. A key that merely is in the environment is not used
+    /// The token, and the cluster key if the token is derived from it. A key that merely is in the environment is not used
     /// for another machine, which may belong to another cluster.
-    private func credential(for node: NodeURL) throws -> (token: String, fingerprint: String?) {
+    private func credential(for node: NodeURL) throws -> (token: String, key: String?) {
         var token = trimmed(ProcessEnvironment.current.environment["HYPHA_TOKEN"] ?? "")
         let namesKey = !source.data.isEmpty || !source.keyFile.isEmpty
         if namesKey || token.isEmpty && node.target.isLoopback, let key = try source.key() {
-            let authority = ClusterAuthority.make(try OpenSSL.shared.get(), key: key)
-            return (try OperatorToken.make(from: key), authority.fingerprint)
+            return (try OperatorToken.make(from: key), key)
         }
         if token.isEmpty {
             let advice = "set HYPHA_TOKEN, or run this command in a terminal; on a node's machine, pass --data DIR"
             token = try Keyboard.secret("token: ", else: Self.usageError("the token is missing: \(advice)"))
         }
-        return (token, Self.fingerprint(in: token))
+        return (token, nil)
     }
 
     /// The fingerprint at the end of `hyt_[TENANT.]ID_SECRET.FINGERPRINT`; nil for other tokens.
@@ -97,18 +108,21 @@ struct LoginCommand: AsyncCommand {
 
     /// Downloads the certificate of the cluster's certificate authority, and verifies it against a fingerprint.
     /// Returns it as PEM, or nil without a fingerprint.
-    private static func fetchAuthority(_ wanted: String?, from node: NodeURL) async throws -> String? {
-        guard let wanted else { return nil }
-        let library = try OpenSSL.shared.get()
-        let response = try await Client(nodes: [node], trust: .unverified).send(.init(.get, "/authority.pem"), to: node)
-        guard response.status == 200,
-            let found = CertificateAuthority.find(library, fingerprint: wanted, in: response.body)
-        else {
+    private func fetchAuthority(from node: NodeURL, token: String, key: String?) async throws -> String? {
+        let given = fingerprint?.lowercased() ?? Self.fingerprint(in: token)
+        guard given != nil || key != nil else { return nil }
+        let download = try await ClusterAuthority.Download(from: node)
+        let wanted = try given ?? key.map(download.fingerprint(forKey:))
+        if let found = wanted.flatMap(download.certificate) { return found }
+        guard fingerprint == nil else {
             throw Problem(
-                "\(node) is not a node of the cluster that issued this token, or it runs version 0.1.0, whose authority has no "
-                    + "name constraints; check the address and the token")
+                "\(node) has no authority with this fingerprint; check the address, and compare the fingerprint with "
+                    + "`hypha key fingerprint`")
         }
-        return found
+        throw Problem(
+            "\(node) is not a node of the cluster that issued this token, or an eviction has replaced its authority; check "
+                + "the address and the token, or add --fingerprint with the output of the operator's `hypha key fingerprint`"
+        )
     }
 }
 

@@ -125,7 +125,7 @@ package enum BlobFailure: Error, Equatable, Sendable {
             .unavailable("no peer has sent the blob; retry later or at another node")
         case .keyMissing(let id):
             .unavailable(
-                "the blob is encrypted with the cluster key \(id), which is missing; restart the restored node with the "
+                "the blob is encrypted with the key \(id), which is missing; restart the restored node with the "
                     + "saved file `keys` in --key-file, and without HYPHA_KEY")
         case .diskFull:
             NodeError(.diskFull, "the disk of this node has no space for the blob; free some, or use another node")

@@ -75,7 +75,8 @@ package struct StoreError: Error, Equatable, Sendable, CustomStringConvertible {
     package static let missingKey = StoreError(
         .unreadable,
         "part of the data is encrypted with the cluster's key, or an earlier one, which is missing; pass a saved copy of the "
-            + "file `keys`, or that of any member, with --key-file (after a rotation, the current key in HYPHA_KEY is not enough)"
+            + "file `keys`, or that of any member, with --key-file; a directory with the file `keyset` needs only the cluster "
+            + "key of its time"
     )
 
     package var description: String { message }

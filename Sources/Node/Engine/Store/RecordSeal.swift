@@ -15,31 +15,35 @@ struct RecordSeal: Sendable {
     }
 
     private var secrets: Cluster.Secrets
+    private var decryptionKeys: [DataKey]
     private let salt: DatagramSalt
     private var counter: UInt64 = 0
     private var known = Cache<Writer, any SenderKey>(maximumCount: 1_024)
 
     init(_ secrets: Cluster.Secrets) {
-        self.secrets = secrets
+        (self.secrets, decryptionKeys) = (secrets, secrets.ring.decryptionKeys)
         let bytes = secrets.cipher.random(12)
         salt = DatagramSalt(
             first: bytes[..<8].reduce(0) { $0 << 8 | UInt64($1) }, last: bytes[8...].reduce(0) { $0 << 8 | UInt32($1) })
     }
 
     /// Replaces the cluster's keys after a rotation.
-    mutating func use(_ secrets: Cluster.Secrets) { self.secrets = secrets }
+    mutating func use(_ secrets: Cluster.Secrets) {
+        if secrets.ring != self.secrets.ring { decryptionKeys = secrets.ring.decryptionKeys }
+        self.secrets = secrets
+    }
 
-    private mutating func key(_ key: ClusterKey, _ salt: DatagramSalt) -> any SenderKey {
+    private mutating func key(_ key: DataKey, _ salt: DatagramSalt) -> any SenderKey {
         let writer = Writer(key: key.id, salt: salt)
         if let found = known[writer] { return found }
-        let made = secrets.cipher.senderKey(key.content, salt: salt)
+        let made = secrets.cipher.senderKey(key.secret, salt: salt)
         known[writer] = made
         return made
     }
 
     /// Seals the bytes from `start` to the end: a record's type and body.
     mutating func seal(_ bytes: inout [UInt8], from start: Int) {
-        guard let key = secrets.ring[secrets.storageKey] else { return }
+        guard let key = secrets.ring.dataKey(secrets.storageKey) else { return }
         counter += 1
         var head: [UInt8] = [Self.mark, UInt8(truncatingIfNeeded: key.id.rawValue)]
         head.append(littleEndian: salt.first)
@@ -57,7 +61,7 @@ struct RecordSeal: Sendable {
             first: UInt64(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 2, as: UInt64.self)),
             last: UInt32(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 10, as: UInt32.self)))
         let counter = UInt64(littleEndian: bytes.unsafeLoadUnaligned(fromByteOffset: 14, as: UInt64.self))
-        for key in secrets.ring.keys where UInt8(truncatingIfNeeded: key.id.rawValue) == mark && !key.content.isEmpty {
+        for key in decryptionKeys where UInt8(truncatingIfNeeded: key.id.rawValue) == mark {
             if let text = self.key(key, salt).open(bytes, counter: counter) { return text }
         }
         return nil

@@ -51,6 +51,7 @@ extension Engine {
         let newest = cluster.roster.members.filter(\.isPresent).map(\.protocols.upperBound).min()
         enter(id, as: .voter, calling: met, &reaction)
         if let newest { adopt(ClusterVersion(active: newest), &reaction) }
+        createKeysetIfNeeded(isFounding: true, &reaction)
         reaction.log(.info, "founded the cluster \(id)")
         return id
     }

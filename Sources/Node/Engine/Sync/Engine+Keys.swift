@@ -4,10 +4,22 @@ import JSON
 
 /// Operator commands for the cluster's keys.
 extension Engine {
-    /// Adds a key made of these random bytes, and returns it. With `evicting`, that member is evicted and all other
-    /// keys are dropped immediately. Like any removal, that needs a majority or `force`.
+    /// Creates the keyset if the cluster's version has one and this node lacks it.
+    ///
+    /// Only a new, durable cluster gets a random authority. An existing one keeps the authority that its clients trust, and one
+    /// without disks must derive the same authority again after all its nodes have restarted.
+    package mutating func createKeysetIfNeeded(isFounding: Bool = false, _ reaction: inout Reaction) {
+        guard cluster.needsKeyset else { return }
+        let isNew = isFounding || joining.isProvisional && cluster.log.everKnown.entries.isEmpty
+        cluster.createKeyset(
+            hasNewAuthority: isNew && settings.isDurable, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        flushCluster(RawSpan(), &reaction)
+    }
+
+    /// Adds a key made of these random bytes, and returns it. With `revokes`, all other keys are dropped immediately, and the
+    /// keyset is replaced. Like a removal, that needs a majority or `force`. Evicting a member implies it.
     package mutating func rotateKey(
-        random: [UInt8], evicting name: String?, force: Bool, _ reaction: inout Reaction
+        random: [UInt8], evicting name: String?, revokes: Bool, force: Bool, _ reaction: inout Reaction
     ) throws(NodeError) -> ClusterKey {
         try checkHasKeys()
         guard cluster.secrets?.trial == nil else {
@@ -15,7 +27,9 @@ extension Engine {
                 "no member has accepted the key that this node was started with; use another node, or restart this one "
                     + "with the cluster's key or with --replace-keys")
         }
-        guard cluster.keys.count < KeyRing.limit || name != nil else {
+        createKeysetIfNeeded(&reaction)
+        let revokes = revokes || name != nil
+        guard cluster.keys.count < KeyRing.limit || revokes else {
             throw .conflict("the limit of \(KeyRing.limit) keys is reached; drop one first: hypha key drop ID")
         }
         let evicted = try name.map { (name) throws(NodeError) in try self.member(named: name) }
@@ -25,21 +39,27 @@ extension Engine {
             cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
                 && cluster.mesh.link(to: member.replica) == nil
         }
-        if evicted != nil, let unlinked {
+        if revokes, let unlinked {
             throw .conflict(
                 "there is no link to \(unlinked.name) at the moment, so it would be evicted too; try again in a moment"
             )
         }
         // The evicted member may be part of this majority, so `confirmDroppedKeys` might not find one afterwards.
-        let isMajorityEviction = evicted != nil && majority.isHere
+        let isMajorityEviction = revokes && majority.isHere
         // Remove the member first, so that it receives the entry and learns the reason before its link closes.
         if let member = listedMembers.first(where: { $0.replica == evicted }) {
             try removeFromRoster(member, force: force, &reaction)
         } else if let name {
             try checkMayRemove(name, force: force)
+        } else if revokes, !force, !majority.isHere {
+            throw .conflict(
+                "this node reaches no majority, so most members would not get the new key; use another node, or add --force"
+            )
         }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
-        cluster.rotate(to: key, evicting: evicted, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        cluster.rotate(
+            to: key, revokes ? .revoking(evicted: evicted) : .routine, now: reaction.now, into: &clusterEffects,
+            &reaction.bytes)
         if isMajorityEviction { cluster.confirmDrops() }
         flushCluster(RawSpan(), &reaction)
         return key
@@ -87,6 +107,7 @@ extension Engine {
             let name = cluster.membership.member(peer)?.name ?? "\(peer)"
             throw .conflict("\(name) has no other key yet; try again in a moment")
         }
+        createKeysetIfNeeded(&reaction)
         cluster.drop(id, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }

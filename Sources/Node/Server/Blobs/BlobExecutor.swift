@@ -90,12 +90,12 @@ final class BlobExecutor: Sendable {
     /// The node keeps running, because a peer may supply the keys or the blobs.
     private func warnOfMissingKeys(_ filesByKey: [ClusterKey.ID: Int]) {
         let ring = store.secrets?.ring
-        let missing = filesByKey.filter { ring?[$0.key]?.content.isEmpty ?? true }
+        let missing = filesByKey.filter { ring?.dataKey($0.key) == nil }
         guard !missing.isEmpty else { return }
         let ids = missing.keys.sorted().map(\.description).joined(separator: ", ")
         let count = missing.values.reduce(0, +)
         results.warn(
-            "this node lacks the cluster keys (\(ids)) for \(count) of the blobs in \(store.folder.path), which cannot be "
+            "this node lacks the keys (\(ids)) for \(count) of the blobs in \(store.folder.path), which cannot be "
                 + "read unless a peer has them; restart it with the saved file `keys` in --key-file, and without HYPHA_KEY"
         )
     }
@@ -136,12 +136,11 @@ final class BlobExecutor: Sendable {
         }
     }
 
-    /// Reads a whole file, and encrypts it with the current key if it has no key or a dropped one. A ring remembers only
-    /// a limited number of dropped keys, and a blob may outlive many rotations.
+    /// Reads a whole file, and encrypts it with the current data key if it has no key or an earlier one, which an evicted
+    /// machine may know.
     private func verify(_ reader: BlobReader) throws(BlobError) -> BlobResult {
         let (info, type) = (reader.header.info, reader.header.mediaType)
-        let ring = store.secrets.map { $0.trial?.stored ?? $0.ring }
-        let isCurrent = ring?.live.contains { $0.id == reader.layout.keyID } ?? true
+        let isCurrent = store.secrets.map { $0.storageKey == reader.layout.keyID } ?? true
         // If the new file fails, as on a full disk, the old one stays until the next verification.
         var writer =
             isCurrent ? nil : try? store.makeWriter(owner: info.owner, mediaType: type, expectedSize: info.size)

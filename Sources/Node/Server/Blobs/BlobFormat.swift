@@ -50,7 +50,7 @@ struct BlobLayout: Equatable, Sendable {
     private static let magic = Array("hyphabl1".utf8)
 
     var header: BlobHeader
-    /// The cluster key from which the file's key is derived; nil for plain text.
+    /// The data key from which the file's key is derived; nil for plain text.
     let keyID: ClusterKey.ID?
     private let salt: [UInt8]
     /// The offset of the first chunk.
@@ -104,7 +104,7 @@ struct BlobLayout: Equatable, Sendable {
 
     /// The file's key; nil for plain text, or if the ring lacks it. Keys that were dropped still decrypt.
     func key(in ring: KeyRing?) throws(BlobError) -> MessageKey? {
-        guard let keyID, let content = ring?[keyID]?.content, !content.isEmpty else { return nil }
+        guard let keyID, let content = ring?.dataKey(keyID)?.secret else { return nil }
         let library = try OpenSSL.forBlobs()
         return MessageKey(library, key: library.derive(content, salt: salt, for: "hypha blob 1"))
     }

@@ -48,7 +48,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private var reportedSigners: Set<String> = []
     private var nextKeySetCheck: UInt64 = 0
     /// The certificates of the cluster's authorities, as PEM.
-    var authorities: [UInt8] = []
+    var authorities = (text: [UInt8](), headers: HTTPHeaderLines())
     private var gate: BrowserGate
 
     private(set) var exchanges: AdapterExchanges!
@@ -365,10 +365,10 @@ final class ClientSide: ClientHandler, LoopObserver {
             let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
             return respond(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
         case .authority:
-            guard !authorities.isEmpty else {
+            guard !authorities.text.isEmpty else {
                 throw Refusal(.notFound, "this cluster has no key, and so no certificate authority")
             }
-            return respond(connection, 200, "text/plain", HTTPHeaderLines(), authorities)
+            return respond(connection, 200, "text/plain", authorities.headers, authorities.text)
         case .console: document = .console
         case .consoleFile:
             guard let file = request.parameters.path["file"].flatMap({ Document.consoleFiles[$0] }) else {

@@ -6,8 +6,6 @@ import Transport
 /// The TLS certificate that this node presents to remote clients: loaded from files, or signed by the cluster's own
 /// authority.
 final class Certificates {
-    /// The cluster's keys, each of which yields a certificate authority. Nodes sign with the oldest, because clients
-    /// have known it longest.
     var secrets: Cluster.Secrets?
     /// The names and URLs of the cluster's nodes. Their host names without dots are added to the name constraints of
     /// the cluster's certificate authority, so that a client that trusts it can connect to every node.
@@ -76,19 +74,35 @@ final class Certificates {
     /// Issues or reloads the certificate; nil if no listener uses TLS.
     func renewed() throws -> TLSIdentity? { renewAt == nil ? nil : try identity() }
 
-    /// The authorities of all keys in use, as PEM. The first one signs.
-    var authorities: [String] {
-        guard let secrets, let library = try? OpenSSL.shared.get() else { return [] }
-        let constraints = constraints
-        return secrets.ring.live.reversed().map {
-            ClusterAuthority.make(library, key: $0.text, constraints: constraints).text
-        }
+    /// The cluster's authorities, as PEM. The first one signs.
+    var authorities: String { text(of: secrets?.authorities ?? []) }
+
+    /// The authorities that may sign client certificates. `hypha cert` uses the one that a cluster key yields if it has
+    /// nothing but that key.
+    private var clientSigners: String {
+        guard let secrets else { return "" }
+        let own = secrets.authorities
+        return text(
+            of: own + secrets.authorizingRing.live.map { secrets.cipher.authority(of: $0) }.filter { !own.contains($0) }
+        )
     }
 
-    /// The fingerprint of the authority that signs.
-    var fingerprint: String? {
-        guard let key = secrets?.ring.live.last, let library = try? OpenSSL.shared.get() else { return nil }
-        return ClusterAuthority.make(library, key: key.text).fingerprint
+    private func text(of authorities: [[UInt8]]) -> String {
+        guard !authorities.isEmpty, let library = try? OpenSSL.shared.get() else { return "" }
+        let constraints = constraints
+        return authorities.map { ClusterAuthority.make(library, secret: $0, constraints: constraints).text }.joined()
+    }
+
+    /// The headers of `/authority.pem`.
+    var authorityHeaders: HTTPHeaderLines {
+        var headers = HTTPHeaderLines()
+        guard let secrets, let fingerprint = secrets.fingerprint, let library = try? OpenSSL.shared.get() else {
+            return headers
+        }
+        let tokens = secrets.ring.live.compactMap { try? OperatorToken.make(from: $0.text) }
+        headers.add(
+            "Hypha-Authority", ClusterAuthority.header(library, fingerprint: fingerprint, operatorTokens: tokens))
+        return headers
     }
 
     /// The name constraints of `authorities`.
@@ -115,7 +129,7 @@ final class Certificates {
     func identity() throws -> TLSIdentity {
         loadedFiles = files
         let identity = try newIdentity()
-        var trusted = authorities.joined()
+        var trusted = clientSigners
         if !options.clientAuthorities.isEmpty {
             do { trusted += try ProcessEnvironment.current.readFile(options.clientAuthorities) } catch {
                 throw Problem("--client-ca \(options.clientAuthorities): \(error)")
@@ -133,7 +147,7 @@ final class Certificates {
         guard options.tlsKey.isEmpty else {
             return try TLSIdentity(library, certificate: options.tlsCertificate, key: options.tlsKey)
         }
-        guard let key = secrets?.ring.live.last else {
+        guard let secret = secrets?.authorities.first else {
             throw Problem("the cluster has no key to sign a certificate with")
         }
         let constraints = constraints
@@ -156,7 +170,15 @@ final class Certificates {
             )
         }
         reported = missing
-        let authority = ClusterAuthority.make(library, key: key.text, constraints: constraints)
+        let authority = ClusterAuthority.make(library, secret: secret, constraints: constraints)
         return authority.identity(for: wanted) { SystemCipher.randomBytes(40) }
+    }
+}
+
+extension Cluster.Secrets {
+    /// The fingerprint of the authority that signs.
+    var fingerprint: String? {
+        guard let secret = authorities.first, let library = try? OpenSSL.shared.get() else { return nil }
+        return ClusterAuthority.make(library, secret: secret).fingerprint
     }
 }

@@ -7,7 +7,8 @@ import Gossip
 import Transport
 
 /// Stores the cluster's keys in the file `keys` of the data directory, which only its owner may read. Backups omit that
-/// file.
+/// file, and have the `KeysetFile` instead. `keys` repeats its lines, so that one rename saves a rotation, and a copy of
+/// `keys` is complete.
 struct KeyStore {
     private static let heading =
         "# The keys of a Hypha cluster. Keep this file secret: each key gives full access to the cluster.\n"
@@ -19,13 +20,37 @@ struct KeyStore {
     /// The stored keys; nil if there are none.
     func stored() throws -> Cluster.Secrets? {
         guard !directory.isEmpty, access(path, F_OK) == 0 else { return nil }
-        return try Self.secrets(inFile: path)
+        return try secrets(inFile: path)
     }
 
     /// The keys in a copy of the file `keys`, or in a file with a single key; nil if it is empty.
-    static func secrets(inFile path: String) throws -> Cluster.Secrets? {
-        let (ring, first) = try read(ProcessEnvironment.current.text(of: path), path)
-        return try first.map { try secrets(ring, sealing: $0) }
+    private func secrets(inFile path: String) throws -> Cluster.Secrets? {
+        let text = try ProcessEnvironment.current.text(of: path)
+        let (ring, first) = try Self.read(text, path)
+        var secrets = try first.map { try Self.secrets(ring, sealing: $0) }
+        try secrets?.ring.unwrap(keysets(andIn: text))
+        return secrets
+    }
+
+    /// The directory's keysets, and those in the text of a key file. A directory that is empty, or whose upgrade is not
+    /// finished, must not take a keyset from a newer file: its node would use it alone, and could not go back.
+    private func keysets(andIn text: String) throws -> [WrappedKeyset] {
+        guard !directory.isEmpty else { return [] }
+        let file = try KeysetFile(in: directory)
+        guard file.text != nil || DirectoryLock.format(directory) >= Keyset.firstVersion else { return [] }
+        return file.keysets + WrappedKeyset.all(in: text)
+    }
+
+    /// The keys with which `hypha cert` signs: those of the directory, or else the given ones.
+    func secretsForSigning(_ source: KeySource) throws -> Cluster.Secrets? {
+        if let stored = try stored() { return stored }
+        guard let given = try source.read() else { return nil }
+        guard let key = ClusterKey(given.key) else {
+            throw Problem("invalid cluster key: a key starts with hyk1_ and has 53 characters")
+        }
+        var secrets = try Self.secrets(KeyRing([key]), sealing: key.id)
+        try secrets.ring.unwrap(KeysetFile(in: directory).keysets + WrappedKeyset.all(in: given.text))
+        return secrets
     }
 
     private static func secrets(_ ring: KeyRing, sealing: ClusterKey.ID) throws -> Cluster.Secrets {
@@ -42,7 +67,7 @@ struct KeyStore {
         try DirectoryLock.checkVersion(directory)
         var sources = try stored().map { [$0] } ?? []
         if !keyFile.isEmpty {
-            guard let given = try Self.secrets(inFile: keyFile) else {
+            guard let given = try secrets(inFile: keyFile) else {
                 throw Problem("\(keyFile) contains no cluster key")
             }
             // Two files of one cluster complete each other.
@@ -60,6 +85,8 @@ struct KeyStore {
         }
         var all = sources.first
         for key in sources.flatMap(\.ring.keys) { all?.ring.add(key) }
+        let hasKeyset = all?.ring.keyset != nil
+        try all?.ring.unwrap(KeysetFile(in: directory).keysets, onlyDataKeys: hasKeyset)
         return (all, primary)
     }
 
@@ -113,8 +140,10 @@ struct KeyStore {
                         + "`hypha key show` prints, because an empty node cannot join with it")
             } else {
                 secrets = try combine(secrets, with: key, in: ring, replaces: options.replacesKeys)
+                try secrets?.ring.unwrap(keysets(andIn: file ?? ""))
             }
         }
+        try KeysetFile(in: directory).requireKey(in: secrets)
         secrets?.isOptional = options.isKeyOptional
         return (secrets, isNew)
     }
@@ -142,11 +171,25 @@ struct KeyStore {
 
     /// Saves the keys for the next start, synchronously. Keys on trial are not saved.
     func save(_ secrets: Cluster.Secrets) throws(Problem) {
-        let text = Self.heading + Self.text(secrets)
-        // Skip the write if nothing has changed, so that a node can start on a full disk.
-        guard !directory.isEmpty, secrets.trial == nil, (try? ProcessEnvironment.current.readFile(path)) != text else {
-            return
+        guard !directory.isEmpty, secrets.trial == nil else { return }
+        let keyset = WrappedKeyset.text(of: secrets.ring)
+        // In this order, `keys` opens the other file after a crash in between.
+        try write(Self.heading + Self.text(secrets) + keyset, to: "keys")
+        if !keyset.isEmpty { try write(keyset, to: KeysetFile.name) }
+    }
+
+    /// Copies the keyset of another directory. Call it after copying the data, so that it has the keys of all of that.
+    func copyKeyset(from source: String) throws {
+        let current = try KeyStore(directory: source).stored().map { WrappedKeyset.text(of: $0.ring) } ?? ""
+        if let text = current.isEmpty ? try KeysetFile(in: source).text : current {
+            try write(text, to: KeysetFile.name)
         }
+    }
+
+    private func write(_ text: String, to name: String) throws(Problem) {
+        let path = "\(directory)/\(name)"
+        // Skip the write if nothing has changed, so that a node can start on a full disk.
+        guard (try? ProcessEnvironment.current.readFile(path)) != text else { return }
         let temporary = path + ".new"
         unlink(temporary)
         let file = Glibc.open(temporary, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
@@ -174,8 +217,7 @@ struct KeyStore {
         var first: ClusterKey.ID?
         for (number, line) in text.split(omittingEmptySubsequences: false, whereSeparator: \.isNewline).enumerated() {
             let words = line.split(separator: " ").map { String($0) }
-            // The next release adds `keyset` lines. Its file must still restore a backup from before the upgrade.
-            guard let word = words.first, !word.hasPrefix("#"), word != "keyset" else { continue }
+            guard let word = words.first, !word.hasPrefix("#"), word != WrappedKeyset.label else { continue }
             let last = words.last ?? ""
             if let key = ClusterKey(word, createdMs: UInt64(last) ?? 0) {
                 ring.add(key)

@@ -1,3 +1,4 @@
+import Commands
 import Glibc
 import Gossip
 import Transport
@@ -24,6 +25,8 @@ struct SystemCipher: DatagramCipher {
     }
 
     func mac(_ secret: [UInt8], _ message: [UInt8]) -> [UInt8] { Array(library.mac(secret, message).prefix(16)) }
+
+    func authority(of key: ClusterKey) -> [UInt8] { ClusterAuthority.secret(library, derivedFrom: key.text) }
 
     private struct Key: SenderKey {
         let key: MessageKey

@@ -9,7 +9,7 @@ import Transport
 struct Tickets: Sendable {
     private static let lifetimeMs: UInt64 = 30_000
 
-    /// The signing keys, newest first. The first one signs new tickets, and all of them verify.
+    /// The first key, which all peers have, signs new tickets, and all of them verify.
     private var keys: [[UInt8]] = []
 
     /// For a cluster without a key, which issues no tickets.
@@ -17,7 +17,7 @@ struct Tickets: Sendable {
 
     init(_ secrets: Cluster.Secrets?) {
         guard let library = try? OpenSSL.shared.get() else { return }
-        keys = (secrets?.ring.live ?? []).map { library.derive($0.secret, for: "hypha ticket 1") }
+        keys = (secrets?.liveKeys ?? []).map { library.derive($0.secret, for: "hypha ticket 1") }
     }
 
     /// Issues a ticket with the same rights as a credential.

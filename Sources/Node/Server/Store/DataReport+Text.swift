@@ -17,6 +17,7 @@ extension DataReport {
             report.tenants.append((realm: realm, report: tenant))
         }
         try FileManifest(in: path).verify(&report)
+        try KeysetFile(in: path).verify(&report, secrets)
         report.warnOfMissingBlobs(in: path)
         return (report, purpose)
     }

@@ -29,6 +29,8 @@ enum DirectoryCopy {
         do {
             try checkSource(source)
             let (secrets, nodeKeys) = try KeyStore(directory: source).offlineKeys(keyFile: options.keyFile)
+            let keyset = try KeysetFile(in: source)
+            if !options.keyFile.isEmpty, !options.discardsUnreadable { try keyset.requireKey(in: nodeKeys) }
             let destination = try CopyTarget(target)
             undo.append(destination.undo)
             guard try options.replaces || destination.contents().isEmpty else {
@@ -48,6 +50,11 @@ enum DirectoryCopy {
                 report.tenants.append((realm: realm, report: tenant))
                 copies.append(to)
             }
+            let keys = KeyStore(directory: target)
+            undo.append { for name in ["keys", KeysetFile.name] { unlink("\(target)/\(name)") } }
+            if !options.discardsUnreadable || !keyset.isLocked(for: secrets) { try keys.copyKeyset(from: origin) }
+            if purpose != .backup, let nodeKeys { try keys.save(nodeKeys) }
+            try KeysetFile(in: target).verify(&report, secrets)
             try FileManifest(in: origin).verify(&report)
             if !report.isComplete, !acceptsLoss { throw refusal(report, source, target, purpose, options) }
             if options.requiresBlobs { try report.requireBlobs(of: source) }
@@ -58,8 +65,6 @@ enum DirectoryCopy {
                 if report.needsKey, !options.keyFile.isEmpty, !options.discardsUnreadable {
                     throw StoreError.missingKey
                 }
-                undo.append { unlink("\(target)/keys") }
-                if let nodeKeys { try KeyStore(directory: target).save(nodeKeys) }
                 try destination.adoptOwner()
             }
             // The node's own directory is marked last: until then, the whole copy counts as unfinished.

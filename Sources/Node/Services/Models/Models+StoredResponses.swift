@@ -90,14 +90,16 @@ extension Models {
         }
     }
 
-    /// The secrets derive from the tenant's content keys, which all nodes have, and which outlive a rotation.
+    /// The secrets derive from the tenant's data keys, which all nodes have, and which outlive a rotation. Each call carries
+    /// them, so only the newest 64 are used.
     static func responseAccount(_ tx: borrowing Transaction) -> ResponseAccount {
         var account = ResponseAccount()
         (account.tenant, account.subject) = (tx.settings.tenant.map { Name($0) }, tx.caller.rights.account)
         guard let secrets = tx.settings.secrets else { return account }
-        let keys = secrets.ring.keys.filter { !$0.content.isEmpty }
-        account.secrets = (keys.filter { $0.id == secrets.storageKey } + keys.filter { $0.id != secrets.storageKey })
-            .map { secrets.cipher.mac($0.content, Array("hypha stored responses 1".utf8)).hex }
+        let keys = secrets.ring.keyset == nil ? secrets.ring.decryptionKeys : secrets.ring.dataKeys
+        let earlier = keys.filter { $0.id != secrets.storageKey }.sorted { $0.createdMs > $1.createdMs }
+        account.secrets = (keys.filter { $0.id == secrets.storageKey } + earlier.prefix(63))
+            .map { secrets.cipher.mac($0.secret, Array("hypha stored responses 1".utf8)).hex }
         return account
     }
 

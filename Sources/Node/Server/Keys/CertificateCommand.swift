@@ -1,5 +1,6 @@
 import CLISupport
-import Glibc
+import Commands
+import Gossip
 import Transport
 
 struct CertificateCommand: Command {
@@ -11,7 +12,9 @@ struct CertificateCommand: Command {
         name: "cert", summary: "Create a TLS client certificate.",
         detail: """
             Prints the certificate and its private key as PEM. Every node authenticates their holder as the named
-            agent until the certificate expires or the cluster key is dropped. A single certificate cannot be revoked.
+            agent until the certificate expires or the authority is replaced. A single certificate cannot be revoked.
+            The authority's key is in the data directory, and in a copy of its file `keys`. With only a cluster key, the
+            certificate may end when that key is dropped.
             """,
         examples: [
             ("cert ada --data ~/hypha > ada.pem", "then: curl --cert ada.pem https://10.0.0.5:5443/api/access/me")
@@ -27,13 +30,21 @@ struct CertificateCommand: Command {
 
     func run() throws {
         guard (1...64).contains(name.utf8.count) else { throw Problem("the name must have 1 to 64 bytes") }
-        guard let key = try source.key() else {
+        guard let secrets = try KeyStore(directory: source.data).secretsForSigning(source) else {
             throw Self.usageError(
                 "the cluster key is missing; pass a local node's data directory (--data) or a key file (--key-file)")
         }
-        var random = [UInt8](repeating: 0, count: 40)
-        guard getentropy(&random, random.count) == 0 else { throw Problem("cannot get random numbers from the system") }
-        let authority = ClusterAuthority.make(try OpenSSL.shared.get(), key: key)
+        var secret = secrets.authorities[0]
+        if secrets.ring.keyset == nil, let key = secrets.liveKeys.first {
+            secret = secrets.cipher.authority(of: key)
+            let advice =
+                source.data.isEmpty
+                ? "pass a node's data directory with --data" : "found the cluster, or finish its upgrade"
+            printError("note: this certificate may end when the key \(key.id) is dropped; to avoid that, \(advice)")
+        }
+        let (authority, random) = (
+            ClusterAuthority.make(try OpenSSL.shared.get(), secret: secret), SystemCipher.randomBytes(40)
+        )
         printOutput(authority.certificate(for: name, seconds: Int(lifetimeMs / 1_000), random: random))
     }
 }
