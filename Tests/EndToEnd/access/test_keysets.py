@@ -1,0 +1,243 @@
+"""The certificate authority and the data key outlive rotations, restores and the upgrade from 0.2.0, and end with an eviction."""
+
+import re
+import shutil
+import ssl
+from pathlib import Path
+
+import pytest
+
+from support.callers import Client, Secured, secret, tls_context
+from support.cluster import free_ports, hypha_binary, poll
+from support.commands import hypha, succeeded
+from support.keysets import read_keyset
+from support.rawsocket import Wire, request
+from support.releases import previous_binary
+
+
+class Site(Secured):
+    """Nodes with a TLS port each, and a remote client's saved login."""
+
+    def __init__(self, directory, size: int, **options):
+        super().__init__(directory, size, **options)
+        self.config, self.ports = directory / "config", {node: free_ports(1) for node in self}
+        for node, port in self.ports.items():
+            node.command += ["--http", f"0.0.0.0:{port}"]
+
+    def operate(self, *arguments: str) -> str:
+        return succeeded(hypha(*arguments, "--key-file", str(self.key_file), "--node", self[0].url)).strip()
+
+    def hand_out(self, key: str):
+        self.key = key
+        self.key_file.write_text(key)
+        self.use_key(key)
+
+    def add_key(self):
+        key = self.operator.ok("POST", "/api/cluster/keys")["key"]
+        poll(lambda: self.operator.ok("GET", "/api/cluster/keys")[0]["in_use"], 20, "the new key is in use")
+        self.hand_out(key)
+
+    def drop_old_keys(self):
+        for old in self.operator.ok("GET", "/api/cluster/keys")[1:]:
+            self.operator.ok("DELETE", f"/api/cluster/keys/{old['id']}")
+        for node in self:
+            poll(lambda: not node.running or node.metric("hypha_keys") == 1, 20, f"{node.name} has one key")
+
+    def rotate(self):
+        self.add_key()
+        self.drop_old_keys()
+
+    def log_in(self, *flags: str, token: str = ""):
+        return hypha("login", f"https://127.0.0.1:{self.ports[self[0]]}", *flags, HYPHA_TOKEN=token, XDG_CONFIG_HOME=str(self.config))
+
+    def trusting(self, token: str, *flags: str) -> ssl.SSLContext:
+        """Logs in, and returns a context that trusts only the saved authority."""
+        succeeded(self.log_in(*flags, token=token))
+        return ssl.create_default_context(cafile=self.config / "hypha/authority.pem")
+
+    def certify(self, context: ssl.SSLContext, *flags: str, **variables: str) -> ssl.SSLContext:
+        path = self.directory / "bob.pem"
+        path.write_text(succeeded(hypha("cert", "bob", *flags, **variables)))
+        context.load_cert_chain(path)
+        return context
+
+    def serves(self, node, context: ssl.SSLContext, *headers: str) -> bool:
+        with Wire(node.host, self.ports[node]) as wire:
+            try:
+                wire.socket = context.wrap_socket(wire.socket, server_hostname="localhost")
+                return wire.send(request("GET", "/api/events", headers=headers)).response().status == 200
+            except (OSError, AssertionError):
+                return False
+
+    def wait_until_all_serve(self, context: ssl.SSLContext, *headers: str):
+        for node in self:
+            poll(lambda: self.serves(node, context, *headers), 20, f"{node.name} serves the client")
+
+    def store(self, tenant: str | None = None) -> tuple[str | None, str, str]:
+        """Writes a secret to a message and to a blob at the first node."""
+        client, text = Client(self[0], self.operator.token, tenant), secret()
+        client.ok("POST", "/api/bus/messages", {"sender": "ada", "receiver": "bob", "content": text, "message_type": "request"})
+        blob = self[0].request("POST", "/api/blobs", data=text.encode(), headers=client.headers).json()
+        client.ok("PUT", f"/api/context/files/{secret()}", {"value": blob})
+        return tenant, text, blob["$blob"]
+
+    def wait_until_readable(self, node, stored):
+        for tenant, text, digest in stored:
+            client = Client(node, self.operator.token, tenant)
+            for path in "/api/bus/history?agent_id=bob", f"/api/blobs/{digest}":
+                poll(lambda: text in client.get(path).text, 30, f"{node.name} serves {path}")
+
+
+@pytest.fixture
+def sites(tmp_path):
+    made = []
+
+    def make(size: int, durable: bool = True) -> Site:
+        made.append(Site(tmp_path, size, durable=durable))
+        return made[-1]
+
+    yield make
+    for site in made:
+        site.stop()
+
+
+def key_of_blob(data: Path, digest: str) -> bytes:
+    [path] = data.rglob(f"blobs/*{digest[-32:]}*")
+    return path.read_bytes()[25:29]
+
+
+def test_a_rotation_changes_nothing_for_clients(sites):
+    site = sites(3).start()
+    first_key, ada, (_, absent, emptied) = site.key, site.client("ada"), site
+    context = site.certify(site.trusting(ada.token), "--data", str(site[0].data))
+    stored = [site.store()]
+    absent.end()
+    for _ in range(2):
+        site.rotate()
+        stored.append(site.store())
+    assert site.serves(site[0], context)
+    assert key_of_blob(site[0].data, stored[1][2]) == key_of_blob(site[0].data, stored[2][2])
+
+    # Both nodes get only the current key.
+    absent.start()
+    site.wait_ready()
+    emptied.kill()
+    emptied.wipe()
+    emptied.start()
+    site.wait_until_all_serve(context)
+    for node in site:
+        site.wait_until_readable(node, stored)
+    succeeded(site.log_in(token=ada.token))
+    succeeded(site.log_in("--key-file", str(site.key_file)))
+    assert ada.token.endswith("." + site.operate("key", "fingerprint"))
+    assert not site.serves(site[0], site.certify(tls_context(), HYPHA_KEY=first_key))
+
+
+def test_a_backup_needs_only_the_key_of_its_time(sites, tmp_path):
+    site = sites(1).start()
+    node, backup, first_key = site[0], tmp_path / "backup", site.key
+    context = site.certify(site.trusting(site.client("ada").token), "--data", str(node.data))
+    site.tenant("acme")
+    stored = []
+    for _ in range(2):
+        stored += [site.store(), site.store("acme")]
+        site.rotate()
+    succeeded(hypha("data", "backup", str(node.data), str(backup)))
+    assert stored[0][1] in succeeded(hypha("data", "export", str(backup), HYPHA_KEY=site.key))
+    saved = shutil.copy(node.data / "keys", tmp_path / "keys")
+    node.kill()
+    node.wipe()
+    succeeded(hypha("data", "restore", "--new-cluster", str(backup), str(node.data)))
+
+    site.key_file.write_text(first_key)
+    refusal = node.start().refused()
+    assert "which is missing" in refusal and "damage" not in refusal
+    site.key_file.write_text(site.key)
+    site.start()
+    site.wait_until_readable(node, stored)
+    site.wait_until_all_serve(context)
+
+    intact = (backup / "keyset").read_bytes()
+    (backup / "keyset").write_bytes(intact[:40] + b"\xff" + intact[41:])
+    assert hypha("data", "check", str(backup)).returncode == 1
+    succeeded(hypha("data", "restore", "--key-file", str(saved), str(backup), str(tmp_path / "repaired")))
+    assert (tmp_path / "repaired/keyset").read_bytes() == intact
+
+
+def test_an_evicted_machine_has_neither_the_authority_nor_the_data_key(sites):
+    site = sites(3).start()
+    ada, evicted, stored = site.client("ada"), site[2], [site.store()]
+    site.rotate()
+    printed = poll(lambda: site.operate("key", "rotate", "--evict", evicted.name), 20, "the eviction", every=0.5)
+    site.hand_out(printed.split()[-1])
+    assert "--fingerprint" in site.log_in(token=ada.token).stderr
+    assert "no authority with this fingerprint" in site.log_in("--fingerprint", "0" * 22, token=ada.token).stderr
+    context = site.trusting(ada.token, "--fingerprint", re.search(r"--fingerprint (\w+)", printed)[1])
+    forged = site.certify(tls_context(), "--data", str(evicted.data))
+    stored.append(site.store())
+    for node in site.nodes[:2]:
+        site.wait_until_readable(node, stored)
+        assert site.serves(node, context, *ada.header_lines) and not site.serves(node, forged)
+    stolen, current = read_keyset(evicted.data), read_keyset(site[0].data)
+    assert not set(stolen.authorities) & set(current.authorities)
+    assert current.data_keys[key_of_blob(site[0].data, stored[1][2])] not in stolen.data_keys.values()
+
+
+def test_a_cluster_without_disks_keeps_its_authority_until_it_is_revoked(sites):
+    site = sites(2, durable=False).start()
+    context = site.certify(site.trusting(site.client("ada").token), HYPHA_KEY=site.key)
+    site.restart()
+    site.rotate()
+    assert site.serves(site[0], context)
+    site[1].end()
+    site[1].start()
+    site.wait_ready()
+    site.wait_until_all_serve(context)
+    leaked = site.operator
+    site.operate("key", "rotate", "--revoke", "--force")
+    assert not site.serves(site[0], context) and leaked.get("/api/events").status_code == 401
+
+
+def test_a_login_from_before_the_founding_stays_valid(sites):
+    site = sites(1)
+    site[0].command += ["--cluster-size", "3"]
+    site[0].start()
+    poll(lambda: succeeded(site.log_in("--key-file", str(site.key_file))), 20, "the operator logs in")
+    for command in ["init"], ["key", "list"]:
+        succeeded(hypha(*command, "--node", f"https://127.0.0.1:{site.ports[site[0]]}", XDG_CONFIG_HOME=str(site.config)))
+
+
+@pytest.mark.soak
+def test_clients_notice_no_upgrade_of_a_cluster_that_has_rotated(sites, tmp_path):
+    site, old = sites(3), previous_binary()
+    assert old, "the changelog names no earlier release"
+
+    def install(node, binary: str):
+        node.end()
+        node.command[0] = binary
+        node.start()
+        site.wait_ready()
+
+    for node in site:
+        node.command[0] = old
+    site.start().tenant("acme")
+    stored = [site.store(), site.store("acme")]
+    site.rotate()
+    # During a rotation, the older key signs for the nodes, and the newer one for clients.
+    site.add_key()
+    ada = site.client("ada")
+    context = site.certify(site.trusting(ada.token), "--data", str(site[0].data))
+    for node, binary in [*((node, hypha_binary()) for node in site), (site[0], old), (site[0], hypha_binary())]:
+        install(node, binary)
+        stored.append(site.store())
+        site.wait_until_readable(node, stored)
+        assert site.serves(node, context) and not (node.data / "keyset").exists()
+
+    poll(lambda: site.operate("upgrade", "finish"), 30, "the upgrade is finished", every=0.5)
+    site.rotate()
+    site.restart()
+    site.wait_until_all_serve(context)
+    succeeded(site.log_in(token=ada.token))
+    site.wait_until_readable(site[0], stored)
+    succeeded(hypha("data", "backup", str(site[0].data), str(tmp_path / "backup")))
+    assert "missing" not in succeeded(hypha("data", "check", str(tmp_path / "backup"), HYPHA_KEY=site.key))
