@@ -177,6 +177,7 @@ nav:
           - internals/replication.md
           - internals/store.md
           - internals/versions.md
+          - internals/keys.md
           - internals/archive.md
           - internals/blobs.md
           - internals/journal.md

@@ -1,7 +1,6 @@
 """The cluster's authority signs only for private names, and `hypha login` trusts nothing but that authority."""
 
 import datetime
-import hmac
 import socket
 import ssl
 import subprocess
@@ -15,6 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from support.cluster import hypha_binary, poll
+from support.keysets import read_keyset
 from support.machines import PORT, environment, log_in, run
 
 ADDRESS = "198.18.0.1"
@@ -35,10 +35,8 @@ def is_valid(authority: str, name: str, address: str = ADDRESS) -> bool:
 
 
 def authority_key(node) -> ec.EllipticCurvePrivateKey:
-    """The authority's private key, as any holder of the cluster's key can derive it."""
-    key = next(word for word in (node.data / "keys").read_text().split() if word.startswith("hyk1_"))
-    extracted = hmac.digest(bytes(32), key.encode(), "sha256")
-    scalar = int.from_bytes(hmac.digest(extracted, b"hypha certificate authority 1\x01", "sha256"))
+    """The authority's private key, as any member has it."""
+    scalar = int.from_bytes(read_keyset(node.data).authorities[0][4:])
     return ec.derive_private_key(scalar & (1 << 255) - 1 | 1, ec.SECP256R1())
 
 

@@ -110,6 +110,7 @@ def test_a_rotation_changes_nothing_for_clients(sites):
     site = sites(3).start()
     first_key, ada, (_, absent, emptied) = site.key, site.client("ada"), site
     context = site.certify(site.trusting(ada.token), "--data", str(site[0].data))
+    site.wait_until_all_serve(context)
     stored = [site.store()]
     absent.end()
     for _ in range(2):
@@ -160,6 +161,8 @@ def test_a_backup_needs_only_the_key_of_its_time(sites, tmp_path):
     intact = (backup / "keyset").read_bytes()
     (backup / "keyset").write_bytes(intact[:40] + b"\xff" + intact[41:])
     assert hypha("data", "check", str(backup)).returncode == 1
+    (backup / "keyset").unlink()
+    assert "keyset is missing" in hypha("data", "check", str(backup)).stdout
     succeeded(hypha("data", "restore", "--key-file", str(saved), str(backup), str(tmp_path / "repaired")))
     assert (tmp_path / "repaired/keyset").read_bytes() == intact
 
@@ -196,15 +199,6 @@ def test_a_cluster_without_disks_keeps_its_authority_until_it_is_revoked(sites):
     leaked = site.operator
     site.operate("key", "rotate", "--revoke", "--force")
     assert not site.serves(site[0], context) and leaked.get("/api/events").status_code == 401
-
-
-def test_a_login_from_before_the_founding_stays_valid(sites):
-    site = sites(1)
-    site[0].command += ["--cluster-size", "3"]
-    site[0].start()
-    poll(lambda: succeeded(site.log_in("--key-file", str(site.key_file))), 20, "the operator logs in")
-    for command in ["init"], ["key", "list"]:
-        succeeded(hypha(*command, "--node", f"https://127.0.0.1:{site.ports[site[0]]}", XDG_CONFIG_HOME=str(site.config)))
 
 
 @pytest.mark.soak

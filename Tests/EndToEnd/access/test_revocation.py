@@ -307,7 +307,7 @@ def test_a_self_signed_client_certificate_is_refused(networked, tmp_path):
 
 @pytest.mark.parametrize("way", ["resumed-session", "open-connection"])
 def test_a_client_certificate_ends_with_the_key_that_signed_it(networked, tmp_path, way):
-    cluster = networked()
+    cluster = networked(durable=True)
     context, old = certified(cluster, tmp_path), cluster.operator
     with tls_wire(context) as wire:
         assert reads_events(wire)

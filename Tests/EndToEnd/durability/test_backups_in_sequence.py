@@ -9,6 +9,7 @@ from support.cluster import poll
 from support.commands import succeeded
 from support.durable import data_command, files, flip, overwrite, records, xxh64
 from support.history import SMALL_LOG, expect_stored, flood, publish
+from support.keysets import remove_keyset
 from support.stored_keys import expect_messages, give, keyed, new_key, restart, send, stored_keys
 from support.world import call
 
@@ -108,10 +109,12 @@ def test_a_missing_key_is_not_damage(make_cluster, tmp_path):
     flood(node)
     send(node, "before")
     call(node, "PUT", "/api/context/global/goal", {"value": "ship"})
-    current = call(node, "POST", "/api/cluster/keys")["key"]
+    current = call(node, "POST", "/api/cluster/keys?revoke=true")["key"]
+    give(node, current)
     send(node, "after")
     backup, saved, partial = tmp_path / "backup", tmp_path / "saved", tmp_path / "partial"
     output(0, "backup", node.data, backup)
+    remove_keyset(backup)
     saved.write_text(stored_keys(node))
     partial.write_text(current)
     node.kill()

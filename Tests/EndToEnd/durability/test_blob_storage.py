@@ -14,6 +14,7 @@ from pathlib import Path
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.durable import data_command, flip
+from support.keysets import remove_keyset
 from support.tenants import in_acme, store
 
 WORD = b"rhododendron"
@@ -110,6 +111,7 @@ def test_a_restored_node_uses_the_dropped_keys_of_its_key_file(make_cluster, tmp
     use_key(key.read_text())
     reference, old = upload(node, sample(1)), node.get("/api/cluster/keys").json()[0]["id"]
     succeeded(data_command("backup", node.data, backup))
+    remove_keyset(backup)
     node.kill()
     node.command.append("--replace-keys")
     use_key(succeeded(hypha("key", "new")))
@@ -133,7 +135,7 @@ def test_a_restored_node_uses_the_dropped_keys_of_its_key_file(make_cluster, tmp
     node.kill()
     use_key(saved)
     assert download(node, reference) == download(peer, reference) == sample(1)
-    assert f"lacks the cluster keys ({old}) for 1 of the blobs" in node.log()
+    assert f"lacks the keys ({old}) for 1 of the blobs" in node.log()
 
 
 def request_as_peer(node, content: bytes) -> bytes:

@@ -36,3 +36,9 @@ def read_keyset(data: Path) -> Keyset:
     stream = io.BytesIO(AESGCM(secret).decrypt(bytes(12), wrapped[32:], salt))
     keys = [(stream.read(4), varint(stream), stream.read(32)) for _ in range(varint(stream))]
     return Keyset({name: secret for name, _, secret in keys}, [stream.read(36) for _ in range(varint(stream))])
+
+
+def remove_keyset(backup: Path):
+    """Makes a backup depend on each earlier cluster key, like one of release 0.2.0."""
+    (backup / "keyset").unlink()
+    (backup / "files.list").write_text((backup / "files.list").read_text().replace("keyset 1\n", ""))

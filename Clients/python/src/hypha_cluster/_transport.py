@@ -80,7 +80,14 @@ def _error(status: int, body: bytes) -> APIError:
 
 def unreachable(server: str, error: httpx.RequestError) -> ClusterUnreachable:
     was_sent = not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
-    return ClusterUnreachable(f"cannot reach {server}: {str(error) or 'timeout'}", was_sent)
+    return ClusterUnreachable(_cannot_reach(server, error), was_sent)
+
+
+def _cannot_reach(server: str, error: BaseException) -> str:
+    text = f"cannot reach {server}: {str(error) or 'timeout'}"
+    if "unable to get local issuer certificate" in text:
+        text += "; run `hypha login` (after an eviction, with --fingerprint), and restart with `hypha env`'s variables"
+    return text
 
 
 def _copy_time(size: int | None) -> float:
@@ -509,7 +516,7 @@ class Session:
         except BaseException as error:
             await self._disconnect()
             if isinstance(error, OSError | EOFError | WebSocketException | asyncio.TimeoutError):
-                raise ClusterUnreachable(f"cannot reach {node}: {str(error) or 'timeout'}") from error
+                raise ClusterUnreachable(_cannot_reach(node, error)) from error
             raise
 
     async def _shake_hands(self, socket: ClientConnection, commands: list[dict[str, Any]]) -> dict[str, Any]:

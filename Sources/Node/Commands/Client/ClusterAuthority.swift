@@ -45,7 +45,7 @@ package enum ClusterAuthority {
         }
 
         /// The authority's fingerprint, if the node knows this operator token.
-        func fingerprint(verifiedWith token: String) -> String? {
+        private func fingerprint(verifiedWith token: String) -> String? {
             let words = (response.authority ?? "").split(separator: " ").map { String($0) }
             return words.first.flatMap { words.contains(mac(library, of: $0, token: token)) ? $0 : nil }
         }

@@ -26,9 +26,5 @@ struct InitCommand: AsyncCommand {
         let founded = try await settings.client().request(.post, "/api/cluster")
         let id = printable(founded["cluster_id"]?.plain ?? "?")
         printOutput(settings.options.json ? line(founded) : "founded the cluster \(id)\n")
-        // The new cluster has an authority of its own, which an earlier login does not trust yet.
-        guard let login = Login.current, login.node.isSecure, settings.options.nodes == [login.node] else { return }
-        let download = try await ClusterAuthority.Download(from: login.node)
-        try login.save(authority: download.fingerprint(verifiedWith: login.token).flatMap(download.certificate))
     }
 }

@@ -76,7 +76,7 @@ package struct StoreError: Error, Equatable, Sendable, CustomStringConvertible {
         .unreadable,
         "part of the data is encrypted with the cluster's key, or an earlier one, which is missing; pass a saved copy of the "
             + "file `keys`, or that of any member, with --key-file; a directory with the file `keyset` needs only the cluster "
-            + "key of its time"
+            + "key of its time, which may also be in HYPHA_KEY"
     )
 
     package var description: String { message }

@@ -16,8 +16,9 @@ extension DataReport {
             let (tenant, _) = try readOne(TenantDirectories.path(of: realm, in: path), keys)
             report.tenants.append((realm: realm, report: tenant))
         }
-        try FileManifest(in: path).verify(&report)
-        try KeysetFile(in: path).verify(&report, secrets)
+        let keyset = try KeysetFile(in: path)
+        try FileManifest(in: path).verify(&report, keyset)
+        keyset.verify(&report, secrets)
         report.warnOfMissingBlobs(in: path)
         return (report, purpose)
     }

@@ -54,13 +54,14 @@ enum DirectoryCopy {
             undo.append { for name in ["keys", KeysetFile.name] { unlink("\(target)/\(name)") } }
             if !options.discardsUnreadable || !keyset.isLocked(for: secrets) { try keys.copyKeyset(from: origin) }
             if purpose != .backup, let nodeKeys { try keys.save(nodeKeys) }
-            try KeysetFile(in: target).verify(&report, secrets)
-            try FileManifest(in: origin).verify(&report)
+            let copiedKeyset = try KeysetFile(in: target)
+            copiedKeyset.verify(&report, secrets)
+            try FileManifest(in: origin).verify(&report, copiedKeyset)
             if !report.isComplete, !acceptsLoss { throw refusal(report, source, target, purpose, options) }
             if options.requiresBlobs { try report.requireBlobs(of: source) }
             if purpose == .backup {
                 undo.append { unlink(FileManifest(in: target).path) }
-                try FileManifest(in: target).write(report)
+                try FileManifest(in: target).write(report, copiedKeyset)
             } else {
                 if report.needsKey, !options.keyFile.isEmpty, !options.discardsUnreadable {
                     throw StoreError.missingKey

@@ -3,7 +3,7 @@ import Engine
 import Glibc
 
 /// The file `files.list` of a backup. Each line has the path of a segment, snapshot or archive file, including those of
-/// tenants, and the number of its intact records.
+/// tenants, and the number of its intact records. The file `keyset` counts as one record.
 ///
 /// Recovery alone cannot tell a truncated backup from a crash. Without the keys, it also cannot tell new damage from damage
 /// that the node had repaired.
@@ -12,10 +12,11 @@ struct FileManifest {
 
     init(in directory: String) { path = "\(directory)/files.list" }
 
-    func write(_ report: DataReport) throws(Problem) {
-        let lines = report.allFiles.filter { !$0.file.name.hasPrefix(BlobFolder.name) }.map {
+    func write(_ report: DataReport, _ keyset: KeysetFile) throws(Problem) {
+        var lines = report.allFiles.filter { !$0.file.name.hasPrefix(BlobFolder.name) }.map {
             "\($0.path) \($0.file.records)\n"
         }
+        if keyset.text != nil { lines.append("\(KeysetFile.name) 1\n") }
         let file = open(path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0o600)
         guard file >= 0 else { throw DirectoryPath.refusal("make", path, errno) }
         defer { close(file) }
@@ -25,13 +26,14 @@ struct FileManifest {
     }
 
     /// Adds each difference to the report's damage. Does nothing if there is no manifest.
-    func verify(_ report: inout DataReport) throws(Problem) {
+    func verify(_ report: inout DataReport, _ keyset: KeysetFile) throws(Problem) {
         guard let file = fopen(path, "re") else {
             if errno == ENOENT { return }
             throw DirectoryPath.refusal("open", path, errno)
         }
         defer { fclose(file) }
-        let found = Dictionary(report.allFiles.map { ($0.path, $0.file.records) }) { $1 }
+        var found = Dictionary(report.allFiles.map { ($0.path, $0.file.records) }) { $1 }
+        if keyset.text != nil { found[KeysetFile.name] = 1 }
         var line = [CChar](repeating: 0, count: 512)
         while fgets(&line, 512, file) != nil {
             let text = String(decoding: line.prefix { $0 != 0 }.map { UInt8(truncatingIfNeeded: $0) }, as: UTF8.self)

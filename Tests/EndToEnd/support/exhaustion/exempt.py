@@ -140,7 +140,7 @@ exempt(PEERS, "known members", "forgotten members on the roster", "replaced memb
        "frames for nodes without a link", "notices about a node's clients, kept for nodes that join later", "peer connections in the handshake",
        "peer connections not yet authenticated by the cluster key", "datagrams of unknown senders, with a key", "connections on which peers fetch blobs",
        "senders of sealed datagrams that are remembered", "one message on a link", "a datagram", "a peer's clock ahead of this one")
-exempt(EVICTION, "evicted members of a cluster")
+exempt(EVICTION, "evicted members of a cluster", "data keys of a cluster")
 
 exempt = Section("Disk").exempt
 exempt(PACING, "a segment of the log")

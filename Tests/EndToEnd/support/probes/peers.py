@@ -179,6 +179,7 @@ def notices(t):
 
 
 probe.unreachable("Each eviction needs a node of its own. `EvictionTests` covers the list.", "evicted members of a cluster")
+probe.unreachable("No route lists them. `KeysetTests` covers the limit.", "data keys of a cluster")
 
 
 @probe("keys of a cluster", keyed=True)
