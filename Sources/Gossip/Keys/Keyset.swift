@@ -43,8 +43,10 @@ package struct Keyset: Equatable, Sendable {
 extension Cluster.Secrets {
     /// The secrets of the certificate authorities. The first one signs. Without a keyset, each valid key yields an authority,
     /// and the oldest signs, because clients have known it longest.
+    ///
+    /// A node on trial does not use its stored authority, which an evicted machine may have.
     package var authorities: [[UInt8]] {
-        authorizingRing.keyset?.authorities ?? ring.live.reversed().map { cipher.authority(of: $0) }
+        ring.keyset?.authorities ?? ring.live.reversed().map { cipher.authority(of: $0) }
     }
 }
 

@@ -219,7 +219,8 @@ extension NodeCore {
         let key: ClusterKey, fingerprint: String?
         static let fields: [JSONField<Self>] = [
             .computed("id", { "\($0.key.id)" }, .text), .computed("key", \.key.text, .text),
-            .computed("fingerprint", \.fingerprint, .optional(.text), "Identifies the certificate authority."),
+            .computed("fingerprint", \.fingerprint, .optional(.text), "Identifies the certificate authority.")
+                .omittingNull,
         ]
     }
 

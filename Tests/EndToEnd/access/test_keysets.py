@@ -10,7 +10,7 @@ import pytest
 from support.callers import Client, Secured, secret, tls_context
 from support.cluster import free_ports, hypha_binary, poll
 from support.commands import hypha, succeeded
-from support.keysets import read_keyset
+from support.keysets import decoded, read_keyset
 from support.rawsocket import Wire, request
 from support.releases import previous_binary
 
@@ -145,6 +145,9 @@ def test_a_backup_needs_only_the_key_of_its_time(sites, tmp_path):
         site.rotate()
     succeeded(hypha("data", "backup", str(node.data), str(backup)))
     assert stored[0][1] in succeeded(hypha("data", "export", str(backup), HYPHA_KEY=site.key))
+    keyset, wrapped = read_keyset(node.data), decoded((backup / "keyset").read_text().split()[2])
+    contents = wrapped + b"".join(path.read_bytes() for path in backup.rglob("*") if path.is_file())
+    assert not [key for key in [*keyset.authorities, *keyset.data_keys.values()] if key[-32:] in contents]
     saved = shutil.copy(node.data / "keys", tmp_path / "keys")
     node.kill()
     node.wipe()
@@ -184,6 +187,30 @@ def test_an_evicted_machine_has_neither_the_authority_nor_the_data_key(sites):
     stolen, current = read_keyset(evicted.data), read_keyset(site[0].data)
     assert not set(stolen.authorities) & set(current.authorities)
     assert current.data_keys[key_of_blob(site[0].data, stored[1][2])] not in stolen.data_keys.values()
+
+
+def test_a_node_that_has_missed_a_revocation_does_not_vouch_for_the_old_authority(sites):
+    """Otherwise the holder of that authority could replay the proof, and receive the new operator token."""
+    site = sites(1).start()
+    node, key, fingerprint = site[0], site.key, site.operate("key", "fingerprint")
+    certified = site.certify(tls_context(), "--data", str(node.data))
+    with Wire(node.host, site.ports[node]) as wire:
+        wire.socket = certified.wrap_socket(wire.socket, server_hostname="localhost")
+        steps = b'{"steps": [{"id": "a", "wait": {"for_ms": 1}}]}'
+        assert wire.send(request("PUT", "/api/workflows/bobs", body=steps)).response().status == 201
+
+    def restart(given: str):
+        node.end()
+        site.hand_out(given)
+        node.start()
+        poll(lambda: site.operator.get("/api/events").ok, 20, "the node responds")
+        # The key may be a mistake, so the work of the certificate's holder continues.
+        assert site.operator.ok("POST", "/api/workflows/bobs/execute?wait_ms=8000", {})["status"] == "completed"
+
+    restart(succeeded(hypha("key", "new")).strip())
+    assert (site.operate("key", "fingerprint") == fingerprint, site.serves(node, certified)) == (False, False)
+    restart(key)
+    assert site.operate("key", "fingerprint") == fingerprint and site.serves(node, certified)
 
 
 def test_a_cluster_without_disks_keeps_its_authority_until_it_is_revoked(sites):

@@ -319,6 +319,21 @@ def test_a_client_certificate_ends_with_the_key_that_signed_it(networked, tmp_pa
         assert not (reads_events(wire) if way == "open-connection" else connects_and_reads(context, session))
 
 
+def test_a_revocation_ends_the_connections_and_sessions_of_the_authoritys_certificates(networked, tmp_path):
+    """Without a disk, the first key yields the cluster's authority, which outlives a routine rotation."""
+    cluster = networked()
+    context = certified(cluster, tmp_path)
+    with tls_wire(context) as wire:
+        assert reads_events(wire)
+        session = wire.socket.session
+        [old_key] = cluster.operator.ok("GET", "/api/cluster/keys")
+        cluster.use_key(cluster.operator.ok("POST", "/api/cluster/keys")["key"])
+        cluster.operator.ok("DELETE", f"/api/cluster/keys/{old_key['id']}")
+        assert reads_events(wire) and connects_and_reads(context, session)
+        cluster.operator.ok("POST", "/api/cluster/keys?revoke=true")
+        assert not reads_events(wire) and not connects_and_reads(context, session)
+
+
 # Tenants and backups
 
 

@@ -79,12 +79,10 @@ final class Certificates {
 
     /// The authorities that may sign client certificates. `hypha cert` uses the one that a cluster key yields if it has
     /// nothing but that key.
-    private var clientSigners: String {
-        guard let secrets else { return "" }
-        let own = secrets.authorities
-        return text(
-            of: own + secrets.authorizingRing.live.map { secrets.cipher.authority(of: $0) }.filter { !own.contains($0) }
-        )
+    private func clientSigners(of ring: KeyRing?) -> [[UInt8]] {
+        guard let ring, let cipher = secrets?.cipher else { return [] }
+        let own = ring.keyset?.authorities ?? []
+        return own + ring.live.map { cipher.authority(of: $0) }.filter { !own.contains($0) }
     }
 
     private func text(of authorities: [[UInt8]]) -> String {
@@ -129,14 +127,18 @@ final class Certificates {
     func identity() throws -> TLSIdentity {
         loadedFiles = files
         let identity = try newIdentity()
-        var trusted = clientSigners
+        var trusted = text(of: clientSigners(of: secrets?.ring))
         if !options.clientAuthorities.isEmpty {
             do { trusted += try ProcessEnvironment.current.readFile(options.clientAuthorities) } catch {
                 throw Problem("--client-ca \(options.clientAuthorities): \(error)")
             }
         }
         identity.accept(clientsOf: Array(trusted.utf8))
-        clientAuthorities = Set(identity.clientAuthorities)
+        // A mistaken start must not end the schedules of certificate holders, although they cannot connect.
+        let stored = try clientSigners(of: secrets?.trial?.stored).compactMap {
+            ClusterAuthority.make(try OpenSSL.shared.get(), secret: $0).fingerprint
+        }
+        clientAuthorities = Set(identity.clientAuthorities + stored)
         (expiryMs, hasReportedExpiry) = (identity.expiryMs, false)
         return identity
     }
