@@ -141,6 +141,8 @@ package struct KeyRing: Equatable, Sendable {
         guard let at = keys.firstIndex(where: { $0.id == key.id && $0.content == given.keys[0].content }) else {
             return
         }
+        // The present keyset belongs to the mistaken key, which may be that of another cluster.
+        if keys[at].isDropped { keyset = nil }
         keys[at].secret = key.secret
     }
 

@@ -147,7 +147,7 @@ final class Shell {
         prepareBlobs(options)
         own = try start(settings, store)
         if let secrets = found.secrets {
-            try keys.save(secrets)
+            try keys.save(secrets, isReplacement: options.replacesKeys)
             if secrets.trial != nil {
                 log(
                     .warning,

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from support.cluster import hypha_binary, poll
 from support.keysets import read_keyset
-from support.machines import PORT, environment, log_in, run
+from support.machines import PORT, environment, log_in, run, wait_healthy
 
 ADDRESS = "198.18.0.1"
 
@@ -170,6 +170,7 @@ def test_one_nodes_authority_is_valid_for_the_others(edge, machines):
     other = machines(1, "--lan", "--join", edge.address, "--http", f"127.0.0.1:5000,{address}:{PORT}", "--host", "m1",
                      key=edge.operate("key", "show").strip())
     poll(lambda: edge.sees(edge, other), 20, "the second node has joined")
+    wait_healthy(other)
     assert is_valid(earlier, address, address), "a name that the earlier constraints lack does not spoil the address"
     poll(lambda: is_valid(served_authority(), "m1", address), 10, "the first node's authority permits the second one's name")
 

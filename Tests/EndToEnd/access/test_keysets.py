@@ -213,6 +213,39 @@ def test_a_node_that_has_missed_a_revocation_does_not_vouch_for_the_old_authorit
     assert site.operate("key", "fingerprint") == fingerprint and site.serves(node, certified)
 
 
+def test_undoing_a_replacement_of_the_keys_restores_the_authority(sites):
+    site = sites(1).start()
+    node, key, wrong = site[0], site.key, succeeded(hypha("key", "new")).strip()
+    context, stored = site.certify(site.trusting(site.client("ada").token), "--data", str(node.data)), []
+    node.command.append("--replace-keys")
+    for given in wrong, wrong, key:
+        stored.append(site.store())
+        node.end()
+        site.hand_out(given)
+        site.start()
+        assert site.serves(node, context) == (given == key)
+    assert not site.serves(node, site.certify(tls_context(), HYPHA_KEY=wrong))
+    site.wait_until_readable(node, stored)
+
+
+def test_two_revocations_are_reported_and_one_restart_reunites_the_cluster(sites):
+    site = sites(2).start()
+    for node, other in site.nodes, reversed(site.nodes):
+        other.end()
+        if not node.running:
+            node.start()
+        revoke = ["key", "rotate", "--revoke", "--force", "--data", str(node.data), "--node", f"https://127.0.0.1:{site.ports[node]}"]
+        authority = site.directory / "authority.pem"
+        authority.write_text(poll(lambda: node.get("/authority.pem").text, 20, "the node responds"))
+        done = poll(lambda: succeeded(done := hypha(*revoke, SSL_CERT_FILE=str(authority))) and done, 30, "the revocation", every=0.5)
+        assert f"not confirmed by {other.name};" in done.stderr
+    site.hand_out(done.stdout.split()[-1])
+    site[0].start()
+    site.wait_ready()
+    site.wait_until_readable(site[1], [site.store()])
+    assert f"--fingerprint {site.operate('key', 'fingerprint')}" in done.stdout
+
+
 def test_a_cluster_without_disks_keeps_its_authority_until_it_is_revoked(sites):
     site = sites(2, durable=False).start()
     context = site.certify(site.trusting(site.client("ada").token), HYPHA_KEY=site.key)
@@ -254,6 +287,7 @@ def test_clients_notice_no_upgrade_of_a_cluster_that_has_rotated(sites, tmp_path
         site.wait_until_readable(node, stored)
         assert site.serves(node, context) and not (node.data / "keyset").exists()
 
+    succeeded(hypha("data", "backup", str(site[0].data), str(tmp_path / "unfinished")))
     poll(lambda: site.operate("upgrade", "finish"), 30, "the upgrade is finished", every=0.5)
     site.rotate()
     site.restart()
@@ -262,3 +296,17 @@ def test_clients_notice_no_upgrade_of_a_cluster_that_has_rotated(sites, tmp_path
     site.wait_until_readable(site[0], stored)
     succeeded(hypha("data", "backup", str(site[0].data), str(tmp_path / "backup")))
     assert "missing" not in succeeded(hypha("data", "check", str(tmp_path / "backup"), HYPHA_KEY=site.key))
+
+    # All is lost but the backup from before the upgrade, and the latest keys.
+    first = site[0]
+    shutil.copy(first.data / "keys", site.key_file)
+    for node in site:
+        node.kill()
+        node.wipe()
+    restored = hypha("data", "restore", "--new-cluster", "--key-file", str(site.key_file), str(tmp_path / "unfinished"), str(first.data))
+    assert "finish the upgrade, and restart" in restored.stderr
+    site.start()
+    poll(lambda: site.operate("upgrade", "finish"), 30, "the upgrade is finished again", every=0.5)
+    install(first, hypha_binary())
+    site.wait_until_all_serve(context)
+    site.wait_until_readable(first, stored)

@@ -127,9 +127,10 @@ def test_a_renewed_certificate_is_picked_up_and_ends_no_connection(machines, tmp
     with connect(f"wss://198.18.0.1:{PORT}/ws", ssl=context, proxy=None) as client:
         client.send(json.dumps({"type": "ping"}))
         assert json.loads(client.recv(timeout=5))["type"] == "pong"
+        earlier = node.output().count(line := "installed a new TLS certificate")
         shutil.copy(new[0], key)
         shutil.copy(new[1], made)
-        node.wait_for_output("installed a new TLS certificate")
+        poll(lambda: node.output().count(line) > earlier, 20, "the new certificate is installed")
         client.send(json.dumps({"type": "ping"}))
         assert json.loads(client.recv(timeout=5))["type"] == "pong"
     metrics = requests.get(f"https://198.18.0.1:{PORT}/metrics", verify=str(new[1]), proxies={"https": None}).text

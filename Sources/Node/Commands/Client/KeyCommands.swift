@@ -70,6 +70,28 @@ struct KeyRotateCommand: AsyncCommand {
         let fingerprint = response["fingerprint"]?.string ?? derived.fingerprint ?? ""
         printOutput("remote clients must log in again: hypha login URL --fingerprint \(printable(fingerprint))\n")
         printOutput("members that were offline need this key: \(printable(key))\n")
+        // The revocation has succeeded even if this check fails.
+        guard response["fingerprint"] != nil, let names = try? await members(without: key, fingerprint), !names.isEmpty
+        else { return }
+        printError(
+            "warning: the new key is not confirmed by \(printable(names.prefix(10).joined(separator: ", "))); restart "
+                + "each member that stays unreachable in `hypha members` with that key")
+    }
+
+    /// The members that have not linked with the new key within five seconds. They may have been offline, or have revoked
+    /// the old key themselves at the same time.
+    private func members(without key: String, _ fingerprint: String) async throws -> [String] {
+        guard let node = settings.options.nodes.first else { return [] }
+        let authority = node.isSecure ? try await ClusterAuthority.Download(from: node).certificate(fingerprint) : nil
+        var client = Client(nodes: [node], token: try OperatorToken.make(from: key), trust: .only(authority ?? ""))
+        client.retryTimeout = .zero
+        var names: [String] = []
+        for _ in 0..<25 {
+            names = try await client.items("/api/cluster/keys").items.first?["missing"]?.elements?.map(\.plain) ?? []
+            if names.isEmpty { break }
+            try await Task.sleep(for: .milliseconds(200))
+        }
+        return names
     }
 }
 

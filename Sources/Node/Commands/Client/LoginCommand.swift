@@ -120,9 +120,9 @@ struct LoginCommand: AsyncCommand {
                     + "`hypha key fingerprint`")
         }
         throw Problem(
-            "\(node) is not a node of the cluster that issued this token, or an eviction has replaced its authority; check "
-                + "the address and the token, or add --fingerprint with the output of the operator's `hypha key fingerprint`"
-        )
+            "\(node) is not a node of the cluster that issued this token, or its authority has been replaced or has no "
+                + "name constraints; check the address and the token. After an eviction, add --fingerprint with the "
+                + "output of the operator's `hypha key fingerprint`")
     }
 }
 

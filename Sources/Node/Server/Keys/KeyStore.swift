@@ -16,6 +16,7 @@ struct KeyStore {
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
     private var path: String { "\(directory)/keys" }
+    private var storedText: String { directory.isEmpty ? "" : (try? ProcessEnvironment.current.readFile(path)) ?? "" }
 
     /// The stored keys; nil if there are none.
     func stored() throws -> Cluster.Secrets? {
@@ -140,7 +141,7 @@ struct KeyStore {
                         + "`hypha key show` prints, because an empty node cannot join with it")
             } else {
                 secrets = try combine(secrets, with: key, in: ring, replaces: options.replacesKeys)
-                try secrets?.ring.unwrap(keysets(andIn: file ?? ""))
+                try secrets?.ring.unwrap(keysets(andIn: storedText + "\n" + (file ?? "")))
             }
         }
         try KeysetFile(in: directory).requireKey(in: secrets)
@@ -170,12 +171,21 @@ struct KeyStore {
     }
 
     /// Saves the keys for the next start, synchronously. Keys on trial are not saved.
-    func save(_ secrets: Cluster.Secrets) throws(Problem) {
+    func save(_ secrets: Cluster.Secrets, isReplacement: Bool = false) throws(Problem) {
         guard !directory.isEmpty, secrets.trial == nil else { return }
         let keyset = WrappedKeyset.text(of: secrets.ring)
         // In this order, `keys` opens the other file after a crash in between.
-        try write(Self.heading + Self.text(secrets) + keyset, to: "keys")
+        try write(Self.heading + Self.text(secrets) + keyset + replacedKeysets(secrets.ring, isReplacement), to: "keys")
         if !keyset.isEmpty { try write(keyset, to: KeysetFile.name) }
+    }
+
+    /// The stored lines of the keysets that `--replace-keys` has ended. If that was a mistake, the authority returns with its key.
+    private func replacedKeysets(_ ring: KeyRing, _ isReplacement: Bool) -> String {
+        let text = storedText
+        let earlier = try? Self.read(text, path).0
+        return WrappedKeyset.all(in: text).filter {
+            ring[$0.keyID]?.isDropped == true && (isReplacement || earlier?[$0.keyID]?.isDropped == true)
+        }.map { $0.line + "\n" }.joined()
     }
 
     /// Copies the keyset of another directory. Call it after copying the data, so that it has the keys of all of that.

@@ -40,7 +40,7 @@ struct WrappedKeyset {
         }
     }
 
-    private var line: String {
+    var line: String {
         let checksum = XXH64.hash(bytes.span.bytes, seed: UInt64(keyID.rawValue))
         return "\(Self.label) \(keyID) \(Base64URL.encode(bytes)) \(String(checksum, radix: 16))"
     }

@@ -77,6 +77,7 @@ enum DirectoryCopy {
             if let folder = destination.aside?.folder {
                 printOutput("moved the earlier contents, with any file `keys`, to \(folder)\n")
             }
+            if purpose == .found, report.version < Keyset.firstVersion { warnOfLaterKeyset(in: options.keyFile) }
             return report
         } catch {
             for step in undo.reversed() { step() }
@@ -94,6 +95,17 @@ enum DirectoryCopy {
         guard try DirectoryPath.names(directory, source).contains(where: { DataFile(name: $0) != nil }) else {
             throw Problem("\(source) is not a data directory")
         }
+    }
+
+    /// A cluster whose upgrade is unfinished cannot use a keyset, and derives its authority from the current key.
+    private static func warnOfLaterKeyset(in keyFile: String) {
+        guard let text = try? ProcessEnvironment.current.readFile(keyFile), !WrappedKeyset.all(in: text).isEmpty else {
+            return
+        }
+        printError(
+            "warning: this backup is from before `hypha upgrade finish`, so the certificate authority may differ from the "
+                + "one that clients trust; to get that back, finish the upgrade, and restart the node once with "
+                + "--key-file \(shellQuoted(keyFile))")
     }
 
     /// Copies the data files, archive and blobs of one directory, and reports on the copy. It stays marked as unfinished.
