@@ -176,6 +176,7 @@ def test_an_evicted_machine_has_neither_the_authority_nor_the_data_key(sites):
     site.rotate()
     printed = poll(lambda: site.operate("key", "rotate", "--evict", evicted.name), 20, "the eviction", every=0.5)
     site.hand_out(printed.split()[-1])
+    assert evicted.name not in site.operator.ok("GET", "/api/cluster/keys")[0]["missing"]
     assert "--fingerprint" in site.log_in(token=ada.token).stderr
     assert "no authority with this fingerprint" in site.log_in("--fingerprint", "0" * 22, token=ada.token).stderr
     context = site.trusting(ada.token, "--fingerprint", re.search(r"--fingerprint (\w+)", printed)[1])

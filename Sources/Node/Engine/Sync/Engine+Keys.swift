@@ -117,8 +117,9 @@ extension Engine {
         func name(_ peer: ReplicaID) -> String { cluster.membership.member(peer)?.name ?? "\(peer)" }
         // A member that is down would be locked out if the older keys were dropped.
         let roster: Set<ReplicaID> = Set(cluster.roster.members.map(\.replica))
+        let evicted = Set(cluster.secrets?.ring.evictions.map(\.member) ?? [])
         let others: [Member] = listedMembers.filter {
-            $0.replica != replica && ($0.isPresent || roster.contains($0.replica))
+            $0.replica != replica && !evicted.contains($0.replica) && ($0.isPresent || roster.contains($0.replica))
         }
         return cluster.keys.map { key, holders in
             KeyStatus(
