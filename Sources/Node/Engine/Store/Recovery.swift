@@ -146,6 +146,8 @@ struct Recovery: ~Copyable {
             found.sealed.append(Journal.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
         }
         endHistory()
+        // A node that has never joined has stored its release's lowest version, and has no upgrade that it could finish.
+        if clusterID == nil, engine.cluster.log.everKnown.entries.isEmpty { version.raiseToSupported() }
         try version.checkWritable(fresh.settings.startingVersion(stored: version.active, isFounder: false))
         engine.countDocumentReferences()
         blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }

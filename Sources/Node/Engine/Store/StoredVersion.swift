@@ -25,6 +25,10 @@ struct StoredVersion {
         active = max(active ?? 0, UInt8(version))
     }
 
+    mutating func raiseToSupported() {
+        if let stored = active { active = max(stored, supported.lowerBound) }
+    }
+
     /// Throws if this release can no longer write the formats of a version.
     func checkWritable(_ version: UInt8) throws(StoreError) {
         guard version < supported.lowerBound else { return }
