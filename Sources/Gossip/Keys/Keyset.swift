@@ -28,7 +28,7 @@ package struct Keyset: Equatable, Sendable {
     var dataKey: ClusterKey.ID
     /// The secrets of the certificate authorities. The first one signs. There are others only if the cluster was upgraded
     /// during a rotation, when each valid key could have signed client certificates.
-    var authorities: [[UInt8]]
+    package internal(set) var authorities: [[UInt8]]
 
     /// Within a generation, the keyset that clients have known longer wins. An inherited one does so whatever the clocks say.
     func supersedes(_ other: Keyset) -> Bool {
