@@ -37,7 +37,7 @@ extension Engine {
         // In a larger cluster, neighbours relay the key.
         let unlinked = cluster.membership.members.first { member in
             cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
-                && cluster.mesh.link(to: member.replica) == nil
+                && cluster.mesh.link(to: member.replica) == nil && !isEvicted(member)
         }
         if revokes, let unlinked {
             throw .conflict(
@@ -117,15 +117,19 @@ extension Engine {
         func name(_ peer: ReplicaID) -> String { cluster.membership.member(peer)?.name ?? "\(peer)" }
         // A member that is down would be locked out if the older keys were dropped.
         let roster: Set<ReplicaID> = Set(cluster.roster.members.map(\.replica))
-        let evicted = Set(cluster.secrets?.ring.evictions.map(\.member) ?? [])
         let others: [Member] = listedMembers.filter {
-            $0.replica != replica && !evicted.contains($0.replica) && ($0.isPresent || roster.contains($0.replica))
+            $0.replica != replica && !isEvicted($0) && ($0.isPresent || roster.contains($0.replica))
         }
         return cluster.keys.map { key, holders in
             KeyStatus(
                 key: key, isInUse: key.id == cluster.secrets?.sealing, holders: [settings.name] + holders.map(name),
                 missing: others.filter { !holders.contains($0.replica) }.map(\.name))
         }
+    }
+
+    /// An evicted member counts as present until the failure detector gives up on it.
+    private func isEvicted(_ member: Member) -> Bool {
+        cluster.secrets?.ring.evictions.contains { $0.member == member.replica } ?? false
     }
 
     private func checkHasKeys() throws(NodeError) {
