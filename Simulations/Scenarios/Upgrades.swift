@@ -18,7 +18,7 @@ struct UpgradeUnderFaults: Scenario {
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.durable(3 + Int(rng.below(3)), &rng)
-        (options.agents, options.knowsAll, options.isSealed) = (options.size, true, rng.oneIn(3))
+        (options.agents, options.knowsAll, options.isSealed) = (options.size, true, true)
         if rng.oneIn(3) { options.disks = Options.allDisks(options.size - 1) }
         if rng.oneIn(4) { options.meshLimit = 2 }
         return options
@@ -34,6 +34,8 @@ struct UpgradeUnderFaults: Scenario {
         try cluster.roll(out: Release.new, to: [replaced])
         try cluster.roll(out: Release.old, to: [replaced, anyNode()])
         try cluster.awaitUpgrade("waiting")
+        cluster.rotate(cluster.nodes[anyNode()])
+        try cluster.run(milliseconds: 1_000)
         try cluster.finishUpgrade(at: anyNode(), expecting: 409)
         try cluster.roll(out: Release.new)
         try cluster.awaitUpgrade("ready")
@@ -51,6 +53,10 @@ struct UpgradeUnderFaults: Scenario {
         try cluster.run(milliseconds: 5_000)
         for node in cluster.nodes where node.versions != Release.new { cluster.install(Release.new, at: node.index) }
         try cluster.awaitUpgrade("finished")
+        try cluster.eventually("an upgraded cluster has one keyset", withinMs: 60_000) { cluster in
+            let keysets = cluster.running.map { $0.secrets?.ring.keyset }
+            return keysets.allSatisfy { $0 != nil && $0 == keysets[0] } ? nil : "the nodes have stored none, or several"
+        }
         cluster.stopClientPool()
         try cluster.awaitConvergence(trustMs: 20_000, eventsMs: 10_000)
         try cluster.checkFinalState()
