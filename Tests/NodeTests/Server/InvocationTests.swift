@@ -87,7 +87,7 @@ struct InvocationTests {
         #expect(
             refusal("xyzzy")?.message.hasSuffix(
                 "serve, init, cluster, members, health, usage, upgrade, demo, emit, events, watch, signals, groups, retention, agents, prompt-agents, messages, chats, context, "
-                    + "tasks, approvals, workflow, execution, logs, costs, budgets, run, llm, mcp, bridge, forward, token, role, can, tenant, cert, login, env, key, blob, data, bench, completions, man"
+                    + "tasks, approvals, workflow, execution, logs, costs, budgets, run, llm, mcp, bridge, forward, token, role, can, tenant, login, env, cert, key, blob, data, bench, completions, man"
             )
                 == true)
         #expect(refusal("")?.message.hasPrefix("a command is missing") == true)
