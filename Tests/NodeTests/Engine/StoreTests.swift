@@ -322,6 +322,19 @@ import Testing
         #expect(later == nil)
     }
 
+    @Test("The next release opens the directory of a node that has never joined a cluster")
+    func upgradeBeforeJoining() throws {
+        let old = Frame.protocols.upperBound
+        var world = try StoreWorld()
+        world.directory = MemoryDirectory()
+        world.settings.founding = .onRequest
+        try world.restart()
+        world.pass(milliseconds: 1_000, step: 100)
+        #expect(!world.directory.contents.isEmpty)
+        world.settings.supportedVersions = old...old + 1
+        try world.restart()
+    }
+
     @Test("CRC-32C of the check string, whole and in two parts")
     func checksum() {
         let text = Array("123456789".utf8)
