@@ -295,7 +295,7 @@ package struct Mesh: Sendable {
         backOff(now: now) { $0.dialled == address }
         let why =
             isRefused
-            ? "it has none of this node's keys; give this node the cluster's key (HYPHA_KEY or --key-file)"
+            ? "the handshake failed; if that persists, give this node the cluster's key (HYPHA_KEY or --key-file)"
             : "no node listens there, or it is unreachable; check the peer, the network and --join"
         logJoinFailure(address, why, now: now, into: &effects)
     }
