@@ -97,7 +97,7 @@ def test_two_commands_create_a_cluster_with_encrypted_traffic(machines):
     strangers[0].wait_for_output("cannot join", 20)
     strangers[0].kill()
     strangers.append(machines(3, "--lan", "--join", cluster[0].address, key=other))
-    strangers[1].wait_for_output("none of this node's keys", 20)
+    strangers[1].wait_for_output("give this node the cluster's key", 20)
     assert strangers[1].sees(strangers[1]) and all(machine.sees(*cluster) for machine in cluster)
     assert cluster[0].metric("hypha_link_strangers_total") > 0
     assert [machine.metric("hypha_deaths_total") for machine in cluster] == [0, 0, 0]
@@ -199,7 +199,7 @@ def test_an_evicted_node_cannot_rejoin(machines):
     emit(cluster[0], 1)
     poll(lambda: events(cluster[1]) == 2, 10, "the other nodes still replicate")
     late = machines(3, "--lan", "--join", f"{cluster[0].address},{cluster[2].address}", key=old)
-    late.wait_for_output("none of this node's keys", 20)
+    late.wait_for_output("give this node the cluster's key", 20)
     # It joins the evicted node, which needs a moment to notice that the others are gone.
     poll(lambda: late.members().keys() == {"m2", "m3"}, 20, "only the evicted node is found")
     assert events(cluster[2]) == 1
@@ -218,7 +218,7 @@ def test_a_member_can_be_evicted_after_its_removal(machines):
     poll(lambda: cluster[0].operate("members", "remove", "m2"), 40, "m2 is removed", every=0.5)
     new = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "m2 is evicted", every=0.5).split()[-1]
     poll(lambda: cluster[1].operate("key", "show").strip() == new, 10, "the other member has the new key")
-    machines(3, "--lan", "--join", cluster[0].address, key=old).wait_for_output("none of this node's keys", 20)
+    machines(3, "--lan", "--join", cluster[0].address, key=old).wait_for_output("give this node the cluster's key", 20)
 
 
 def test_rotation_under_load_loses_nothing(make_cluster, tmp_path):
