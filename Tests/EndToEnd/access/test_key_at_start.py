@@ -80,13 +80,16 @@ def test_members_do_not_accept_a_wrong_key_from_each_other(make_cluster, disk):
 def test_a_tenant_that_lacks_a_key_makes_the_node_unhealthy(make_cluster):
     cluster, _ = keyed(make_cluster, 1)
     [node] = cluster
-    call(node, "POST", "/api/cluster/keys")
+    # Only the tenant uses the data key between the two revocations.
+    lost = call(node, "POST", "/api/cluster/keys?revoke=true")
+    give(node, lost["key"])
     assert node.post("/api/bus/messages", message("kept"), headers=ACME).ok
-    current = call(node, "POST", "/api/cluster/keys")["key"]
+    current = call(node, "POST", "/api/cluster/keys?revoke=true")["key"]
     node.kill()
     saved = stored_keys(node)
     (node.data / "keys").unlink()
-    restart(node, current + "\n" + saved.splitlines()[-1])
+    (node.data / "keyset").unlink()
+    restart(node, "\n".join(line for line in saved.splitlines() if not line.startswith(("keyset", f"dropped {lost['id']}"))))
     poll(lambda: "cannot serve the tenant acme" in node.output(), 20, "the tenant has failed")
     poll(lambda: node.status() == "tenant failed", 10, "the node reports it")
     assert node.get("/api/agents", headers=ACME).status_code == 503
