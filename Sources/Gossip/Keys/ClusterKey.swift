@@ -134,18 +134,6 @@ package struct KeyRing: Equatable, Sendable {
         if let at = keys.firstIndex(where: { $0.id == id }) { keys[at].secret = [] }
     }
 
-    /// Undoes the drop of a key in this ring only, for an operator who has replaced it by mistake. A mistyped secret is ignored.
-    package mutating func reinstate(_ key: ClusterKey, _ cipher: some DatagramCipher) {
-        var given = KeyRing([key])
-        given.prepareContents(cipher)
-        guard let at = keys.firstIndex(where: { $0.id == key.id && $0.content == given.keys[0].content }) else {
-            return
-        }
-        // The present keyset belongs to the mistaken key, which may be that of another cluster.
-        if keys[at].isDropped { keyset = nil }
-        keys[at].secret = key.secret
-    }
-
     /// Excludes a member from future key exchanges. Pass `number` to restore an earlier eviction.
     package mutating func evict(_ member: ReplicaID, number: UInt64? = nil) {
         let number = number ?? (evictions.last?.number ?? 0) &+ 1

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from support.cluster import poll
-from support.commands import succeeded
+from support.commands import hypha, succeeded
 from support.durable import data_command
 from support.stored_keys import ACME, expect_messages, give, keyed, message, new_key, restart, send, stored_keys
 from support.world import call
@@ -136,6 +136,34 @@ def test_a_single_node_changes_its_key_only_with_the_flag(make_cluster):
     restart(node, key)
     expect_messages(node, "kept", "meanwhile")
     assert key.strip() in stored_keys(node) and other.strip() not in stored_keys(node)
+
+
+def test_the_flag_undoes_only_its_own_replacements(make_cluster):
+    [node], key = keyed(make_cluster, 1)
+    node.command.append("--replace-keys")
+    rotated = call(node, "POST", "/api/cluster/keys")["key"]
+    for mistakes in 0, 2:
+        for _ in range(mistakes):
+            restart(node, new_key())
+        restart(node, key)
+        assert rotated in stored_keys(node) and len(call(node, "GET", "/api/cluster/keys")) == 2
+    backup = node.data.with_suffix(".backup")
+    succeeded(data_command("backup", node.data, backup))
+    assert not list(backup.glob("keys.*"))
+
+    current = call(node, "POST", "/api/cluster/keys?revoke=true")["key"]
+    for revoked in key, rotated:
+        restart(node, revoked)
+        assert node.get("/api/cluster/keys").status_code == 401 and current in stored_keys(node)
+
+
+def test_dropping_a_key_names_the_members_that_it_locks_out(make_cluster):
+    (a, b), _ = keyed(make_cluster, 2)
+    [old] = call(a, "GET", "/api/cluster/keys")
+    b.kill()
+    call(a, "POST", "/api/cluster/keys")
+    dropped = hypha("key", "drop", old["id"], "--data", str(a.data), "--node", a.url)
+    assert dropped.returncode == 0 and f"no other key is confirmed by {b.name};" in dropped.stderr, dropped.stderr
 
 
 def test_no_data_is_written_before_its_key(make_cluster):

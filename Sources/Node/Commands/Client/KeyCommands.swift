@@ -124,8 +124,16 @@ struct KeyDropCommand: AsyncCommand {
     static var operands: [Operand<Self>] { [Operand("ID", \.key, "The key's id")] }
 
     func execute() async throws {
-        try await settings.client().request(.delete, "/api/cluster/keys/\(key)")
+        let client = try settings.client()
+        let others = try await client.items("/api/cluster/keys").items.filter { $0["id"]?.plain != key }
+        try await client.request(.delete, "/api/cluster/keys/\(key)")
         printOutput("dropped the key \(key)\n")
+        let missing = others.map { $0["missing"]?.elements?.map(\.plain) ?? [] }
+        let names = (missing.first ?? []).filter { name in missing.allSatisfy { $0.contains(name) } }
+        guard !names.isEmpty else { return }
+        printError(
+            "warning: no other key is confirmed by \(printable(names.prefix(10).joined(separator: ", "))); restart each "
+                + "member that reports `locked out` with the key that `hypha key show` prints")
     }
 }
 

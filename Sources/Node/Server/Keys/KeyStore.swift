@@ -12,6 +12,9 @@ import Transport
 struct KeyStore {
     private static let heading =
         "# The keys of a Hypha cluster. Keep this file secret: each key gives full access to the cluster.\n"
+    private static let replacedName = "keys.replaced"
+    /// The number of consecutive replacements that can be undone.
+    private static let maximumUndos = 8
 
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
@@ -131,8 +134,8 @@ struct KeyStore {
             if let file, let (saved, _) = try? Self.read(file, options.keyFile), saved[key.id] != nil {
                 ring.merge(saved)
             }
-            if options.replacesKeys, let cipher = secrets?.cipher { secrets?.ring.reinstate(key, cipher) }
-            if secrets?.ring[key.id]?.isDropped == true, !options.replacesKeys {
+            if options.replacesKeys, let stored = secrets { secrets = try undoReplacement(of: key, in: stored) }
+            if secrets?.ring[key.id]?.isDropped == true {
                 // A container gets the same key at every start, also after a rotation.
                 log(
                     .warning,
@@ -165,7 +168,6 @@ struct KeyStore {
                     + "it is correct, replace that file by a saved copy or by that of any member")
         }
         var ring = stored.ring
-        if replaces { for old in stored.ring.live where given[old.id] == nil { ring.drop(old.id) } }
         ring.merge(given)
         return try Self.secrets(ring, sealing: ring[stored.sealing]?.isDropped == false ? stored.sealing : key.id)
     }
@@ -174,18 +176,50 @@ struct KeyStore {
     func save(_ secrets: Cluster.Secrets, isReplacement: Bool = false) throws(Problem) {
         guard !directory.isEmpty, secrets.trial == nil else { return }
         let keyset = WrappedKeyset.text(of: secrets.ring)
+        try recordReplacement(by: secrets.ring, canBeUndone: isReplacement)
         // In this order, `keys` opens the other file after a crash in between.
-        try write(Self.heading + Self.text(secrets) + keyset + replacedKeysets(secrets.ring, isReplacement), to: "keys")
+        try write(Self.heading + Self.text(secrets) + keyset, to: "keys")
         if !keyset.isEmpty { try write(keyset, to: KeysetFile.name) }
     }
 
-    /// The stored lines of the keysets that `--replace-keys` has ended. If that was a mistake, the authority returns with its key.
-    private func replacedKeysets(_ ring: KeyRing, _ isReplacement: Bool) -> String {
+    /// The versions of `keys` that `--replace-keys` has overwritten, oldest first.
+    private var replacedTexts: [String] {
+        let text = (try? ProcessEnvironment.current.readFile("\(directory)/\(Self.replacedName)")) ?? ""
+        return text.split(whereSeparator: \.isNewline).split { $0.hasPrefix("#") }.map {
+            $0.joined(separator: "\n") + "\n"
+        }
+    }
+
+    /// Keeps the stored keys if `--replace-keys` drops them. Any other drop may be an eviction, so it is final, and makes the
+    /// earlier ones final too.
+    private func recordReplacement(by ring: KeyRing, canBeUndone: Bool) throws(Problem) {
         let text = storedText
-        let earlier = try? Self.read(text, path).0
-        return WrappedKeyset.all(in: text).filter {
-            ring[$0.keyID]?.isDropped == true && (isReplacement || earlier?[$0.keyID]?.isDropped == true)
-        }.map { $0.line + "\n" }.joined()
+        guard let (stored, first) = try? Self.read(text, path), let first,
+            stored.live.contains(where: { ring[$0.id]?.isDropped == true })
+        else { return }
+        if canBeUndone, let secrets = try? Self.secrets(stored, sealing: first) {
+            let latest = Self.text(secrets) + WrappedKeyset.all(in: text).map { $0.line + "\n" }.joined()
+            let texts = (replacedTexts + [latest]).suffix(Self.maximumUndos)
+            try write(texts.map { Self.heading + $0 }.joined(), to: Self.replacedName)
+        } else if unlink("\(directory)/\(Self.replacedName)") != 0, errno != ENOENT {
+            throw DirectoryPath.refusal("delete", "\(directory)/\(Self.replacedName)", errno)
+        }
+    }
+
+    /// The keys and the keyset from before `--replace-keys` dropped this key; `stored` if it has not.
+    private func undoReplacement(of key: ClusterKey, in stored: Cluster.Secrets) throws -> Cluster.Secrets {
+        guard stored.ring[key.id]?.isDropped == true else { return stored }
+        for text in replacedTexts.reversed() {
+            var (ring, first) = try Self.read(text, "\(directory)/\(Self.replacedName)")
+            guard ring[key.id]?.secret == key.secret, ring.evictions == stored.ring.evictions else { continue }
+            for later in stored.ring.keys where ring[later.id] == nil {
+                ring.addDropped(later.id, content: later.content, createdMs: later.createdMs)
+            }
+            var secrets = try Self.secrets(ring, sealing: first ?? key.id)
+            try secrets.ring.unwrap(keysets(andIn: text))
+            return secrets
+        }
+        return stored
     }
 
     /// Copies the keyset of another directory. Call it after copying the data, so that it has the keys of all of that.
