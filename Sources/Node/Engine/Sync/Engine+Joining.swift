@@ -9,6 +9,8 @@ struct JoinProgress: Sendable {
 
     /// How long a node that was restored without peers listens for some, in announce intervals.
     static let listeningIntervals: UInt64 = 3
+    /// How long a node looks for its cluster before it warns. Nodes that start together take a moment to found one.
+    static let warningDelayMs: UInt64 = 3_000
 
     /// When such a node becomes the only voter, unless a member has called; nil for any other node.
     var aloneAt: Instant?
@@ -143,7 +145,8 @@ extension Engine {
                 return .copying(percent: 0)
             }
             redialNewMember(&reaction)
-            if now >= settledAt, !cluster.isLinkedToMember, !exchange(&joining.hasWarned, with: true) {
+            let isOverdue = now >= settledAt.advanced(milliseconds: JoinProgress.warningDelayMs)
+            if isOverdue, !cluster.isLinkedToMember, !exchange(&joining.hasWarned, with: true) {
                 reaction.log(.warning, joiningProblem.reason)
             }
             return !isReadyToFound(at: now) ? .joining : cluster.isChosenFounder ? .voter : .founding
