@@ -198,7 +198,7 @@ MESSAGES = {
     "mcp_task": texts, "mcp_message": texts, "soorma": objects, "aethermind": values,
 }
 # The words with which an error may name its cause.
-CAUSES = r"parts\[\d+\]|larger than 1 MiB|a value may have at most \d+ bytes|combining marks|not JSON|(task|text): required"
+CAUSES = r"parts\[\d+\]|(larger than|at most) 1 MiB|a value may have at most \d+ bytes|combining marks|not JSON|(task|text): required"
 
 
 @pytest.mark.parametrize("path", MESSAGES)
