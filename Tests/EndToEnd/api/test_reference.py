@@ -12,7 +12,14 @@ CONFIG = SUITE / "schemathesis.toml"
 # It needs about two minutes of a processor, and shares two of them with the other tests.
 SECONDS = 900
 # Runs the `st` command with less frequent garbage collection.
-SCHEMATHESIS = "import gc; gc.set_threshold(100_000); from schemathesis.cli import schemathesis; schemathesis()"
+SCHEMATHESIS = """
+import gc; gc.set_threshold(100_000)
+# A schema cannot exclude the times before 1970.
+import datetime, hypothesis.strategies, schemathesis.openapi
+times = hypothesis.strategies.datetimes(datetime.datetime(1970, 1, 1), datetime.datetime(6000, 1, 1))
+schemathesis.openapi.format("date-time", times.map(lambda time: time.isoformat() + "Z"))
+from schemathesis.cli import schemathesis; schemathesis()
+"""
 
 
 def test_the_reference_is_identical_at_every_node_and_self_contained(three):
