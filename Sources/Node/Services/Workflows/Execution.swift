@@ -64,7 +64,8 @@ struct Execution: Sendable {
         /// The execution will not complete, but waits for this part: for its cleanup, or for a result to undo.
         var isDraining = false
 
-        static func < (a: Self, b: Self) -> Bool { (a.step, a.index ?? 0) < (b.step, b.index ?? 0) }
+        /// The undos of void work can mix a whole step with its elements. A tie would let nodes open different ones.
+        static func < (a: Self, b: Self) -> Bool { (a.step, a.index ?? -1) < (b.step, b.index ?? -1) }
     }
 
     /// The final failure of a part.
