@@ -349,7 +349,7 @@ package struct Workflows: Service {
         let (stamp, incarnation) = try tx.createWork(
             .execution, id, [.set(field: field, value: text)] + fields, for: terms.author.owner)
         index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
-        if terms.parent != nil, terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
+        if terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
         counters.started += 1
         let steps = terms.workflow == Self.unnamed && terms.call == nil ? try? workflow(of: terms, tx) : nil
         Self.publish("started", id, incarnation, terms, steps, [("by", .name(terms.by))], &tx)
