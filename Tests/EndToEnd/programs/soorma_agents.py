@@ -15,6 +15,7 @@ import logging
 import os
 import sys
 import time
+from collections import defaultdict
 from dataclasses import dataclass
 from uuid import uuid4
 
@@ -89,6 +90,9 @@ def make_worker(part: Part, log: Log):
     from soorma.task_context import DelegationSpec
 
     worker = Worker(name=part.name, description="writes reports", capabilities=["reports"])
+    # One lock per group of subtasks. Between the last save and the deletion of a task, its stored context has all
+    # results, so a concurrent `look_again` would complete it a second time.
+    locks = defaultdict(asyncio.Lock)
 
     @worker.on_task(TASK)
     async def begin(task, context):
@@ -108,8 +112,10 @@ def make_worker(part: Part, log: Log):
             return
         info = task.sub_tasks[result.correlation_id]
         task.update_sub_task_result(result.correlation_id, result.data)
-        await task.save()
-        if not await complete(task, info.parallel_group_id) and part.looks_again:
+        async with locks[info.parallel_group_id]:
+            await task.save()
+            completed = await complete(task, info.parallel_group_id)
+        if not completed and part.looks_again:
             # After a replica dies, another may receive some results before the saved ones have replicated to its node.
             rank = sorted(s for s, i in task.sub_tasks.items() if i.parallel_group_id == info.parallel_group_id)
             background(look_again(result, info.parallel_group_id, 0.5 + 0.5 * rank.index(result.correlation_id)))
@@ -129,18 +135,19 @@ def make_worker(part: Part, log: Log):
         for _ in range(8):
             await asyncio.sleep(pause)
             pause *= 1.5
-            try:
-                task = await result.restore_task()
-            except ValueError:
-                return
-            except Exception as error:
-                log.note("trouble", text=repr(error))
-                continue
-            if task.aggregate_parallel_results(group):
-                await task.save()
-                log.note("looked again", id=task.task_id)
-                if await complete(task, group):
+            async with locks[group]:
+                try:
+                    task = await result.restore_task()
+                except ValueError:
                     return
+                except Exception as error:
+                    log.note("trouble", text=repr(error))
+                    continue
+                if task.aggregate_parallel_results(group):
+                    await task.save()
+                    log.note("looked again", id=task.task_id)
+                    if await complete(task, group):
+                        return
 
     running = set()
 
