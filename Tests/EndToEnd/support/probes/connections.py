@@ -280,7 +280,10 @@ def long_lists(t):
 def list_of_100_000(t):
     for first in range(0, 101_000, 1_000):
         t.send(POST("/api/batch", {"writes": [{"node": {"id": uid(first + n), "type": "t"}} for n in range(1_000)]}))
-    assert len(t.get("/api/graph/nodes?limit=200000")) == 100_000
+    # The limit on the work for one page may end it earlier.
+    page = t.exchange(GET("/api/graph/nodes?limit=200000"))
+    count = page.body.count(b'"id":')
+    assert count <= 100_000 and count + len(t.get(page.headers["link"][1:].partition(">")[0])) == 101_000
     t.publish_all(100_001, lambda number: semp(payload={"pattern": name(number)}))
     assert "link" in t.exchange(GET(f"/api/events?{ALL}")).headers
     t.send(GET("/api/signals"), 422)
