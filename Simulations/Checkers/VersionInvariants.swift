@@ -111,7 +111,7 @@ private func statesNewVersion(_ bytes: [UInt8]) -> Bool {
     return false
 }
 
-/// Whether a `keys` frame goes on after the fields of version 10.
+/// Whether a `keys` frame has more than the fields of version 10.
 private func hasKeyset(_ frame: [UInt8]) throws(DecodeError) -> Bool {
     guard frame[4] == Frame.FrameType.keys.rawValue else { return false }
     let bytes = frame.span.bytes
