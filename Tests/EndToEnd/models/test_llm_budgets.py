@@ -252,6 +252,22 @@ def test_the_share_of_a_wiped_node_is_unavailable_until_it_is_released(world, ga
     assert "unavailable" not in node.get("/api/budgets/agent/ada").json()
 
 
+@pytest.mark.parametrize("change", ["joins", "stops"])
+def test_a_killed_node_gets_no_further_share_when_another_node(world, change):
+    a, b, c = world.launch("a b c")
+    put(a, "/api/budgets/agent/ada?ack=3", tokens=600)
+    c.kill()
+    if change == "joins":
+        settle([a, b, world.machine("d").start()])
+    else:
+        poll(lambda: b.get("/health").json()["peers_linked"] == 1, 20, "the link has closed")
+        b.child.terminate()
+        assert b.child.wait(20) == 0
+        settle([a])
+    budget = a.get("/api/budgets/agent/ada").json()
+    assert (budget["tokens_left"], budget["tokens_unavailable"]) == (400, 200)
+
+
 @pytest.mark.parametrize("founder_knows", ["the budget", "another budget", "no budget"])
 def test_the_spending_in_a_later_backup_counts_once_it_is_merged(world, gateways, providers, tmp_path, founder_knows):
     a, b, c = nodes = world.launch("a b c")

@@ -74,11 +74,23 @@ struct Slots: Sendable {
     }
 
     /// Deals the slots over the current roster, as far as this node may move them. Returns whether any is misplaced.
+    ///
+    /// A member gives slots only to members that have too few. A node that has just failed still looks present, even
+    /// beside its replacement, and any slot that it got would be lost with it.
     func rebalance(_ tx: inout Transaction) throws(NodeError) -> Bool {
         let (availability, me) = (tx.cluster.availability, tx.cluster.me)
         let roster = availability.roster.sorted()
         guard !roster.isEmpty else { return false }
-        let misplaced = all.indices.filter { all[$0].owner != roster[$0 % roster.count] }
+        var deficits: [ReplicaID: Int] = [:]
+        for (index, slot) in all.enumerated() {
+            deficits[roster[index % roster.count], default: 0] += 1
+            deficits[slot.owner, default: 0] -= 1
+        }
+        func isMisplaced(_ index: Int) -> Bool {
+            let (owner, target) = (all[index].owner, roster[index % roster.count])
+            return owner != target && (deficits[target, default: 0] > 0 || !availability.roster.contains(owner))
+        }
+        let misplaced = all.indices.filter(isMisplaced)
         guard !misplaced.isEmpty else { return false }
         let changedMs =
             tx.documents.fields(of: DocumentKind.budgetSlots.name(Self.key)).map(\.stamp.milliseconds).max() ?? 0
@@ -86,7 +98,7 @@ struct Slots: Sendable {
         let gone = tx.inherited(
             from: owners.sorted(), notNew: tx.cluster.stampMs > changedMs + Self.gossipMs ? owners : released)
         var changes: [DocumentMap.Change] = []
-        for index in misplaced {
+        for index in misplaced where isMisplaced(index) {
             var slot = all[index]
             let target = roster[index % roster.count]
             if gone.contains(slot.owner) {
@@ -100,6 +112,7 @@ struct Slots: Sendable {
                 continue
             }
             slot.owner = target
+            deficits[target, default: 0] -= 1
             changes.append(Self.moved["\(index)"].set(slot))
         }
         if !changes.isEmpty { try tx.put(DocumentKind.budgetSlots.name(Self.key), changes) }

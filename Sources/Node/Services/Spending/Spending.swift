@@ -372,7 +372,10 @@ package struct Spending: Service {
     /// reservations first, because a node without a stake can refund nothing.
     package mutating func handOver(_ tx: inout Transaction) throws(NodeError) {
         let me = tx.cluster.me
-        let peers = tx.cluster.availability.available.subtracting([me]).sorted()
+        // A peer that has just been killed still counts as available, but its link has closed.
+        let available = tx.cluster.availability.available.subtracting([me])
+        let linked = available.intersection(tx.cluster.linkedPeers)
+        let peers = (linked.isEmpty ? available : linked).sorted()
         guard !peers.isEmpty else { return }
         try Slots(tx).handOver(to: peers, &tx)
         for key in tx.keys(of: .ledger).sorted() {
