@@ -134,6 +134,9 @@ package struct KeyRing: Equatable, Sendable {
         if let at = keys.firstIndex(where: { $0.id == id }) { keys[at].secret = [] }
     }
 
+    /// Removes the record of a dropped key, so that a merge can add the key again.
+    mutating func forget(_ id: ClusterKey.ID) { keys.removeAll { $0.id == id && $0.isDropped } }
+
     /// Excludes a member from future key exchanges. Pass `number` to restore an earlier eviction.
     package mutating func evict(_ member: ReplicaID, number: UInt64? = nil) {
         let number = number ?? (evictions.last?.number ?? 0) &+ 1

@@ -8,14 +8,18 @@ import CRDT
 package struct KeyTrial: Sendable {
     package var stored: KeyRing
     package let storageKey: ClusterKey.ID
+    /// The stored keys that a forced replacement at this node has dropped. That may have been a mistake too.
+    let locallyDropped: Set<ClusterKey.ID>
 
     /// Whether a ring comes from the cluster of the stored keys.
     package func isRelated(to ring: KeyRing) -> Bool { stored.keys.contains { ring[$0.id] != nil } }
 
     /// The ring after the trial. A stored key stays live only if it is live in `accepted`, because absent members may need it.
+    /// `accepted` also overrules this node's own drops, which would otherwise spread to the cluster.
     package func adopting(_ accepted: KeyRing) -> KeyRing {
         var ring = stored
         for key in stored.live where accepted[key.id] == nil { ring.drop(key.id) }
+        for key in accepted.live where locallyDropped.contains(key.id) { ring.forget(key.id) }
         ring.merge(accepted)
         return ring
     }
@@ -39,8 +43,10 @@ extension Cluster.Secrets {
     }
 
     /// Replaces these stored keys by the given ones: on trial, unless that is forced or they come from the same cluster.
-    package func replaced(by given: KeyRing, sealing key: ClusterKey.ID, isForced: Bool) -> Self {
-        let trial = KeyTrial(stored: ring, storageKey: storageKey)
+    package func replaced(
+        by given: KeyRing, sealing key: ClusterKey.ID, isForced: Bool, locallyDropped: Set<ClusterKey.ID>
+    ) -> Self {
+        let trial = KeyTrial(stored: ring, storageKey: storageKey, locallyDropped: locallyDropped)
         var secrets = Self(trial.adopting(given), sealing: key, cipher: cipher)
         if !isForced, !trial.isRelated(to: given) { secrets.trial = trial }
         return secrets

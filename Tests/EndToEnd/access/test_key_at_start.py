@@ -157,6 +157,29 @@ def test_the_flag_undoes_only_its_own_replacements(make_cluster):
         assert node.get("/api/cluster/keys").status_code == 401 and current in stored_keys(node)
 
 
+@pytest.mark.parametrize("given", ["key", *(pytest.param(given, marks=pytest.mark.soak) for given in ("file", "key after a drop"))])
+def test_a_mistaken_replacement_does_not_spread_when_the_node_returns_with_a_later_key(make_cluster, given):
+    cluster, key = keyed(make_cluster, 2)
+    (a, b), wrong = cluster, new_key()
+    [first] = call(a, "GET", "/api/cluster/keys")
+    authority = a.get("/authority.pem").headers["Hypha-Authority"].split()[0]
+    b.command.append("--replace-keys")
+    restart(b, wrong)
+    b.command.remove("--replace-keys")
+    send(b, "meanwhile")
+    rotated = call(a, "POST", "/api/cluster/keys")["key"]
+    give(a, rotated)
+    if is_dropped := given == "key after a drop":
+        call(a, "DELETE", f"/api/cluster/keys/{first['id']}")
+    restart(b, rotated + "\n" + stored_keys(a) if given == "file" else rotated)
+    cluster.wait_ready()
+    for node in cluster:
+        expect_messages(node, "meanwhile")
+        assert (key.strip() in stored_keys(node)) != is_dropped and wrong.strip() not in stored_keys(node)
+        assert node.get("/authority.pem").headers["Hypha-Authority"].startswith(authority)
+    assert not (b.data / "keys.replaced").exists()
+
+
 def test_dropping_a_key_names_the_members_that_it_locks_out(make_cluster):
     (a, b), _ = keyed(make_cluster, 2)
     [old] = call(a, "GET", "/api/cluster/keys")
@@ -164,6 +187,7 @@ def test_dropping_a_key_names_the_members_that_it_locks_out(make_cluster):
     call(a, "POST", "/api/cluster/keys")
     dropped = hypha("key", "drop", old["id"], "--data", str(a.data), "--node", a.url)
     assert dropped.returncode == 0 and f"no other key is confirmed by {b.name};" in dropped.stderr, dropped.stderr
+    assert "can sign" not in dropped.stderr
 
 
 def test_no_data_is_written_before_its_key(make_cluster):

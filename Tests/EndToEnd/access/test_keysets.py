@@ -1,5 +1,6 @@
 """The certificate authority and the data key outlive rotations, restores and the upgrade from 0.2.0, and end with an eviction."""
 
+import json
 import re
 import shutil
 import ssl
@@ -73,11 +74,11 @@ class Site(Secured):
         for node in self:
             poll(lambda: self.serves(node, context, *headers), 20, f"{node.name} serves the client")
 
-    def store(self, tenant: str | None = None) -> tuple[str | None, str, str]:
-        """Writes a secret to a message and to a blob at the first node."""
-        client, text = Client(self[0], self.operator.token, tenant), secret()
+    def store(self, tenant: str | None = None, at: int = 0) -> tuple[str | None, str, str]:
+        """Writes a secret to a message and to a blob at one node."""
+        client, text = Client(self[at], self.operator.token, tenant), secret()
         client.ok("POST", "/api/bus/messages", {"sender": "ada", "receiver": "bob", "content": text, "message_type": "request"})
-        blob = self[0].request("POST", "/api/blobs", data=text.encode(), headers=client.headers).json()
+        blob = self[at].request("POST", "/api/blobs", data=text.encode(), headers=client.headers).json()
         client.ok("PUT", f"/api/context/files/{secret()}", {"value": blob})
         return tenant, text, blob["$blob"]
 
@@ -230,7 +231,9 @@ def test_undoing_a_replacement_of_the_keys_restores_the_authority(sites):
 
 
 def test_two_revocations_are_reported_and_one_restart_reunites_the_cluster(sites):
-    site = sites(2).start()
+    site, stored = sites(2).start(), []
+    site.tenant("acme")
+    site.wait_until_readable(site[1], [site.store("acme")])
     for node, other in site.nodes, reversed(site.nodes):
         other.end()
         if not node.running:
@@ -240,18 +243,61 @@ def test_two_revocations_are_reported_and_one_restart_reunites_the_cluster(sites
         authority.write_text(poll(lambda: node.get("/authority.pem").text, 20, "the node responds"))
         done = poll(lambda: succeeded(done := hypha(*revoke, SSL_CERT_FILE=str(authority))) and done, 30, "the revocation", every=0.5)
         assert f"not confirmed by {other.name};" in done.stderr
+        site.use_key(done.stdout.split()[-1])
+        stored += [site.store(tenant, at=site.nodes.index(node)) for tenant in (None, "acme")]
     site.hand_out(done.stdout.split()[-1])
     site[0].start()
     site.wait_ready()
-    site.wait_until_readable(site[1], [site.store()])
+    stored.append(site.store())
+    for node in site:
+        site.wait_until_readable(node, stored)
     assert f"--fingerprint {site.operate('key', 'fingerprint')}" in done.stdout
+    # The node whose key has lost still reads its own disk.
+    site[1].end()
+    site[0].end()
+    site.wait_until_readable(site[0].start(), stored)
+
+
+@pytest.mark.soak
+def test_an_eviction_is_repeated_if_a_concurrent_revocation_has_reached_the_evicted_machine(sites):
+    site = sites(3).start()
+    a, b, stolen = site
+
+    def revoke(node, *flags: str) -> str:
+        command = "key", "rotate", "--force", "--json", *flags, "--data", str(node.data), "--node", node.url
+        key = json.loads(poll(lambda: succeeded(hypha(*command)), 30, "the revocation", every=0.5))["key"]
+        site.use_key(key)
+        return key
+
+    b.end()
+    stolen.end()
+    revoke(a, "--evict", stolen.name)
+    stored = [site.store()]
+    a.end()
+    for node in b.start(), stolen.start():
+        poll(lambda: node.get("/health", headers={"Authorization": None}).json()["peers_linked"] == 1, 20, "the others are linked")
+    site.hand_out(revoke(b, "--revoke"))
+    poll(lambda: site.key in (stolen.data / "keys").read_text(), 20, "the evicted machine has the key")
+    stored.append(site.store(at=1))
+    for node in a.start(), b:
+        site.wait_until_readable(node, stored)
+
+    final = revoke(a, "--evict", stolen.name)
+    site.wait_until_readable(b, [*stored, site.store()])
+    assert final not in (stolen.data / "keys").read_text()
+    assert not set(read_keyset(stolen.data).authorities) & set(read_keyset(b.data).authorities)
 
 
 def test_a_cluster_without_disks_keeps_its_authority_until_it_is_revoked(sites):
     site = sites(2, durable=False).start()
     context = site.certify(site.trusting(site.client("ada").token), HYPHA_KEY=site.key)
     site.restart()
-    site.rotate()
+    [first], at = site.operator.ok("GET", "/api/cluster/keys"), ("--key-file", str(site.key_file), "--node", site[0].url)
+    rotated = hypha("key", "rotate", *at)
+    site.add_key()
+    for done in rotated, hypha("key", "drop", first["id"], *at):
+        assert f"{first['id']}, which can sign" in done.stderr and done.stderr.count("--revoke") == 1
+    site.drop_old_keys()
     assert site.serves(site[0], context)
     site[1].end()
     site[1].start()
@@ -299,15 +345,36 @@ def test_clients_notice_no_upgrade_of_a_cluster_that_has_rotated(sites, tmp_path
     assert "missing" not in succeeded(hypha("data", "check", str(tmp_path / "backup"), HYPHA_KEY=site.key))
 
     # All is lost but the backup from before the upgrade, and the latest keys.
-    first = site[0]
-    shutil.copy(first.data / "keys", site.key_file)
+    first, saved = site[0], shutil.copy(site[0].data / "keys", tmp_path / "keys")
+
+    def restore(*flags: str) -> str:
+        for node in site:
+            node.kill()
+            node.wipe()
+        succeeded(done := hypha("data", "restore", *flags, str(tmp_path / "unfinished"), str(first.data)))
+        return done.stderr
+
+    def expect_the_same_cluster():
+        for start in site.start, site.restart:
+            start()
+            site.wait_until_all_serve(context)
+            site.wait_until_readable(first, [*stored, site.store("acme")])
+        assert site.operate("upgrade", "status").startswith("finished")
+
+    assert "--new-cluster" in restore("--key-file", str(saved))
+    assert "finishes the upgrade again" in restore("--new-cluster", "--key-file", str(saved))
+    expect_the_same_cluster()
+    # The keys may also arrive with the first start.
+    restore("--new-cluster")
+    shutil.copy(saved, site.key_file)
+    expect_the_same_cluster()
+
+    # The earlier release can still run on such a restore, and the next upgrade then waits for the operator.
+    restore("--new-cluster", "--key-file", str(saved))
     for node in site:
-        node.kill()
-        node.wipe()
-    restored = hypha("data", "restore", "--new-cluster", "--key-file", str(site.key_file), str(tmp_path / "unfinished"), str(first.data))
-    assert "finish the upgrade, and restart" in restored.stderr
+        node.command[0] = old
     site.start()
-    poll(lambda: site.operate("upgrade", "finish"), 30, "the upgrade is finished again", every=0.5)
-    install(first, hypha_binary())
-    site.wait_until_all_serve(context)
-    site.wait_until_readable(first, stored)
+    for binary in hypha_binary(), old:
+        install(first, binary)
+        site.wait_until_readable(first, stored)
+        assert not (first.data / "keyset").exists()

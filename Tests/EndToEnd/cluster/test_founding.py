@@ -26,7 +26,8 @@ def test_nodes_on_a_network_wait_for_init_which_works_only_once(machines):
     for machine in both:
         health = machine.health()
         assert health["status"] == "joining" and "hypha init" in health["reason"] and "cluster_id" not in health
-        machine.hypha("health", "--alive")
+        printed = machine.hypha("health", "--alive", token="")
+        assert "hypha init" in printed and "`hypha health`" not in printed
 
     founded = json.loads(first.operate("init", "--json"))["cluster_id"]
     wait_healthy(*both)

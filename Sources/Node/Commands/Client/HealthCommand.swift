@@ -48,6 +48,7 @@ struct HealthCommand: AsyncCommand {
         let status = isReady ? "ready" : health["status"]?.plain ?? "not ready"
         let peers = health["peers_alive"]?.plain ?? "?"
         printOutput(options.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers) peers\n")
+        if !options.json, let reason = health["reason"]?.string { printOutput("  reason: \(printable(reason))\n") }
         for warning in health["warnings"]?.elements ?? [] where !options.json {
             let tenant = (warning["tenant"]?.plain).map { "tenant \($0): " } ?? ""
             printOutput("  warning: \(printable(tenant + (warning["message"]?.plain ?? "")))\n")

@@ -3,6 +3,15 @@ import CLISupport
 import JSON
 import Transport
 
+/// Warns of the listed keys from which the certificate authority is derived, because a drop cannot take it from them.
+private func warnOfSigning(by keys: [JSONValue]) {
+    for key in keys where key["reveals_authority"]?.plain == "true" {
+        printError(
+            "warning: the certificate authority is derived from the key \(printable(key["id"]?.plain ?? "")), which can "
+                + "sign certificates even when it is dropped; keep it secret, or run `hypha key rotate --revoke`")
+    }
+}
+
 struct KeyListCommand: AsyncCommand {
     var settings = OperatorOptions()
 
@@ -56,11 +65,13 @@ struct KeyRotateCommand: AsyncCommand {
     }
 
     func execute() async throws {
-        let response = try await settings.client().request(
+        let client = try settings.client()
+        let response = try await client.request(
             .post,
             Client.Path("/api/cluster/keys").query([
                 "evict": evicted, "revoke": revokes ? "true" : nil, "force": isForced ? "true" : nil,
             ]))
+        if evicted == nil, !revokes { warnOfSigning(by: (try? await client.items("/api/cluster/keys").items) ?? []) }
         guard !settings.options.json else { return printOutput(line(response)) }
         printOutput("the cluster's new key is \(response["id"]?.plain ?? "")\n")
         guard evicted != nil || revokes, let key = response["key"]?.string else { return }
@@ -125,9 +136,11 @@ struct KeyDropCommand: AsyncCommand {
 
     func execute() async throws {
         let client = try settings.client()
-        let others = try await client.items("/api/cluster/keys").items.filter { $0["id"]?.plain != key }
+        let keys = try await client.items("/api/cluster/keys").items
+        let others = keys.filter { $0["id"]?.plain != key }
         try await client.request(.delete, "/api/cluster/keys/\(key)")
         printOutput("dropped the key \(key)\n")
+        warnOfSigning(by: keys.filter { $0["id"]?.plain == key })
         let missing = others.map { $0["missing"]?.elements?.map(\.plain) ?? [] }
         let names = (missing.first ?? []).filter { name in missing.allSatisfy { $0.contains(name) } }
         guard !names.isEmpty else { return }

@@ -60,7 +60,7 @@ extension [HealthWarning] {
         let hidden = filter { $0.id.tenant == tenant ? !mayRead : $0.id.tenant == nil }.map(\.code)
         return filter { mayRead && $0.id.tenant == tenant }
             + HealthWarning.Code.allCases.filter { hidden.contains($0) }.map {
-                HealthWarning($0, "\($0.summary); the operator finds the details in the log, or with `hypha health`")
+                HealthWarning($0, "\($0.summary); for details, read the log, or log in as the operator and ask again")
             }
     }
 

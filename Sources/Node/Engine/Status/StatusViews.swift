@@ -170,7 +170,7 @@ package struct MemberList: JSONView {
 
 /// One cluster key, and which members have it.
 package struct KeyStatus: JSONView {
-    let key: ClusterKey, isInUse: Bool, holders: [String], missing: [String]
+    let key: ClusterKey, isInUse: Bool, revealsAuthority: Bool, holders: [String], missing: [String]
 
     package static let schemaName: String? = "Key"
     package static let fields: [JSONField<Self>] = [
@@ -179,6 +179,9 @@ package struct KeyStatus: JSONView {
             "created_at", { $0.key.createdMs == 0 ? nil : $0.key.createdMs }, .optional(.time),
             "Null for a key that was given to every node by hand."),
         .computed("in_use", \.isInUse, .bool, "Whether this node encrypts with the key."),
+        .computed(
+            "reveals_authority", \.revealsAuthority, .bool,
+            "Whether the certificate authority is derived from the key, which can then sign until a revocation."),
         .computed("members", \.holders, .list(of: .text), "Linked members that have the key."),
         .computed("missing", \.missing, .list(of: .text), "Members that have not reported having the key."),
     ]

@@ -120,9 +120,14 @@ extension Engine {
         let others: [Member] = listedMembers.filter {
             $0.replica != replica && !isEvicted($0) && ($0.isPresent || roster.contains($0.replica))
         }
+        func revealsAuthority(_ key: ClusterKey) -> Bool {
+            guard let secrets = cluster.secrets, let keyset = secrets.ring.keyset else { return false }
+            return keyset.authorities.contains(secrets.cipher.authority(of: key))
+        }
         return cluster.keys.map { key, holders in
             KeyStatus(
-                key: key, isInUse: key.id == cluster.secrets?.sealing, holders: [settings.name] + holders.map(name),
+                key: key, isInUse: key.id == cluster.secrets?.sealing, revealsAuthority: revealsAuthority(key),
+                holders: [settings.name] + holders.map(name),
                 missing: others.filter { !holders.contains($0.replica) }.map(\.name))
         }
     }

@@ -18,6 +18,8 @@ struct KeyStore {
 
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
+    /// Whether the directory's data is about to found a new cluster, after `hypha data restore --new-cluster`.
+    var foundsCluster = false
     private var path: String { "\(directory)/keys" }
     private var storedText: String { directory.isEmpty ? "" : (try? ProcessEnvironment.current.readFile(path)) ?? "" }
 
@@ -37,11 +39,14 @@ struct KeyStore {
     }
 
     /// The directory's keysets, and those in the text of a key file. A directory that is empty, or whose upgrade is not
-    /// finished, must not take a keyset from a newer file: its node would use it alone, and could not go back.
+    /// finished, must not take a keyset from a newer file: its node would use it alone, and could not go back. The founder of a
+    /// restored cluster is the exception, because no peer can give it the authority that the clients trust.
     private func keysets(andIn text: String) throws -> [WrappedKeyset] {
         guard !directory.isEmpty else { return [] }
         let file = try KeysetFile(in: directory)
-        guard file.text != nil || DirectoryLock.format(directory) >= Keyset.firstVersion else { return [] }
+        guard foundsCluster || file.text != nil || DirectoryLock.format(directory) >= Keyset.firstVersion else {
+            return []
+        }
         return file.keysets + WrappedKeyset.all(in: text)
     }
 
@@ -160,7 +165,9 @@ struct KeyStore {
         }
         guard let stored else { return try Self.secrets(given, sealing: key.id) }
         guard let known = stored.ring[key.id] else {
-            return stored.replaced(by: given, sealing: key.id, isForced: replaces)
+            let replaced = replacedTexts.flatMap { (try? Self.read($0, Self.replacedName))?.0.live ?? [] }
+            return stored.replaced(
+                by: given, sealing: key.id, isForced: replaces, locallyDropped: Set(replaced.map(\.id)))
         }
         guard known.secret == key.secret else {
             throw Problem(
@@ -180,6 +187,13 @@ struct KeyStore {
         // In this order, `keys` opens the other file after a crash in between.
         try write(Self.heading + Self.text(secrets) + keyset, to: "keys")
         if !keyset.isEmpty { try write(keyset, to: KeysetFile.name) }
+    }
+
+    /// Saves the keys of restored data of this cluster version. Data from before keysets gets no `KeysetFile`, because the
+    /// earlier release may still run on it, and would not keep that file current.
+    func saveRestored(_ secrets: Cluster.Secrets, version: UInt8) throws(Problem) {
+        guard version < Keyset.firstVersion else { return try save(secrets) }
+        try write(Self.heading + Self.text(secrets) + WrappedKeyset.text(of: secrets.ring), to: "keys")
     }
 
     /// The versions of `keys` that `--replace-keys` has overwritten, oldest first.
@@ -285,6 +299,9 @@ struct KeyStore {
 }
 
 extension Cluster.Secrets {
+    /// Whether the keys on the disk include a keyset, or the data keys of one.
+    var storesKeyset: Bool { !(trial?.stored ?? ring).dataKeys.isEmpty }
+
     /// The keys that were not dropped, starting with the one that is used for encryption.
     var liveKeys: [ClusterKey] { ring.live.filter { $0.id == sealing } + ring.live.filter { $0.id != sealing } }
 }

@@ -28,7 +28,8 @@ enum DirectoryCopy {
         var undo: [() -> Void] = []
         do {
             try checkSource(source)
-            let (secrets, nodeKeys) = try KeyStore(directory: source).offlineKeys(keyFile: options.keyFile)
+            let sourceKeys = KeyStore(directory: source, foundsCluster: purpose == .found)
+            let (secrets, nodeKeys) = try sourceKeys.offlineKeys(keyFile: options.keyFile)
             let keyset = try KeysetFile(in: source)
             if !options.keyFile.isEmpty, !options.discardsUnreadable { try keyset.requireKey(in: nodeKeys) }
             let destination = try CopyTarget(target)
@@ -53,7 +54,7 @@ enum DirectoryCopy {
             let keys = KeyStore(directory: target)
             undo.append { for name in ["keys", KeysetFile.name] { unlink("\(target)/\(name)") } }
             if !options.discardsUnreadable || !keyset.isLocked(for: secrets) { try keys.copyKeyset(from: origin) }
-            if purpose != .backup, let nodeKeys { try keys.save(nodeKeys) }
+            if purpose != .backup, let nodeKeys { try keys.saveRestored(nodeKeys, version: report.version) }
             let copiedKeyset = try KeysetFile(in: target)
             copiedKeyset.verify(&report, secrets)
             try FileManifest(in: origin).verify(&report, copiedKeyset)
@@ -77,7 +78,7 @@ enum DirectoryCopy {
             if let folder = destination.aside?.folder {
                 printOutput("moved the earlier contents, with any file `keys`, to \(folder)\n")
             }
-            if purpose == .found, report.version < Keyset.firstVersion { warnOfLaterKeyset(in: options.keyFile) }
+            if report.version < Keyset.firstVersion { noteLaterKeyset(in: options.keyFile, purpose) }
             return report
         } catch {
             for step in undo.reversed() { step() }
@@ -97,15 +98,16 @@ enum DirectoryCopy {
         }
     }
 
-    /// A cluster whose upgrade is unfinished cannot use a keyset, and derives its authority from the current key.
-    private static func warnOfLaterKeyset(in keyFile: String) {
-        guard let text = try? ProcessEnvironment.current.readFile(keyFile), !WrappedKeyset.all(in: text).isEmpty else {
-            return
-        }
-        printError(
-            "warning: this backup is from before `hypha upgrade finish`, so the certificate authority may differ from the "
-                + "one that clients trust; to get that back, finish the upgrade, and restart the node once with "
-                + "--key-file \(shellQuoted(keyFile))")
+    /// Explains where restored data from before keysets gets its certificate authority, if the key file has a keyset.
+    private static func noteLaterKeyset(in keyFile: String, _ purpose: LockMark.State) {
+        guard purpose != .backup, let text = try? ProcessEnvironment.current.readFile(keyFile),
+            !WrappedKeyset.all(in: text).isEmpty
+        else { return }
+        let consequence =
+            purpose == .found
+            ? "to keep the certificate authority, this release finishes the upgrade again when the node starts"
+            : "the node gets the certificate authority from its peers, so if it has none, restore with --new-cluster"
+        printError("note: this backup is from before `hypha upgrade finish`, and the keys are newer; \(consequence)")
     }
 
     /// Copies the data files, archive and blobs of one directory, and reports on the copy. It stays marked as unfinished.
