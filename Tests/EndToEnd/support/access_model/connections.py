@@ -6,6 +6,7 @@ Client libraries would hide the bytes that arrive after a refusal, and cannot se
 import json
 import re
 import ssl
+import time
 from dataclasses import dataclass
 from urllib.parse import urlencode
 
@@ -105,13 +106,16 @@ class HTTP(Connection):
         super().__init__(endpoint.http)
         self.secure(endpoint)
         self.is_reusable = True
+        self.last_used = time.monotonic()
 
     def exchange(self, data: bytes) -> Response:
         """Sends a request and returns the response. For a stream it returns only the head; `drain` reads the rest."""
         self.send(data)
         while b"\r\n\r\n" not in self.buffer:
             if not self.fill():
-                raise ConnectionError(f"no response to {data[:300]!r}")
+                idle = time.monotonic() - self.last_used
+                raise ConnectionError(f"no response to {data[:300]!r}; the connection was last used {idle:.0f} s ago")
+        self.last_used = time.monotonic()
         head = self.buffer.partition(b"\r\n\r\n")[0].lower()
         is_stream = b"text/event-stream" in head or head.startswith(b"http/1.1 101")
         self.is_reusable = not is_stream and b"connection: close" not in head

@@ -93,10 +93,14 @@ class Operator:
             self.call("GET", "/api/context", headers={"Hypha-Clock": ",".join(clocks)}, node=node)
 
     def drain(self):
-        """Keeps the subscriptions from being disconnected as slow consumers, or as idle."""
+        """Keeps the connections from being closed as slow consumers, or as idle.
+
+        On a busy machine, the callers' operations can outlast the idle time of a connection.
+        """
+        for node in range(len(self.clients)):
+            self.call("GET", "/api/access/me", node=node)
         self.events.send(frame_bytes(PONG))
         self.events.drain()
-        # A round on a busy machine can outlast the idle time of a connection.
         self.subjects.send("PONG\r\n")
         self.subjects.drain()
 
