@@ -3,6 +3,7 @@
 import json
 from collections import defaultdict
 from collections.abc import Iterator
+from urllib.parse import quote
 
 from support.cluster import poll
 from support.rawsocket import PONG, frame_bytes
@@ -103,6 +104,14 @@ class Operator:
         self.events.drain()
         self.subjects.send("PONG\r\n")
         self.subjects.drain()
+
+    def cancel_tasks(self):
+        """Cancels the posted tasks that have not ended."""
+        for task in self.call("GET", "/api/tasks", query={"limit": 1000}):
+            if task["status"] not in ("completed", "failed", "expired", "cancelled"):
+                response = self.request("DELETE", f"/api/tasks/{quote(task['id'], safe='')}")
+                # With 409, the task has ended in the meantime.
+                assert response.status in (200, 409), f"cancelling {task['id']}: {response.status} {response.body}"
 
     def new_events(self) -> Iterator[dict]:
         """All events since the last call."""

@@ -69,6 +69,8 @@ class Round:
         finally:
             self.client.finish()
             findings.check_reads(self.client.attempts)
+        # The caller of a later round could claim an open task, and publish its input with its own grants.
+        operator.cancel_tasks()
         for event in operator.new_events():
             findings.check_event(event, self.names)
         for message in operator.new_transient_messages():
