@@ -307,19 +307,20 @@ struct StepSource: WorkSource {
         if case .object(let members) = input, !input.isBlobReference { data = members }
         let namesBasis = execution.task(part.name)?.claimed?.namesBasis == true
         let asked = execution.correlation(part, attempt: attempt, namesBasis: namesBasis)
-        var more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]
-        if let agent = part.target { more.append(("assigned_to", .name(agent))) }
+        let more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]
         data = more.filter { member in !data.contains { $0.key == member.key } } + data
+        // Workers choose their requests by `assigned_to`, and the input may come from a caller with fewer grants.
+        let target = part.target.map(JSONValue.name)
         let source = author.isOperator ? execution.terms.workflow : author.agent ?? Name(author.rights.subject)
         let event: JSONValue = [
             "topic": .name(Workflows.requestTopic), "type": .string(type), "source": .name(source),
             "correlation_id": .name(asked), "response_event": .string("\(type).done"),
             "response_topic": .name(Workflows.answerTopic), "tenant_id": .string(Self.defaultTenant),
             "user_id": .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by),
-            "data": .object(data),
+            "data": JSONValue.object(data).overwritten(by: .members(["assigned_to": target])),
         ]
-        // The input can replace `assigned_to`, so adapters need another field to keep the step from other tenants.
-        let text = event.overwritten(by: .members(["addressed_to": part.target.map(JSONValue.name)])).encoded()
+        // Adapters keep the step from other tenants by this field, which no input can set.
+        let text = event.overwritten(by: .members(["addressed_to": target])).encoded()
         try tx.acting(as: author) { _ = try $0.posting.post(text.span.bytes) }
     }
 }
