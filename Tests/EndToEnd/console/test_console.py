@@ -13,9 +13,9 @@ from hypha_cluster.testing import serving
 from playwright.sync_api import Page, expect
 
 from support.cluster import poll
-from support.console import DESKTOP, PHONE, click, expect_status, refund_desk, region, tab, violations, visit
+from support.console import DESKTOP, PHONE, click, expect_status, group, refund_desk, region, tab, violations, visit
 from support.events import event
-from support.world import HOUR, call
+from support.world import HOUR, call, settle
 
 ASKING = [{"id": "ok", "approve": {"question": "Publish the report?"}}, {"id": "then", "wait": {"for_ms": 1}, "depends_on": "ok"}]
 
@@ -42,15 +42,16 @@ def test_the_traceback_of_a_failed_run_is_one_click_from_the_overview(page, make
         submit("kim", "C99")
         page.goto(cluster.url(1))
         region(page, "Needs attention").get_by_role("link", name="refund ticket-C99").click()
-        expect(page.get_by_role("group", name="Traceback")).to_contain_text(re.compile(r"steps\.py.*in order_amount.*no order C99", re.S))
-        expect(page.get_by_role("group", name="Input", exact=True)).to_have_text("C99")
+        expect(group(page, "Traceback of the step")).to_be_visible()
+        expect(group(page, "Traceback")).to_contain_text(re.compile(r"steps\.py.*in order_amount.*no order C99", re.S))
+        expect(group(page, "Input")).to_have_text("C99")
 
-        page.get_by_role("group", name="Graph of the steps").get_by_role("link", name="triage").click()
+        group(page, "Graph of the steps").get_by_role("link", name="triage").click()
         triage = region(page, "Call triage")
         expect(triage.get_by_role("list", name="Log lines")).to_contain_text("the model says: A refund.")
         expect(triage.get_by_role("row", name="stub")).to_contain_text("$0.02")
         click(page, "Timeline", "link")
-        expect(page.get_by_role("group", name="Timeline of the steps").get_by_role("link")).to_have_count(4)
+        expect(group(page, "Timeline of the steps").get_by_role("link")).to_have_count(4)
 
         open_section(page, "Costs")
         for name, row in [("By workflow", "refund"), ("By agent", "triage"), ("By model", "stub")]:
@@ -78,7 +79,7 @@ def test_a_failure_that_the_workflow_has_caught_is_not_taken_for_the_cause(page,
         poll(lambda: call(three[1], "GET", "/api/approvals?workflow=forgiving"), 30, "it asks")
         page.goto(f"{three.url(1)}/#/executions/forgiving")
         click(region(page, "Call approve"), "Approve")
-        expect(page.get_by_role("group", name="Traceback")).to_contain_text("the real cause")
+        expect(group(page, "Traceback")).to_contain_text("the real cause")
 
 
 def test_an_approval_on_a_phone_at_one_node_continues_the_run_at_another(page, browser, three):
@@ -90,7 +91,7 @@ def test_an_approval_on_a_phone_at_one_node_continues_the_run_at_another(page, b
         phone.get_by_role("button", name="Menu").tap()
         phone.get_by_role("navigation", name="Sections").get_by_role("link", name="Approvals").tap()
         card = phone.get_by_role("article").filter(has_text="Publish the report?")
-        expect(card.get_by_role("group", name="Input of the execution")).to_contain_text("Ants in spring")
+        expect(group(card, "Input of the execution")).to_contain_text("Ants in spring")
         card.get_by_label("Comment").fill("Looks right.")
         assert card.get_by_role("button", name="Approve").bounding_box()["height"] >= 44
         card.get_by_role("button", name="Approve").tap()
@@ -275,13 +276,13 @@ def test_elements_children_and_filters_of_executions(page, three):
     expect(page.get_by_role("row")).to_have_count(2)
     page.reload()
     page.get_by_role("link", name="outer").click()
-    expect(region(page, "Step each").get_by_role("group", name="Input", exact=True)).to_have_text("rotten")
+    expect(group(region(page, "Step each"), "Input")).to_have_text("rotten")
     page.get_by_label("Element").fill("first")
     page.get_by_label("Element").press("Enter")
     expect(page.get_by_role("alert")).to_contain_text('no element "first"')
     page.get_by_label("Element").fill("0")
     page.get_by_label("Element").press("Enter")
-    expect(page.get_by_role("group", name="Output", exact=True)).to_have_text("fine")
+    expect(group(page, "Output")).to_have_text("fine")
     page.get_by_role("link", name="child completed").click()
     region(page, "Step child").get_by_role("link", name="inner").click()
     expect(page.get_by_role("heading", level=1)).to_have_text("inner")
@@ -300,7 +301,7 @@ def test_a_key_is_added_edited_and_not_overwritten_by_accident(page, three):
     click(page, "Save")
     expect(page.get_by_role("dialog").get_by_role("alert")).to_be_visible()
     page.keyboard.press("Escape")
-    expect(page.get_by_role("group", name="Value", exact=True)).to_contain_text("7")
+    expect(group(page, "Value")).to_contain_text("7")
     click(page, "Edit")
     page.get_by_label("Value as JSON").fill('{"stock": 8}')
     click(page, "Save")
@@ -316,17 +317,17 @@ def next_delivery(node, query: str) -> dict:
 
 
 def test_a_backlog_is_shown_and_a_dead_letter_is_redelivered_once(page, three):
-    group = "topic=mail&group=senders&max_attempts=1&max_in_flight=1"
-    three[0].get(f"/api/stream?{group}&ack_deadline_ms=50", stream=True).close()
+    query = "topic=mail&group=senders&max_attempts=1&max_in_flight=1"
+    three[0].get(f"/api/stream?{query}&ack_deadline_ms=50", stream=True).close()
     poll(lambda: all(node.get("/api/groups/senders").json().get("consumers") == 0 for node in three), 30, "the group has no consumer")
     for node in three:
         node.emit({"topic": "mail", "type": "send", "source": "ada", "data": f"to {node.name}"})
     visit(page, f"{three.url(0)}/#/")
     region(page, "Needs attention").get_by_role("link", name="senders Backlog of 3, and no consumer").click()
-    next_delivery(three[0], group)
+    next_delivery(three[0], query)
     letters = region(page, "Dead letters")
     letters.get_by_role("button", name="Redeliver").last.click()
-    expect(page.get_by_role("dialog").get_by_role("group", name="Event")).to_contain_text('"source": "ada"')
+    expect(group(page.get_by_role("dialog"), "Event")).to_contain_text('"source": "ada"')
     click(page.get_by_role("dialog"), "Redeliver")
     expect(letters.get_by_role("link", name="redelivered")).to_have_count(1)
     assert len(call(three[0], "GET", "/api/events/topic/mail")) == 4
@@ -342,6 +343,8 @@ def test_a_backlog_is_shown_and_a_dead_letter_is_redelivered_once(page, three):
 
 def test_an_unavailable_share_of_a_budget_is_shown_and_released(page, make_cluster):
     cluster = make_cluster(2).start()
+    # Only a node that has caught up divides the first budget.
+    settle(cluster.nodes)
     call(cluster[0], "PUT", "/api/budgets/agent/ada?ack=mem:2", {"usd": 5})
     cluster[1].kill()
     visit(page, f"{cluster.url(0)}/#/")

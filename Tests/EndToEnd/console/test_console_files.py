@@ -8,7 +8,7 @@ import zlib
 from playwright.sync_api import expect
 
 from support.blob_requests import MIB, upload
-from support.console import PHONE, violations, visit
+from support.console import PHONE, group, violations, visit
 from support.world import call
 
 SCRIPT = "<script>localStorage.hit = 1</script>"
@@ -82,7 +82,7 @@ def test_a_tenant_loads_a_moved_value_and_downloads_its_file(page, secured):
     visit(page, f"{node.url}/#/context/a/b")
     assert not requested
     page.get_by_role("button", name="Show notes").click()
-    expect(page.get_by_role("group", name="Contents of notes")).to_contain_text("seven ants")
+    expect(group(page, "Contents of notes")).to_contain_text("seven ants")
     assert download(page, "report.pdf") == data
     assert not any("hyt_" in url for url in requested)
 

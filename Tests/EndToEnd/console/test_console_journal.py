@@ -5,7 +5,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from support.console import click, expect_status, region, violations, visit
+from support.console import click, expect_status, group, region, violations, visit
 from support.journal import Holder, attempt, begin, step
 from support.world import settle
 
@@ -21,7 +21,7 @@ def test_one_of_two_questions_is_answered_in_the_inbox(page, one):
     expect(region(page, "Needs attention")).to_contain_text("Colour?")
     visit(page, f"{one.url}/#/approvals")
     card = page.get_by_role("article").filter(has_text="Colour?")
-    expect(card.get_by_role("group", name="Input of the task")).to_have_text("order B42")
+    expect(group(card, "Input of the task")).to_have_text("order B42")
     card.get_by_label("Answer").fill("red")
     click(card, "Send")
     expect(card).to_contain_text("You have answered this.")
@@ -34,7 +34,7 @@ def test_a_paused_execution_shows_its_bug_and_steps_and_is_resumed_and_forked(pa
     holder.fail(pause=True, error={"code": "mismatch", "message": "other arguments", "step": "pay#1", "traceback": "refund.py, line 7"})
     visit(page, f"{one.url}/#/")
     region(page, "Needs attention").get_by_role("link", name="other arguments").click()
-    expect(page.get_by_role("group", name="Traceback of the bug")).to_have_text("refund.py, line 7")
+    expect(group(page, "Traceback of the bug")).to_have_text("refund.py, line 7")
     click(page, "load#1", "link")
     expect(region(page, "Recorded step load#1")).to_contain_text(re.compile("'B42'.*<b>order</b>"))
     assert violations(page) == []
@@ -72,9 +72,9 @@ def test_the_text_of_an_earlier_try_is_set_aside(page, three):
     for name, number, text in ("greet#1", 1, "Hello. "), ("chat#1", 1, "It is"), ("chat#1", 2, "It was paid."):
         holder.report("output", text=text, step=name, **{"try": number})
     visit(page, address(holder))
-    expect(page.get_by_role("group", name="Streamed text")).to_have_text("Hello. It was paid.")
+    expect(group(page, "Streamed text")).to_have_text("Hello. It was paid.")
     page.get_by_text("Text of earlier tries").click()
-    expect(page.get_by_role("group", name="Superseded text")).to_have_text("It is")
+    expect(group(page, "Superseded text")).to_have_text("It is")
 
 
 def test_the_steps_of_the_losing_side_are_marked(page, world):

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 from playwright.sync_api import expect
 
-from support.console import DESKTOP, PHONE, click, expect_status, region, tab, violations, visit
+from support.console import DESKTOP, PHONE, click, expect_status, group, region, tab, violations, visit
 from support.journal import Holder, attempt, begin, step
 from support.world import call
 
@@ -79,8 +79,8 @@ def test_only_recorded_prompts_and_responses_are_shown(page, one):
         detail = region(page, f"Recorded step model#{number}")
         if number == 3:
             click(detail, "Show call.json")
-        expect(detail.get_by_role("group", name="Prompt").get_by_role("listitem")).to_have_text(["systemBe brief.", "user<b>Hi</b>"])
-        expect(detail.get_by_role("group", name="Response")).to_have_text("Hello")
+        expect(group(detail, "Prompt").get_by_role("listitem")).to_have_text(["systemBe brief.", "user<b>Hi</b>"])
+        expect(group(detail, "Response")).to_have_text("Hello")
     assert violations(page) == []
 
 
@@ -117,7 +117,7 @@ def test_tool_calls_show_their_outcomes_and_no_records_of_the_integrations(page,
     expect(page.locator("tr.step .gist")).to_have_text(
         ["'B42'"] * 3 + ["triage", "'B42'", "'B42' → found", "polite", f"""'B42' → {{"goto":["end",{2**60}]}}"""])
     expect(page.locator("tr.step:not(.good) .badge")).to_have_text(["asked for approval", "denied", "delegated"])
-    expect(page.get_by_role("group", name="Value of the step")).to_have_text("found")
+    expect(group(page, "Value of the step")).to_have_text("found")
 
 
 def test_attempts_have_distinct_numbers_and_the_one_that_counts_is_open(page, one):
@@ -138,7 +138,7 @@ def test_a_failed_step_opens_at_the_end_of_its_traceback_and_is_retried_and_fork
     holder.fail(retry=False, error=error | {"step": "notify#1"}, operations=["notify#1"])
     open_run(page, holder)
     for name in "Traceback of the step", "Traceback":
-        top, bottom = page.get_by_role("group", name=name, exact=True).evaluate(
+        top, bottom = group(page, name).evaluate(
             "(box) => ['top', 'bottom'].map((edge) => box.firstChild.getBoundingClientRect()[edge] - box.getBoundingClientRect()[edge])")
         assert top < -1_000 and bottom <= 0
     click(region(page, "Recorded step notify#1"), "Retry from this step")

@@ -71,6 +71,11 @@ def region(page: Page, name: str):
     return page.get_by_role("region", name=name, exact=True)
 
 
+def group(where, name: str):
+    """A labelled value or picture. The name is exact, because "Traceback of the step" may load after "Traceback"."""
+    return where.get_by_role("group", name=name, exact=True)
+
+
 def click(where, name: str, role: str = "button"):
     where.get_by_role(role, name=name, exact=True).click()
 
