@@ -268,7 +268,7 @@ def test_an_agent_that_is_a_model_and_a_prompt(three, pair):
     run = three[0].post("/api/agents/poet/execute", {"input": "ants", "id": "p1"}).json()
     assert (run["status"], run["output"]) == ("completed", "You said: ants"), run
     assert pair[1].seen[0].body["messages"][0] == {"role": "system", "content": "Rhyme."}
-    poll(lambda: three[2].get("/api/executions/p1").json()["token_usage"]["total_tokens"] == 15, 10, "its tokens are known")
+    poll(lambda: three[2].get("/api/executions/p1").json().get("token_usage", {}).get("total_tokens") == 15, 10, "its tokens are known")
     assert spent(three[2], "poet")["tokens"] == 15
 
 

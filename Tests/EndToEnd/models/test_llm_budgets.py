@@ -13,7 +13,7 @@ import requests
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.durable import data_command
-from support.gateways import HELLO, anthropic_provider, events, post, put, spent
+from support.gateways import HELLO, anthropic_provider, charged, events, post, put, spent
 from support.journal import Holder, begin
 from support.provider import chunk, completion, message
 from support.world import settle
@@ -99,6 +99,7 @@ def test_a_call_that_times_out_keeps_its_reservation(one, gateways, providers):
     gateways([one], providers={"p": provider}, timeout_ms=200)
     put(one, "/api/budgets/agent/patient", tokens=2_500)
     assert [post(one, {"max_tokens": 1_000}, key="hypha:patient").status_code for _ in range(2)] == [504, 429]
+    poll(lambda: len(provider.seen) >= 2, 10, "the provider has read the requests")
     assert len(provider.seen) == 2 and spent(one, "patient")["count"] == 2
 
 
@@ -133,7 +134,7 @@ def test_a_failed_call_that_may_have_been_billed_is_charged(one, gateways, provi
     put(one, f"/api/budgets/agent/{(agent := uuid.uuid4())}", tokens=3_000)
     with contextlib.suppress(requests.exceptions.ChunkedEncodingError):
         post(one, {"max_tokens": 1_000, "stream": True}, key=f"hypha:{agent}")
-    assert one.get(f"/api/budgets/agent/{agent}").json()["tokens_spent"] > (1_000 if response == 504 else 256)
+    assert charged(one, str(agent)) > (1_000 if response == 504 else 256)
 
 
 def test_a_call_waits_for_the_refund_of_a_call_at_another_node(three, gateways, providers):
@@ -204,7 +205,7 @@ def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gatew
     gateways(cluster, providers={"p": provider})
     put(cluster[2], "/api/budgets/agent/ada?ack=mem:3", tokens=640)
     cluster[2].kill()
-    poll(lambda: cluster[0].reachable() == 2, 20, "the node is found dead")
+    settle(cluster.nodes[:2])
     budget = cluster[0].get("/api/budgets/agent/ada").json()
     assert (budget["tokens_left"], budget["tokens_unavailable"]) == (426, 214)
     assert [(share["node"], share["reason"]) for share in budget["unavailable"]] == [(cluster[2].name, "unreachable")]
@@ -261,8 +262,7 @@ def test_a_killed_node_gets_no_further_share_when_another_node(world, change):
         settle([a, b, world.machine("d").start()])
     else:
         poll(lambda: b.get("/health").json()["peers_linked"] == 1, 20, "the link has closed")
-        b.child.terminate()
-        assert b.child.wait(20) == 0
+        b.end()
         settle([a])
     budget = a.get("/api/budgets/agent/ada").json()
     assert (budget["tokens_left"], budget["tokens_unavailable"]) == (400, 200)

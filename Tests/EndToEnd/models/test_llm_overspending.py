@@ -75,7 +75,8 @@ def test_a_stream_that_is_stopped_or_breaks_off_pays_for_the_hosted_calls_that_i
     gateways([one], providers={"p": providers(default=respond)})
     for calls, is_stopped in (0, False), (3, False), (0, True), (3, True):
         with post(one, ASKED | MCP | {"stream": True}, RESPONSES, f"hypha:{(agent := agent_with(one, tokens=10**8))}", stream=True) as response:
-            assert response.ok and (is_stopped or events(response))
+            # The response can begin before the gateway has read all the calls.
+            assert response.ok and (any(b'"Hi"' in line for line in response.iter_lines(None)) if is_stopped else events(response))
         assert 0 < charged(one, agent) - calls * 20_000 < 2_000
 
 
@@ -93,6 +94,9 @@ def test_hosted_calls_use_the_shares_of_all_nodes_and_end_with_the_budget(three,
         for piece in post(three[0], ASKED | MCP | {"stream": True}, RESPONSES, f"hypha:{agent}", stream=True).iter_content(None):
             text += piece
             if b'"Hi"' in piece:
+                # A stream does not wait for shares. These writes follow its request to the peers, and then their transfers.
+                for node in three:
+                    put(node, f"/api/context/global/{node.name}?ack=mem:3", value=len(text))
                 received.release()
     received.release()
     assert text.count(b"mcp_call") == 9 and b"another call of a hosted tool" in text

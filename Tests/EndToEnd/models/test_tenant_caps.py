@@ -9,6 +9,7 @@ from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.gateways import post
 from support.provider import completion
+from support.world import settle
 
 CAP = "/api/budgets/cluster"
 
@@ -127,7 +128,7 @@ def test_a_cap_holds_in_partitions_and_in_safe_mode(world, gateways, providers, 
     a, b, c = nodes = world.launch("a b c", "--key-file", str(tmp_path / "key"), "--anonymous", "operator")
     Client(a, operator_token(key)).ok("PUT", "/api/access/tenants/acme")
     operator = Client(a, operator_token(key), "acme").at(a)
-    poll(lambda: operator.ok("GET", "/api/cluster")["reachable"] == 3, 20, "all nodes serve the tenant")
+    poll(lambda: all(operator.at(node).ok("GET", "/api/cluster")["reachable"] == 3 for node in nodes), 20, "all nodes serve the tenant")
     admin = Client(a, operator.ok("POST", "/api/access/tokens", {"subject": "admin", "roles": ["operator"]})["token"]).at(c)
     gateways(nodes, providers={"p": provider}, tenants={"acme": {}}, links=6, environment={"HYPHA_TOKEN": operator.token})
     admin.ok("PUT", CAP + "?ack=3", {"tokens": 1_000_000})
@@ -139,6 +140,7 @@ def test_a_cap_holds_in_partitions_and_in_safe_mode(world, gateways, providers, 
     admin.ok("DELETE", CAP)
     admin.ok("PUT", CAP, {"tokens": 1_000_000})
     world.heal()
+    settle(nodes)
     poll(lambda: admin.ok("GET", CAP).get("tokens_left") == 1_400, 20, "the cap has arrived with its spending")
 
     world.cut([a, b], [c])

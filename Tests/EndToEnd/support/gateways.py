@@ -131,7 +131,9 @@ def agent_with(node, ack: int = 1, **amounts) -> str:
 
 
 def budget(node, agent: str) -> dict:
-    return node.get(f"/api/budgets/agent/{agent}").json()
+    response = node.get(f"/api/budgets/agent/{agent}")
+    assert response.ok, response.text
+    return response.json()
 
 
 def charged(node, agent: str) -> int:
