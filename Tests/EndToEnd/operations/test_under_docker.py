@@ -87,7 +87,19 @@ def with_docker(command: str) -> str:
     return command.replace("kubectl", "docker").replace(" -- ", " ")
 
 
-def test_the_pods_of_the_manifest_found_a_cluster_and_return_with_new_addresses_and_an_outdated_secret(machine):
+def run_job(machine, name: str):
+    _, job = yaml.safe_load_all((ROOT / f"Packaging/image/kubernetes-{name}.yaml").read_text())
+    pod = job["spec"]["template"]["spec"]
+    [container], security, folders = pod["containers"], pod["securityContext"], {"key": "~/secret"}
+    for volume in pod["volumes"]:
+        if claim := volume.get("persistentVolumeClaim"):
+            folder = folders[volume["name"]] = "/srv/" + claim["claimName"].removeprefix("data-")
+            machine.run(f"sudo install -d -m 2775 -g {security['fsGroup']} {folder} {folder}/lost+found")
+    mounts = " ".join(f"-v {folders[mount['name']]}:{mount['mountPath']}" for mount in container["volumeMounts"])
+    machine.run(f"docker run --rm --read-only --cap-drop ALL --user {security['runAsUser']}:{security['fsGroup']} {mounts} hypha {shlex.join(container['args'])}")
+
+
+def test_the_pods_of_the_manifest_survive_new_addresses_an_outdated_secret_and_the_loss_of_volumes(machine):
     service, _, _, pods = yaml.safe_load_all((ROOT / "Packaging/image/kubernetes.yaml").read_text())
     pod = pods["spec"]["template"]["spec"]
     [container], security = pod["containers"], pod["securityContext"]
@@ -97,7 +109,7 @@ def test_the_pods_of_the_manifest_found_a_cluster_and_return_with_new_addresses_
     show_key = "docker exec hypha-0 hypha key show --key-file /data/keys"
     machine.run("docker network create --subnet 10.1.0.0/16 pods; mkdir secret; hypha key new >secret/key")
 
-    for generation in (1, 2):
+    for generation in (1, 2, 3):
         addresses = {f"hypha-{index}": f"10.1.{generation}.{index + 1}" for index in range(pods["spec"]["replicas"])}
         for name, address in addresses.items():
             fields, variables = {"metadata.name": name, "metadata.namespace": "agents"}, {}
@@ -115,7 +127,7 @@ def test_the_pods_of_the_manifest_found_a_cluster_and_return_with_new_addresses_
             for probe in ("startupProbe", "livenessProbe"):
                 machine.run(f"docker exec {name} {shlex.join(container[probe]['exec']['command'])}")
         machine.run(f"{show_key} >key; mv key secret/key")
-        token = machine.run(with_docker(documented(GUIDE, "kubectl apply").splitlines()[-1]))
+        token = machine.run(with_docker(documented(GUIDE, "kubectl rollout").splitlines()[-1]))
         for host in ("hypha", "hypha.agents.svc.cluster.local", f"hypha-0.{headless}.agents.svc.cluster.local"):
             machine.run(f"""sudo sed -i '/hypha/d; 1a {addresses["hypha-0"]} {host}' /etc/hosts
                 HYPHA_TOKEN={token} hypha login https://{host}:{service["spec"]["ports"][0]["port"]}""")
@@ -124,7 +136,16 @@ def test_the_pods_of_the_manifest_found_a_cluster_and_return_with_new_addresses_
         machine.run(with_docker(documented(GUIDE, "data export")) + "grep kept all.ndjson")
         assert " 0 refused" in machine.run(LOGGED_IN + "hypha data import all.ndjson")
         assert "finished" in machine.run(with_docker(documented(GUIDE, "-- hypha upgrade")))
+        if generation == 2:
+            machine.run(LOGGED_IN + "hypha agents ada --register; hypha chats lab --create --agent ada; hypha chats lab --say sealed --agent ada")
+            run_job(machine, "backup")
+            machine.run(with_docker(documented(GUIDE, "kubernetes-backup").splitlines()[-1]))
+        if generation == 3:
+            machine.run(LOGGED_IN + "hypha chats lab --agent ada | grep sealed")
         machine.run("docker exec hypha-0 hypha key rotate")
         machine.until(f"{show_key} | grep -vFf secret/key")
         machine.run('docker exec hypha-0 hypha key drop "$(docker exec hypha-0 hypha key list --json | jq -rs last.id)"')
         machine.run(f"docker stop {' '.join(addresses)} | xargs docker rm")
+        if generation == 2:
+            machine.run("sudo rm -r /srv/hypha-[0-2]; cat monday.key >secret/key")
+            run_job(machine, "restore")
