@@ -1,8 +1,10 @@
 """`hypha data export` and `hypha data import` with every kind of state (docs/reference/export.md)."""
 
 import base64
+import itertools
 import json
 import re
+import subprocess
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,14 +13,15 @@ import pytest
 
 from support.blob_requests import path_of, upload
 from support.callers import Client, event, running
-from support.cluster import ROOT, poll
+from support.cluster import ROOT, hypha_binary, poll
 from support.commands import succeeded
 from support.durable import data_command
+from support.edited_exports import PATHS, continue_work, edits, import_line, lines_of
 from support.gateways import HELLO, Gateway
 from support.history import SMALL_LOG, create_group, eventually, publish, segments, stored
 from support.provider import Provider
 from support.retention import consume
-from support.world import call, exists, settle
+from support.world import call, compile_preload, exists, respond, settle
 
 # With these flags, finished work with a large result moves to a blob at once.
 SMALL_MEMORY, LARGE = ("--documents-bytes", str(16 << 20)), "x" * 300_000
@@ -313,7 +316,7 @@ def test_a_large_execution_moves_with_its_descendants_also_after_an_interruption
     steps = [{"id": f"own{n}", "agent_id": "bulk"} for n in range(14)] + [{"id": f"child{n}", "workflow": "part"} for n in range(children)]
     last = {"id": "ask", "approve": {}, "depends_on": [step["id"] for step in steps]}
     call(old[0], "PUT", f"/api/workflows/{id}", {"steps": [*steps, last]})
-    start(old[0], id, id)
+    start(old[0], id, id, concurrency_key=id)
     for _ in steps:
         complete(old[0], claim(old[0], "bulk"), "bulk", "x" * 1_000_000)
     poll(lambda: call(old[0], "GET", "/api/approvals"), 20, "only the last step is open")
@@ -338,6 +341,77 @@ def test_a_large_execution_moves_with_its_descendants_also_after_an_interruption
     assert call(node, "POST", "/api/tasks/claim", {"agent_id": "bulk"}) == []
     call(node, "POST", f"/api/executions/{id}/steps/ask/answer", {"approved": True})
     assert outcome(node, id) == "completed"
+
+
+# Freezes a node once it has sent 14.5 MB, which is a little more than the first part of a large write.
+FREEZES_WHILE_SENDING = r"""
+#include <signal.h>
+#include <sys/socket.h>
+ssize_t send(int fd, const void *bytes, size_t count, int flags) {
+    static size_t total;
+    if (total > 14500000) return raise(SIGSTOP), -1;
+    ssize_t sent = sendto(fd, bytes, count < 65536 ? count : 65536, flags, 0, 0);
+    return total += sent > 0 ? sent : 0, sent;
+}
+"""
+
+
+@pytest.mark.parametrize("is_finished", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_a_node_that_dies_while_it_sends_a_large_execution_makes_no_step_run_again(secured, tmp_path, is_finished):
+    # With this profile, the link outlasts the pause of a large write.
+    old, new, path = secured(durable=True, anonymous="operator"), secured(2, durable=True, anonymous="operator", profile="lan"), "/api/executions/long"
+    steps = [{"id": f"s{n}", "agent_id": "bulk"} for n in range(15)]
+    call(old[0], "PUT", "/api/workflows/long", {"steps": [*steps, {"id": "ask", "approve": {}, "depends_on": [step["id"] for step in steps]}]})
+    start(old[0], "long", "long")
+    for _ in steps:
+        complete(old[0], claim(old[0], "bulk"), "bulk", "x" * 1_000_000)
+    poll(lambda: call(old[0], "GET", "/api/approvals"), 20, "only the last step is open")
+    if is_finished:
+        call(old[0], "POST", f"{path}/steps/ask/answer", {"approved": True})
+        assert outcome(old[0], "long") == "completed"
+    file, (peer, importer) = export(old, tmp_path / "file", "--only", "workflow", "--only", "execution"), new
+    importer.kill()
+    importer.command[:0] = "env", f"LD_PRELOAD={compile_preload(tmp_path, 'freezes', FREEZES_WHILE_SENDING)}"
+    settle([peer, importer.start()])
+    with subprocess.Popen([hypha_binary(), "data", "import", file, "--key-file", new.key_file, "--node", importer.url]) as command:
+        try:
+            poll(lambda: peer.metric("hypha_documents_bytes") > 12 << 20, 60, "the peer has the first part")
+        finally:
+            importer.kill()
+            command.kill()
+    settle([peer])
+    assert peer.metric("hypha_documents_bytes") < 15_000_000, "the peer must lack the second part"
+    assert call(peer, "POST", "/api/tasks/claim", {"agent_id": "bulk", "wait_ms": 500}) == [] and not exists(peer, path)
+
+    if is_finished:
+        succeeded(data_command("import", file, "--key-file", new.key_file, "--node", peer.url))
+    del importer.command[:2]
+    settle([peer, importer.start()])
+    load(new, file)
+    before = without(call(old[0], "GET", path), "decided_by")
+    assert [without(call(node, "GET", path), "decided_by") == before for node in new] == [True, True]
+    if not is_finished:
+        call(peer, "POST", f"{path}/steps/ask/answer", {"approved": True})
+    assert outcome(peer, "long") == "completed" and call(peer, "POST", "/api/tasks/claim", {"agent_id": "bulk"}) == []
+
+
+def test_a_large_task_keeps_its_journal_times_and_reward_through_two_moves(secured, tmp_path):
+    clusters = [secured(durable=True, anonymous="operator") for _ in range(3)]
+    first, last, path = clusters[0][0], clusters[2][0], "/api/tasks/big"
+    for agent in "ada", "bob":
+        call(first, "PUT", f"/api/agents/{agent}", {})
+    call(first, "POST", "/api/accounts/ada/grants", GRANT)
+    call(first, "POST", "/api/tasks", {"id": "big", "description": "d", "reward": 10}, "ada")
+    token, head = call(first, "POST", f"{path}/claim", agent="bob")["token"], None
+    for n in range(12):
+        head = call(first, "POST", f"{path}/journal", {"token": token, "after": head, "entries": [{"name": f"s{n}", "value": "x" * 200_000}]}, "bob")["head"]
+    for old, new in itertools.pairwise(clusters):
+        load(new, export(old, tmp_path / "file"))
+        # Reserving the reward again is an update.
+        for read in path, f"{path}/journal":
+            assert without(call(new[0], "GET", read), "decided_by", "updated_at") == without(call(first, "GET", read), "decided_by", "updated_at")
+    call(last, "POST", f"{path}/complete", {"token": token, "result": 1, "journal": head}, "bob")
+    eventually(lambda: balances(last, "ada", "bob"), [90, 10], "the reward is paid once")
 
 
 def test_a_later_version_and_a_return_to_the_origin_are_named_and_add_nothing(live, secured, tmp_path):
@@ -540,6 +614,29 @@ def test_a_task_whose_reward_cannot_be_reserved_leaves_nothing_and_can_follow_la
     assert "task/open" in load(target, task, status=1)["report"] and not exists(target[0], "/api/tasks/open")
     load(target, export(source.cluster, tmp_path / "agent", "--only", "agent/ada"))
     assert load(target, task)["imported"] == 1 and balances(target[0], "ada") == [85]
+
+
+@pytest.mark.parametrize("number, with_work", [
+    ("-1e308", False), *(pytest.param(str(number), True, marks=pytest.mark.soak) for number in (2**63 - 1, 2**47 - 1, 0))])
+def test_an_edited_number_is_refused_or_harmless(source, tmp_path_factory, number, with_work):
+    lines, problems = lines_of(source.file.read_text().replace(LARGE, "x"), with_work), set()
+    # Each node gets one edit of every line, or the original if it refuses that.
+    for turn in itertools.zip_longest(*(edits(line, number).items() for line in lines)):
+        with running(tmp_path_factory.mktemp("edited"), anonymous="operator") as [node]:
+            print([(line["name"], edit[0]) for line, edit in zip(lines, turn) if edit])
+            for line, edit in zip(lines, turn):
+                result = import_line(node, edit[1] if edit else line)
+                if "please report" in result.get("reason", ""):
+                    problems.add(result["reason"])
+                if edit and result["status"] != "imported":
+                    import_line(node, line)
+            replies = [respond(node, "GET", path) for path in (*READS, *PATHS)]
+            if with_work:
+                replies += [*continue_work(node), respond(node, "GET", "/api/executions")]
+            problems |= {f"{reply.request.path_url}: {reply.text}" for reply in replies if reply.status_code >= 500}
+            if node.metric("hypha_stored_values_unreadable_total"):
+                problems.add("the node has stored an unreadable value")
+    assert not problems, "\n".join(sorted(problems))
 
 
 def test_mistakes_are_named(source, tmp_path):

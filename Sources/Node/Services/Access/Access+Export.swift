@@ -14,7 +14,10 @@ extension Access {
             if let name = key.dropping(prefix: tenantPrefix) {
                 return try decide(tenant: Name(name), document, options, tx)
             }
-            if key.hasPrefix(Role.prefix) { return options.copy(document, tx) }
+            if key.hasPrefix(Role.prefix) {
+                _ = try Role.storedLimits.value(in: document.stored)
+                return options.copy(document, tx)
+            }
             guard document.name == SignerRecord.document else { throw NodeError.invalid("\(key.shown) is unknown") }
             // Only the removals of signers apply to other nodes. This cluster may have trusted its own ones again.
             let removed = document.filter {

@@ -16,6 +16,14 @@ extension Accounts {
         }.with {
             $0.selectedWith = { DocumentKind.agent.name($0) }
             $0.prepare = { documents in { [try summary(of: $0, documents)] } }
+            $0.events = EventRule()
+            $0.events?.omission = { event, _ in
+                // Statements read these events, so an unreadable one is refused.
+                guard event.view.kind == .bus, event.address.text == topic else { return nil }
+                let data = try JSONValue(event.json)["data"] ?? .null
+                _ = try Movement.jsonType.read(stored: data.encoded(), at: "of a payment")
+                return nil
+            }
         },
         ExportRule(.payment) { document, options, tx in
             guard !tx.documents.exists(document.name) else { return .present }

@@ -14,6 +14,9 @@ extension Agents {
         ExportRule(.agent) { document, options, tx in
             let agent = document.filter { !$0.name.hasPrefix(chatPrefix) }
             let times = [AgentField.registered, .heartbeat, .lastSeen, .updated].map { $0.name() }
+            for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
+                _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
+            }
             let isSame = agent.isStored(tx, ignoring: times.contains)
             return options.decide(exists: tx.documents.exists(agent.name), isSame: isSame) { tx in
                 try agent.replace(&tx)
@@ -39,10 +42,17 @@ extension Agents {
                 }
             }
         },
-        .whole(.prompt).with { $0.selectedWith = { DocumentKind.agent.name($0) } },
-        .whole(.attention).part(of: .agent),
+        ExportRule(.prompt) { document, options, tx in
+            _ = try Prompt.stored.value(in: document.stored)
+            return options.copy(document, tx)
+        }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+        ExportRule(.attention) { document, options, tx in
+            _ = try AttentionQueue.table.entries(in: document.stored)
+            return options.copy(document, tx)
+        }.part(of: .agent),
         // The fields are named after the nodes that have counted, so they add to those of another cluster.
         ExportRule(.reputation) { document, options, tx in
+            try checkCounts(ofReputation: document)
             let missing = document.filter { tx.documents.value(of: $0.name, in: document.name) == nil }
             guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
             guard missing.contents.count == document.contents.count else {
@@ -54,4 +64,13 @@ extension Agents {
             return .writeOnce(else: "it was counted before") { try document.write(&$0) }
         }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
     ]
+
+    /// The limit keeps the sum of all counts from overflowing.
+    private static func checkCounts(ofReputation document: ExportedDocument) throws(NodeError) {
+        for field in document.contents where Merit.allCases.contains(where: { field.name.hasPrefix("\($0.rawValue)/") })
+        {
+            _ = try JSONType<Int>.integer(0...1 << 40).read(stored: field.value, at: field.name)
+        }
+        _ = try Table(.reputation, "reason", Reputation.Reason.jsonType).entries(in: document.stored)
+    }
 }

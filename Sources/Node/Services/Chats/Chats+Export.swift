@@ -29,8 +29,10 @@ extension Chats {
             tx.documents.exists(document.name) ? .present : .write { try document.write(&$0) }
         }.part(of: .chat),
         // The queue and the current turn belong to connected agents.
-        ExportRule(.turn) { document, _, _ in .write { try document.write(&$0) } }
-            .preparing { [$0.filter { $0.name == TurnState.rulesField.name }].filter { !$0.contents.isEmpty } }
+        ExportRule(.turn) { document, _, _ in
+            _ = try TurnState.rulesField.value(in: document.stored)
+            return .write { try document.write(&$0) }
+        }.preparing { [$0.filter { $0.name == TurnState.rulesField.name }].filter { !$0.contents.isEmpty } }
             .part(of: .chat),
     ]
 
@@ -41,6 +43,8 @@ extension Chats {
         let creations = document.contents.filter { $0.name.hasPrefix(Chat.Field.bornPrefix) }
         guard !exists || creations.contains(where: { tx.documents.value(of: $0.name, in: document.name) == $0.value })
         else { return .omitted(reason: "another chat has this id; delete that one first") }
+        _ = try Chat.Field.createdMs.value(in: document.stored)
+        _ = try Chat.Field.processor.value(in: document.stored)
         let former = try Chat.Field.members.entries(in: document.stored).filter { !$0.value.isIn }
         // Exactly the current members have a role.
         let isSame = document.isStored(tx) { $0.hasPrefix(Chat.Field.members.prefix) }

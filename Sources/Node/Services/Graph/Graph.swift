@@ -27,7 +27,12 @@ package struct Graph: Service {
     /// the check for retries does not parse it.
     private static let maximumPostedBytes = 2 << 20
 
-    package static let exports: [ExportRule] = [.whole(.node)]
+    package static let exports: [ExportRule] = [
+        ExportRule(.node) { document, options, tx in
+            for field in document.stored where field.name.hasPrefix(dataPrefix) { _ = try value(of: field, tx) }
+            return options.copy(document, tx)
+        }
+    ]
 
     package init() {}
 

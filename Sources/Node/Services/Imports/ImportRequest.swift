@@ -65,6 +65,14 @@ struct ImportResult: JSONView {
     static let imported = Self(status: .imported), present = Self(status: .present)
     static func omitted(_ reason: String) -> Self { Self(status: .omitted, reason: reason) }
     static func refused(_ reason: String) -> Self { Self(status: .refused, reason: reason) }
+
+    /// An unreadable value is usually a bug, but in an import it points to the file.
+    static func refused(_ error: NodeError) -> Self {
+        guard error.code == .unreadableValue, let end = error.message.lastIndex(of: ";") else {
+            return refused(error.message)
+        }
+        return refused("\(error.message[..<end]); if the line was edited, export it again")
+    }
 }
 
 struct ImportResults: JSONView {

@@ -9,7 +9,7 @@ import Kit
 /// needs that node's blobs and archive. So the role moves instead: the coordinator names the requesting node as its
 /// successor. That write follows its imports in the log, so the successor has applied those when it takes over.
 extension Imports {
-    private static let key: Name = "coordinator"
+    static let key: Name = "coordinator"
     private static let successor = Stored<ReplicaID>(.imported, "node", .replica)
     /// How long a new coordinator keeps the role for its first request. Two nodes could otherwise pass it back and forth.
     private static let reservedMs: UInt64 = 1_000

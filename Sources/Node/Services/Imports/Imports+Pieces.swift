@@ -19,11 +19,26 @@ struct PartialLine: Sendable {
     var bytes: Int { text.reduce(documentBytes) { $0 + $1.count } }
 }
 
+/// The changes that one piece causes, before they are committed.
+struct ParsedPiece: Sendable {
+    let id: Name, stamp: HybridTimestamp, readAt: Instant, caller: Caller, options: ImportOptions
+    /// The line, including this piece.
+    var line: PartialLine
+    /// The line's result, if it needs no further write.
+    var result: ImportResult?
+    /// The documents that precede their item, and after the last piece all others.
+    var separate: [ExportedDocument] = [], item: [ExportedDocument]?
+    /// The names of those whose fields are staged.
+    var staged: Set<Name> = []
+}
+
 /// Collects the pieces of long lines.
 ///
 /// An item is written with its last piece. But a tree of executions can exceed any node's memory, because its finished
 /// members are on the disk. In a large item those are therefore written as they arrive, once the root is known to be wanted.
 /// The root comes last, so an interrupted item still counts as missing.
+///
+/// The request only stages tasks and executions (ExportedDocument+Staging.swift). Background work commits them right after it.
 extension Imports {
     private static let maximumPartialLines = 16, idleMs: UInt64 = 60_000
     /// The size up to which all documents of an item are written together.
@@ -33,41 +48,103 @@ extension Imports {
         .index(wake: { $0.partialLines.isEmpty ? nil : $0.partialLines.values.map(\.expires).min() }) { service, tx in
             guard !service.partialLines.isEmpty, case let now = tx.now else { return }
             service.partialLines = service.partialLines.filter { now < $0.value.expires }
-        }
+        },
+        .record(wake: { $0.stagedPiece?.readAt }) { service, tx in
+            guard let piece = service.stagedPiece.take() else { return }
+            let outcome = Result { () throws(NodeError) in
+                // In a later turn, a peer may have seen the staged fields become stable, and be deleting them.
+                guard piece.readAt == tx.now else { throw interruption }
+                return try tx.acting(as: piece.caller) { try $0.atomically { try service.commit(piece, &$0) } }
+            }
+            service.outcomes = service.outcomes.suffix(maximumPartialLines) + [(piece.stamp, outcome)]
+        },
     ]
 
-    /// Returns the line's result, or nil if the next piece is needed. After an error, the same piece can be sent again.
+    static let interruption = NodeError.unavailable("this node is too busy to import the line; retry")
+
+    /// Responds with the line's result, or with none if the next piece is needed. After an error, the same piece can be
+    /// sent again.
     mutating func add(
         _ piece: ImportRequest.Piece, of kind: ImportRequest.Kind, _ options: ImportOptions, _ audit: inout Audit,
         _ tx: inout Transaction
-    ) throws -> ImportResult? {
-        guard var line = piece.offset == 0 ? PartialLine() : partialLines[piece.id], line.offset == piece.offset else {
+    ) throws -> Response<ImportResults> {
+        guard let line = piece.offset == 0 ? PartialLine() : partialLines[piece.id], line.offset == piece.offset else {
             throw NodeError.conflict("this node does not expect that piece; send the line again from offset 0")
         }
-        tx.meter.charge(bytes: 4 * piece.data.count)
-        var (rest, result) = (piece.data[...], ImportResult?.none)
+        var parsed = ParsedPiece(
+            id: piece.id, stamp: tx.cluster.uniqueStamp(), readAt: tx.now, caller: tx.caller, options: options,
+            line: line)
         do {
-            while result == nil, let end = rest.firstIndex(of: UInt8(ascii: "\n")) {
-                let text = (exchange(&line.text, with: []) + [rest[..<end]]).reduce(into: [UInt8]()) { $0 += $1 }
-                rest = rest[(end + 1)...]
-                guard let json = tx.meter.parse(text.span.bytes) else { throw NodeError.invalid("it is not JSON") }
-                result =
-                    kind == .item
-                    ? try add(ExportedDocument(json: json), to: &line, options, &audit, &tx)
-                    : try importLines([json], of: kind, options, &audit, &tx).first
+            try read(piece, of: kind, into: &parsed, &audit, &tx)
+            if parsed.result == nil { try stage(&parsed, &tx) }
+        } catch  where !Self.affectsLaterLines(NodeError(error)) {
+            parsed.result = .refused(NodeError(error))
+        }
+        guard !parsed.staged.isEmpty else { return .ok(try commit(parsed, &tx)) }
+        stagedPiece = parsed
+        return .wait(ms: Int(Self.idleMs), retryAt: tx.now, else: try .refused(Self.interruption)) {
+            [stamp = parsed.stamp] (service: inout Self, tx) in
+            guard let results = try service.outcomes.first(where: { $0.piece == stamp })?.outcome.get() else {
+                throw Self.interruption
             }
-            if result == nil, piece.isLast {
-                guard rest.isEmpty, !line.documents.isEmpty else { throw NodeError.invalid("it is incomplete") }
-                result = line.isPresent ? .present : try importItem(line.documents, options, &audit, &tx)
+            // This write changes nothing, but makes the response's clock and acknowledgement cover the commit.
+            try tx.put(DocumentKind.imported.name(Self.key), [.create])
+            return .ok(results)
+        }
+    }
+
+    private func read(
+        _ piece: ImportRequest.Piece, of kind: ImportRequest.Kind, into parsed: inout ParsedPiece, _ audit: inout Audit,
+        _ tx: inout Transaction
+    ) throws {
+        tx.meter.charge(bytes: 4 * piece.data.count)
+        var rest = piece.data[...]
+        while parsed.result == nil, let end = rest.firstIndex(of: UInt8(ascii: "\n")) {
+            let text = (exchange(&parsed.line.text, with: []) + [rest[..<end]]).reduce(into: [UInt8]()) { $0 += $1 }
+            rest = rest[(end + 1)...]
+            guard let json = tx.meter.parse(text.span.bytes) else { throw NodeError.invalid("it is not JSON") }
+            parsed.result =
+                kind == .item
+                ? try add(ExportedDocument(json: json), to: &parsed.line, or: &parsed.separate, parsed.options, &tx)
+                : try importLines([json], of: kind, parsed.options, &audit, &tx).first
+        }
+        if parsed.result == nil, piece.isLast {
+            guard rest.isEmpty, !parsed.line.documents.isEmpty else { throw NodeError.invalid("it is incomplete") }
+            if parsed.line.isPresent { parsed.result = .present } else { parsed.item = parsed.line.documents }
+        }
+        parsed.line.text.append(rest)
+        parsed.line.offset += piece.data.count
+        parsed.line.expires = tx.now.advanced(milliseconds: Self.idleMs)
+    }
+
+    private func stage(_ piece: inout ParsedPiece, _ tx: inout Transaction) throws {
+        let work = (piece.separate + (piece.item ?? [])).filter { $0.needsStaging && !tx.documents.exists($0.name) }
+        guard !work.isEmpty else { return }
+        if let item = piece.item, case .skip(let result) = try plan(item, piece.options, &tx) {
+            return piece.result = result
+        }
+        for field in work.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
+        for document in work { try document.stage(&tx) }
+        piece.staged = Set(work.map { Name($0.name) })
+    }
+
+    private mutating func commit(_ piece: ParsedPiece, _ tx: inout Transaction) throws -> ImportResults {
+        var (result, audit) = (piece.result, Audit())
+        defer { audit.publish(.item, piece.options, &tx) }
+        do {
+            for document in piece.separate where result == nil {
+                let written = try importItem([document], staged: piece.staged, piece.options, &audit, &tx)
+                if written.status != .imported { result = written }
+            }
+            if result == nil, let item = piece.item {
+                result = try importItem(item, staged: piece.staged, piece.options, &audit, &tx)
             }
         } catch  where !Self.affectsLaterLines(NodeError(error)) {
-            result = .refused(NodeError(error).message)
+            result = .refused(NodeError(error))
         }
         partialLines[piece.id] = nil
-        if let result { return result }
-        line.text.append(rest)
-        (line.offset, line.expires) = (line.offset + piece.data.count, tx.now.advanced(milliseconds: Self.idleMs))
-        return keep(line, as: piece.id, tx)
+        if result == nil { result = keep(piece.line, as: piece.id, tx) }
+        return ImportResults(results: result.map { [$0] } ?? [])
     }
 
     /// Makes room by dropping the lines that have been idle the longest, because their imports were probably interrupted.
@@ -87,8 +164,8 @@ extension Imports {
 
     /// Returns the item's result if this document settles it.
     private func add(
-        _ document: ExportedDocument, to line: inout PartialLine, _ options: ImportOptions, _ audit: inout Audit,
-        _ tx: inout Transaction
+        _ document: ExportedDocument, to line: inout PartialLine, or separate: inout [ExportedDocument],
+        _ options: ImportOptions, _ tx: inout Transaction
     ) throws -> ImportResult? {
         if line.documents.isEmpty {
             if case .skip(let result) = try plan([document], options, &tx) {
@@ -104,8 +181,8 @@ extension Imports {
             case .present: return nil
             case .omitted(let reason): return .omitted("\(document.name): \(reason)")
             case .writeSeparately:
-                let result = try importItem([document], options, &audit, &tx)
-                return result.status == .imported ? nil : result
+                separate.append(document)
+                return nil
             case .write, .writeOnce: break
             }
         }

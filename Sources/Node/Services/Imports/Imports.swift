@@ -31,7 +31,8 @@ package struct Imports: Service {
             tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")],
             statuses: [409: "The node lacks the earlier pieces of the line, or an archive."], coordinated: coordination
         ) { (service: inout Self, request: ImportRequest, tx) -> Response<ImportResults> in
-            guard case .peer(let peer, _) = tx.call.client else { return .ok(try service.run(request, &tx)) }
+            guard service.stagedPiece == nil else { throw interruption }
+            guard case .peer(let peer, _) = tx.call.client else { return try service.run(request, &tx) }
             try service.handOver(to: peer, &tx)
             return .proposed()
         }
@@ -42,11 +43,24 @@ package struct Imports: Service {
     /// The rules of all services.
     package var rules: [ExportRule] = []
     var partialLines: [Name: PartialLine] = [:]
+    var stagedPiece: ParsedPiece?
+    /// The outcomes of the latest staged pieces, for their waiting requests.
+    var outcomes: [(piece: HybridTimestamp, outcome: Result<ImportResults, NodeError>)] = []
     /// The last handover after which this node has served a request.
     private(set) var usedHandover: HybridTimestamp?
 
     /// The writes of one request, for its audit event.
-    struct Audit { var count = 0, names: [String] = [] }
+    struct Audit {
+        var count = 0, names: [String] = []
+
+        func publish(_ kind: ImportRequest.Kind, _ options: ImportOptions, _ tx: inout Transaction) {
+            let data: JSONValue = [
+                "kind": .string(kind.rawValue), "count": .number(count),
+                "names": .texts(Array(names.prefix(ExportFormat.maximumLines))), "options": options.json,
+            ]
+            if count > 0 { tx.audit("data.imported", data) }
+        }
+    }
 
     enum Plan {
         case skip(ImportResult)
@@ -64,29 +78,24 @@ package struct Imports: Service {
         }
     }
 
-    private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> ImportResults {
+    private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> Response<ImportResults> {
         try Self.checkCaller(tx)
         try tx.checkMemory()
         var (options, audit) = (request.options, Audit())
         options.applied = tx.cluster.appliedWrites
-        defer {
-            let data: JSONValue = [
-                "kind": .string(request.kind.rawValue), "count": .number(audit.count),
-                "names": .texts(Array(audit.names.prefix(ExportFormat.maximumLines))), "options": options.json,
-            ]
-            if audit.count > 0 { tx.audit("data.imported", data) }
-        }
-        let results: [ImportResult]
+        defer { audit.publish(request.kind, options, &tx) }
+        let response: Response<ImportResults>
         if let piece = request.piece {
             guard request.lines.isEmpty, !piece.data.isEmpty else {
                 throw NodeError.invalid("a `piece` needs `data`, and `lines` must then be empty")
             }
-            results = try add(piece, of: request.kind, options, &audit, &tx).map { [$0] } ?? []
+            response = try add(piece, of: request.kind, options, &audit, &tx)
         } else {
-            results = try importLines(request.lines, of: request.kind, options, &audit, &tx)
+            let results = try importLines(request.lines, of: request.kind, options, &audit, &tx)
+            response = .ok(ImportResults(results: results))
         }
         usedHandover = Self.lastHandover(tx)?.stamp
-        return ImportResults(results: results)
+        return response
     }
 
     func importLines(
@@ -122,7 +131,7 @@ package struct Imports: Service {
                     if results.isEmpty { throw error }
                     break
                 }
-                results.append(.refused(error.message))
+                results.append(.refused(error))
             }
         }
         return results
@@ -154,7 +163,8 @@ package struct Imports: Service {
     }
 
     func importItem(
-        _ documents: [ExportedDocument], _ options: ImportOptions, _ audit: inout Audit, _ tx: inout Transaction
+        _ documents: [ExportedDocument], staged: Set<Name> = [], _ options: ImportOptions, _ audit: inout Audit,
+        _ tx: inout Transaction
     ) throws -> ImportResult {
         let writes: [ImportDecision.Write], recorded: [ExportedDocument]
         switch try plan(documents, options, &tx) {
@@ -163,7 +173,10 @@ package struct Imports: Service {
         }
         for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
         let new = documents.filter { !tx.documents.exists($0.name) }
-        do { for write in writes { try write(&tx) } } catch {
+        do {
+            for document in new where staged.contains(Name(document.name)) { try document.createFromStagedFields(&tx) }
+            for write in writes { try write(&tx) }
+        } catch {
             for document in new where tx.documents.exists(document.name) { try tx.put(document.name, [.remove]) }
             // The share of one owner does not stop the items of the others.
             guard NodeError(error).code == .limitReached else { throw error }

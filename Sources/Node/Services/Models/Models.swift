@@ -68,9 +68,17 @@ package struct Models: Service {
     }
 
     package static let exports: [ExportRule] = [
-        .whole(.modelLimit), .whole(.lockedModelLimit), .omitted(.modelPermit, "they belong to running model calls"),
+        limitRule(.modelLimit), limitRule(.lockedModelLimit),
+        .omitted(.modelPermit, "they belong to running model calls"),
         .omitted(.modelCharge, "the reservations of running model calls count as spent"),
     ]
+
+    private static func limitRule(_ kind: DocumentKind) -> ExportRule {
+        ExportRule(kind) { document, options, tx in
+            _ = try Limit.stored.value(in: document.stored)
+            return options.copy(document, tx)
+        }
+    }
 
     package init() {}
 

@@ -12,6 +12,7 @@ extension Retention {
             guard document.contents.count == 1, let pattern = TopicPattern(Name(document.contents[0].name)),
                 document.entry != nil
             else { throw NodeError.invalid("expected one policy; export it again") }
+            _ = try RetentionPolicy.jsonType.read(stored: document.contents[0].value, at: "of the policy")
             let hasEvents = tx.mayHaveArchived(from: 0) || !tx.retention.positions(matching: pattern).isEmpty
             guard hasEvents || options.isFromThisCluster(document), !options.overwrites, !document.isStored(tx) else {
                 return options.copy(document, tx)

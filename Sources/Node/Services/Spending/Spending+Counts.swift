@@ -102,7 +102,7 @@ struct EarlierCounts: JSONRecord {
     ]
 
     private static let key: Name = "all"
-    private static let versions = Table(.earlierSpend, "through", jsonType)
+    static let versions = Table(.earlierSpend, "through", jsonType)
     static let document = DocumentKind.earlierSpend.name(key)
     /// The size of the counts that are kept by name. The cheapest beyond it are counted under the model `others`.
     private static let maximumBytes = 16 << 10

@@ -5,7 +5,7 @@ import Kit
 
 extension Spending {
     package static let exports: [ExportRule] = [
-        .whole(.price), .whole(.lockedPrice), budgets(.budget), budgets(.lockedBudget),
+        prices(.price), prices(.lockedPrice), budgets(.budget), budgets(.lockedBudget),
         ExportRule(.ledger) { document, _, tx in
             guard !tx.documents.exists(document.name) else { return .present }
             let spending = try Ledger.change(importing: document.stored, tx)
@@ -20,6 +20,7 @@ extension Spending {
         },
         .omitted(.budgetSlots, "each cluster divides the budgets among its own nodes"),
         ExportRule(.earlierSpend) { document, _, tx in
+            _ = try EarlierCounts.versions.entries(in: document.stored)
             guard tx.keys(of: .spend).isEmpty, !tx.documents.exists(document.name) else {
                 return document.isStored(tx) ? .present : .omitted(reason: "the cluster's costs may include these")
             }
@@ -27,6 +28,7 @@ extension Spending {
         },
         // The fields are named after the logs that have counted, so they add to those of another cluster.
         ExportRule(.spend) { document, _, tx in
+            for field in document.contents { _ = try SpendCount.jsonType.read(stored: field.value, at: field.name) }
             let reason = "the sum of earlier days may include it"
             let summed = try EarlierCounts.current(tx).through
             guard !document.contents.contains(where: { $0.stamp <= summed }) else { return .omitted(reason: reason) }
@@ -34,9 +36,17 @@ extension Spending {
         },
     ]
 
+    private static func prices(_ kind: DocumentKind) -> ExportRule {
+        ExportRule(kind) { document, options, tx in
+            _ = try Price.stored.value(in: document.stored)
+            return options.copy(document, tx)
+        }
+    }
+
     /// An existing budget keeps its creations, because they decide which shares count.
     private static func budgets(_ kind: DocumentKind) -> ExportRule {
         ExportRule(kind) { document, options, tx in
+            _ = try Budget.stored.value(in: document.stored)
             let (exists, terms) = (tx.documents.exists(document.name), Budget.stored.name)
             let isSame = document.isStored(tx) { $0 != terms }
             return options.decide(exists: exists, isSame: isSame) { tx in

@@ -42,7 +42,7 @@ package struct BugPause: Equatable, JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .required("token", \.token, .record), .required("failure", \.failure, .record),
-        .field("versions", \.versions.names, .list(of: .optional(.text))), .field("restarts", \.restarts, .count),
+        .field("versions", \.versions.names, .list(of: .optional(.text))), .field("restarts", \.restarts, .revision),
         .field("operations", \.operationCount, .count), .flag("cleanup", \.isInCleanup),
     ]
 

@@ -38,8 +38,8 @@ package struct StoredCancellation: Equatable, JSONRecord {
     var isExtended = false
 
     package static let fields: [JSONField<Self>] = [
-        .inline(\.notice), .ifSet("by", \.by, .anyName), .ifSet("at", \.atMs, .count),
-        .field("round", \.round, .count).omitting(json: "0"), .ifSet("failure", \.failureCode, .choice),
+        .inline(\.notice), .ifSet("by", \.by, .anyName), .ifSet("at", \.atMs, .moment),
+        .field("round", \.round, .revision).omitting(json: "0"), .ifSet("failure", \.failureCode, .choice),
         .flag("extended", \.isExtended),
     ]
 

@@ -65,7 +65,7 @@ enum TaskField {
 
 extension JSONType<UInt64> {
     /// Milliseconds since the Unix epoch, as a number.
-    fileprivate static let moment = integer(0...1 << 48 - 1)
+    package static let moment = integer(0...1 << 48 - 1)
 }
 
 /// One node's latest decision about a task.

@@ -18,7 +18,7 @@ struct TaskRetry: Comparable, JSONRecord {
     var yieldsToCancellation = false
 
     static let fields: [JSONField<Self>] = [
-        .required("round", \.round, .count), .field("spent", \.spentAttempts, .count),
+        .required("round", \.round, .revision), .field("spent", \.spentAttempts, .revision),
         .ifSet("node", \.node, .replica), .flag("yields", \.yieldsToCancellation),
     ]
 

@@ -20,7 +20,14 @@ extension Tasks {
                 && state.record.paid == nil
             return .work(hasEnded: state.status.isFinal && !isUnpaid) { tx in
                 if isUnpaid { try Accounts.gather(state.terms.reward, of: state.terms.createdBy, &tx) }
-                try document.filter { !$0.name.hasPrefix(prefix) }.write(keepingTimes: true, &tx)
+                if tx.documents.exists(document.name) {
+                    // The import has staged all fields of this large item.
+                    for field in fields where field.name.hasPrefix(prefix) {
+                        try tx.put(document.name, [.unset(field: field.name)], for: document.owner)
+                    }
+                } else {
+                    try document.filter { !$0.name.hasPrefix(prefix) }.write(keepingTimes: true, &tx)
+                }
                 if isUnpaid {
                     guard let reward = try reserveReward(for: state.terms, &tx) else {
                         throw NodeError.conflict(

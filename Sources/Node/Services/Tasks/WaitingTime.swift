@@ -8,7 +8,7 @@ struct WaitingTime: Equatable, JSONRecord {
     private var sinceMs: UInt64?
 
     static let fields: [JSONField<Self>] = [
-        .field("total", \.totalMs, .count).omitting(json: "0"), .ifSet("since", \.sinceMs, .count),
+        .field("total", \.totalMs, .count).omitting(json: "0"), .ifSet("since", \.sinceMs, .moment),
     ]
 
     var isWaiting: Bool { sinceMs != nil }

@@ -39,6 +39,9 @@ package struct Votes: Service {
     package static let exports: [ExportRule] = [
         ExportRule(.vote) { document, _, tx in
             guard !tx.documents.exists(document.name) else { return .present }
+            _ = try VoteState.termsField.value(in: document.stored)
+            _ = try VoteState.publishedField.value(in: document.stored)
+            _ = try VoteState.resultTable.entries(in: document.stored)
             let endings = [VoteState.publishedField.name, VoteState.cancelledField.name]
             return .work(hasEnded: document.contents.contains { endings.contains($0.name) }) { try document.write(&$0) }
         }

@@ -16,7 +16,7 @@ struct CallLink: Equatable, JSONRecord {
     var postedTask: Name?
 
     static let fields: [JSONField<Self>] = [
-        .required("name", \.name, .anyName), .field("restarts", \.restarts, .count).omitting(json: "0"),
+        .required("name", \.name, .anyName), .field("restarts", \.restarts, .revision).omitting(json: "0"),
         .flag("detached", \.isDetached), .flag("key", \.hasKey), .ifSet("task", \.postedTask, .anyName),
     ]
 }

@@ -162,10 +162,10 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .required("workflow", \.workflow, .anyName), .required("version", \.version, .text),
         .field("input", \.input, .json), .field("by", \.by, .anyName), .field("author", \.storedAuthor, .record),
         .ifSet("definers", \.storedDefiners, .list(of: .record)), .ifSet("parent", \.parent, .text),
-        .field("depth", \.depth, .count).omitting(json: "0"),
+        .field("depth", \.depth, .integer(0...1 << 16)).omitting(json: "0"),
         .field("descendants", \.descendants, .count).omitting(json: "\(Workflows.maximumDescendants)"),
         .field("basis", \.basis, .record).omitting(json: #""0""#), .field("definition", \.definition, .optional(.json)),
-        .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .count).omitting(json: "0"),
+        .ifSet("schedule", \.schedule, .anyName), .field("scheduled_at", \.scheduledMs, .moment).omitting(json: "0"),
         .ifSet("schedule_version", \.scheduleVersion, .record),
         .ifSet("trace", \.trace, .record), .ifSet("fork_of", \.forkOf, .anyName),
         .ifSet("fork_digest", \.forkDigest, .record),
@@ -211,11 +211,11 @@ struct PartDecision: JSONRecord, Equatable {
     static let fields: [JSONField<Self>] = [
         .ifSet("undo_error", \.undoError, .text), .required("token", \.token, .record),
         .required("state", \.state, .choice),
-        .field("until", \.untilMs, .count).omitting(json: "0"), .field("at", \.atMs, .count),
+        .field("until", \.untilMs, .count).omitting(json: "0"), .field("at", \.atMs, .moment),
         .field("basis", \.basis, .record).omitting(json: #""0""#),
         .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"), .flag("provisional", \.isProvisional),
         .ifSet("child", \.childEnding, .record), .ifSet("reason", \.reason, .text),
-        .field("round", \.round, .count).omitting(json: "0"),
+        .field("round", \.round, .revision).omitting(json: "0"),
         .ifSet("failure", \.failure, .record),
     ]
 }
@@ -253,7 +253,7 @@ struct PartResult: Equatable, JSONRecord {
         .field("parts", \.parts, TaskPart.list).omitting(json: "[]"), .ifSet("metadata", \.metadata, .object),
         .field("digest", \.digest, .record), .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout),
         .ifSet("child", \.childEnding, .record), .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"),
-        .ifSet("start", \.start, .anyName), .field("round", \.round, .count).omitting(json: "0"),
+        .ifSet("start", \.start, .anyName), .field("round", \.round, .revision).omitting(json: "0"),
         .ifSet("event", \.event, .record),
     ]
 
@@ -298,7 +298,7 @@ struct ExecutionWish: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .required("state", \.state, .choice), .field("by", \.by, .anyName), .ifSet("pause", \.pause, .choice),
-        .field("round", \.round, .count).omitting(json: "0"),
+        .field("round", \.round, .revision).omitting(json: "0"),
         .ifSet("force", \.forcedBy, .record),
         .ifSet("incarnation", \.incarnation, .record),
     ]
@@ -335,8 +335,8 @@ struct ExecutionEnd: JSONRecord {
 
     static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .field("error", \.error, .optional(.text)),
-        .field("at", \.atMs, .count), .ifSet("output", \.output, .record),
-        .field("round", \.round, .count).omitting(json: "0"), .ifSet("cause", \.cause, .record),
+        .field("at", \.atMs, .moment), .ifSet("output", \.output, .record),
+        .field("round", \.round, .revision).omitting(json: "0"), .ifSet("cause", \.cause, .record),
         .ifSet("basis", \.basis, .record), .flag("provisional", \.isProvisional),
         .ifSet("start", \.start, .anyName), .ifSet("incarnation", \.incarnation, .record),
     ]

@@ -23,7 +23,8 @@ struct ExecutionRetry: JSONRecord {
     var incarnation: WorkIncarnation?
 
     static let fields: [JSONField<Self>] = [
-        .required("round", \.round, .count), .field("steps", \.steps, .list(of: .text)), .field("at", \.atMs, .count),
+        .required("round", \.round, .revision), .field("steps", \.steps, .list(of: .text)),
+        .field("at", \.atMs, .moment),
         .ifSet("incarnation", \.incarnation, .record),
     ]
 }

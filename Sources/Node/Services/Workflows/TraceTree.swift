@@ -148,8 +148,8 @@ package struct TraceTree: JSONView {
         return [
             "traceId": .string(context?.trace ?? Self.digits(id, 32)), "spanId": .string(Self.digits(event.id, 16)),
             "parentSpanId": .string(parents[index].map { Self.digits(events[$0].id, 16) } ?? context?.span ?? ""),
-            "name": .string(event.type), "kind": .number(1), "startTimeUnixNano": .string("\(event.atMs * 1_000_000)"),
-            "endTimeUnixNano": .string("\(endsMs[index] * 1_000_000)"), "attributes": .array(attributes(of: event)),
+            "name": .string(event.type), "kind": .number(1), "startTimeUnixNano": .string("\(event.atMs)000000"),
+            "endTimeUnixNano": .string("\(endsMs[index])000000"), "attributes": .array(attributes(of: event)),
             "status": event.error.map { ["code": .number(2), "message": .string($0)] } ?? [:],
         ]
     }

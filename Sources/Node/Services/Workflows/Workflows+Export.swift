@@ -30,6 +30,10 @@ extension Workflows {
         let missing = Set(
             document.stored.filter { $0.name.hasPrefix(versions.prefix) && !known.contains(version(storedIn: $0)) }
                 .map(\.name))
+        for version in try versions.entries(in: document.stored) where missing.contains(version.field.name) {
+            _ = try Workflow(version.value)
+        }
+        _ = try deleted.value(in: document.stored)
         let wanted = try Ownership(among: Ownership.all(.workflow, in: document.stored))?[current]
             .value(in: document.stored)
         let existing = try currentVersion(of: document.key, tx)
@@ -105,7 +109,8 @@ extension Workflows {
         }
         let execution = try Execution(id, starts: starts, created: created, fields, tx.meter)
         let write: ImportDecision.Write = { tx in
-            try document.write(keepingTimes: true, &tx)
+            // It exists if the import has staged the fields of a large item.
+            if !tx.documents.exists(document.name) { try document.write(keepingTimes: true, &tx) }
             if execution.end == nil { try Self.requestKey(for: id, execution.terms, execution.workflow, &tx) }
         }
         // After its retention, only a parent that awaits its outcome keeps it from being deleted.

@@ -47,7 +47,7 @@ package struct Workflows: Service {
     /// Each owner has a copy of this field (`Ownership`).
     static let current = Stored(.workflow, "current", .text)
     /// When it was last deleted, in milliseconds since the Unix epoch.
-    private static let deleted = Stored(.workflow, "deleted", JSONType<UInt64>.integer(0...1 << 48))
+    static let deleted = Stored(.workflow, "deleted", JSONType<UInt64>.integer(0...1 << 48))
     /// The definitions, by `VERSION/ID`. Every write that sets `current` stores its definition under a new id, so a
     /// node that concurrently deletes the same version deletes only an older copy.
     static let versions = Table(.workflow, "v", .json)

@@ -19,7 +19,7 @@ package struct WorkMessage: Equatable, JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .required("id", \.id, .anyName), .ifSet("step", \.step, .anyName), .ifSet("topic", \.topic, .anyName),
-        .field("data", \.data, .json), .required("stamp", \.stamp, .stamp), .field("at", \.sentMs, .count),
+        .field("data", \.data, .json), .required("stamp", \.stamp, .stamp), .field("at", \.sentMs, .moment),
     ]
 
     package init() {}

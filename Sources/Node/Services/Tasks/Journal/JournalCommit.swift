@@ -38,7 +38,7 @@ package struct JournalCommit: Equatable, JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .ifSet("after", \.parent, .record), .required("token", \.token, .record), .flag("strict", \.isStrict),
-        .ifSet("request", \.request, .text), .field("at", \.atMs, .count),
+        .ifSet("request", \.request, .text), .field("at", \.atMs, .moment),
         .field("entries", \.entries, .list(of: .record)), .ifSet("root", \.proposedRoot, .list(of: .record)),
     ]
 
