@@ -398,6 +398,18 @@ final class Shell {
         clients.authorities = (Array(certificates.authorities.utf8), certificates.authorityHeaders)
     }
 
+    /// A first node creates its keyset in its first tick, but `Effect.keys` waits for a commit. Until then, the node would
+    /// be healthy, and give clients an authority that is about to end.
+    private func useFirstKeyset() {
+        guard certificates.secrets?.ring.keyset == nil, let secrets = own.core.engine.cluster.secrets,
+            secrets.ring.keyset != nil
+        else { return }
+        saveKeys()
+        certificates.secrets = secrets
+        renewCertificate()
+        publishAuthorities()
+    }
+
     /// Serves until the node has left, and returns the exit code.
     func run() -> Int32 {
         // Refresh the loop's cached time, because reading the data directory may have taken long.
@@ -406,6 +418,7 @@ final class Shell {
         clients.feed = { [unowned self] in take($0, $1) }
         announceMembers()
         feed(.tick)
+        useFirstKeyset()
         seeds.look()
         manager?.ready("serving")
         loop.run()

@@ -14,6 +14,12 @@ from support.commands import hypha, succeeded
 from support.keysets import decoded, read_keyset
 from support.rawsocket import Wire, request
 from support.releases import previous_binary
+from support.world import compile_preload
+
+SLOW_DISK = """
+#include <unistd.h>
+int fdatasync(int fd) { return usleep(500000), fsync(fd); }
+"""
 
 
 class Site(Secured):
@@ -105,6 +111,13 @@ def sites(tmp_path):
 def key_of_blob(data: Path, digest: str) -> bytes:
     [path] = data.rglob(f"blobs/*{digest[-32:]}*")
     return path.read_bytes()[25:29]
+
+
+def test_a_first_node_has_its_final_authority_before_its_first_commit(sites, tmp_path):
+    site = sites(1)
+    site[0].command[:0] = "env", f"LD_PRELOAD={compile_preload(tmp_path, 'slow', SLOW_DISK)}"
+    fingerprint = site.start().operate("key", "fingerprint")
+    assert site.client("ada").token.partition(".")[2] == fingerprint
 
 
 def test_a_rotation_changes_nothing_for_clients(sites):
