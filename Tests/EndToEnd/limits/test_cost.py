@@ -37,13 +37,15 @@ def allocations(profile: str) -> int:
     return sum(int(calls) for calls in re.findall(r"^cfn=malloc\ncalls=(\d+)", profile, re.MULTILINE))
 
 
-def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
-    """Instructions and allocations of a node from start to exit. It receives the bodies sixteen at a time."""
-    port = free_ports(1)
-    node = subprocess.Popen(
+def start_node(port: int, profile) -> subprocess.Popen:
+    return subprocess.Popen(
         ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", *WITHOUT_WARNINGS, hypha_binary(),
          "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
         stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
+
+
+def publish(port: int, bodies: list[bytes], subscribers: int):
+    """Sends the bodies sixteen at a time."""
     # Under valgrind, the start alone takes several seconds of a core.
     connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 300, "the node listens")
     with ExitStack() as stack:
@@ -66,9 +68,24 @@ def costs(bodies: list[bytes], subscribers: int, profile) -> tuple[int, int]:
                         length = int(line.split(b":")[1])
                 responses.read(length)
                 assert all(json.loads(subscriber.recv(60))["type"] == "event" for subscriber in sockets)
-    node.send_signal(signal.SIGTERM)
-    output = node.communicate(timeout=60)[1]
-    return int(re.search(r"Collected : (\d+)", output)[1]), allocations(profile.read_text())
+
+
+def costs(loads: list[list[bytes]], subscribers: int, directory) -> list[tuple[int, int]]:
+    """For each load: the instructions and allocations of a node of its own, from start to exit.
+
+    The nodes start and stop together, so their timers cost the same, however slow the machine is.
+    """
+    profiles = {free_ports(1): directory / f"profile{number}" for number in range(len(loads))}
+    nodes = [start_node(port, profile) for port, profile in profiles.items()]
+    try:
+        for port, bodies in zip(profiles, loads):
+            publish(port, bodies, subscribers)
+    finally:
+        for node in nodes:
+            node.send_signal(signal.SIGTERM)
+    outputs = [node.communicate(timeout=60)[1] for node in nodes]
+    return [(int(re.search(r"Collected : (\d+)", output)[1]), allocations(profile.read_text()))
+            for output, profile in zip(outputs, profiles.values())]
 
 
 @pytest.mark.parametrize("form", [
@@ -87,7 +104,7 @@ def test_an_event_costs_no_more_than_before(form, tmp_path):
         return [json.dumps(events[i] if size == 1 else events[i:i + size]).encode() for i in range(0, count, size)]
 
     few, many = 1_600, 8_000
-    less, more = (costs(bodies(count), subscribers, tmp_path / "profile") for count in (few, many))
+    less, more = costs([bodies(few), bodies(many)], subscribers, tmp_path)
     cost, allocated = ((a - b) / (many - few) for a, b in zip(more, less))
     print(f"{form}: {cost:.0f} instructions and {allocated:.2f} allocations per event")
     assert 0.8 * EXPECTED[form] < cost < 1.05 * EXPECTED[form]
