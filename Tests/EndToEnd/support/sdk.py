@@ -164,14 +164,18 @@ def parts_of(listener: Program) -> dict[str, str]:
 
 
 def wait_all(client: Program, items: list, seconds: float, without=lambda: set()):
-    """Waits until the client has a result for every item, except for the ids that `without` returns."""
-    def all_answered():
+    """Waits until the client has a result for every item, except for the ids that `without` returns.
+
+    Fails after `seconds` without progress. The total time depends on the load of the machine.
+    """
+    missing = set(names_of(items, "task", "goal"))
+
+    def newly_done() -> set[str]:
         tasks, goals = client.ids("answered", type=TASK_DONE), client.ids("answered", type=GOAL_DONE)
-        missing = (names_of(items, "task").keys() - tasks.keys()) | (names_of(items, "goal").keys() - goals.keys())
-        missing -= without()
-        assert not missing, f"{len(missing)} of {len(items)} are not done, e.g. {sorted(missing)[:3]}"
-        return True
-    poll(all_answered, seconds, "everything is done", every=0.1)
+        return missing & {*(names_of(items, "task") & tasks), *(names_of(items, "goal") & goals), *without()}
+
+    while missing:
+        missing -= poll(newly_done, seconds, f"one of the last {len(missing)} items is done, e.g. {sorted(missing)[:3]}", every=0.1)
 
 
 def settled(stage: Stage, quiet_s: float = 1):
