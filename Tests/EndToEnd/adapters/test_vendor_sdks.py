@@ -206,7 +206,7 @@ def test_the_tools_of_an_mcp_server_are_described_and_may_change_during_a_call(c
         server = Process("shop", command, tmp_path / "shop.log")
         server.start()
         request.addfinalizer(server.kill)
-        server.wait_for_output("Uvicorn running")
+        server.wait_for_output("Uvicorn running", 60)
         settings = {"type": transport, "url": f"http://127.0.0.1:{port}/{'mcp' if transport == 'http' else 'sse'}"}
     request.addfinalizer(Folder(tmp_path / "agents", cluster, files={f"{name}.mcp.json": json.dumps(settings)}).stop)
 

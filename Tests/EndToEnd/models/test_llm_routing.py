@@ -11,7 +11,7 @@ import openai
 import pytest
 
 from support import provider as stand_in
-from support.cluster import poll
+from support.cluster import free_ports, poll
 from support.gateways import HELLO, chat, client, events, post, put, spent
 from support.provider import chunk
 
@@ -153,7 +153,7 @@ def test_failures_move_only_their_own_model_and_caller_to_the_fallback(one, gate
 
 
 def test_a_server_that_cannot_be_reached_comes_last_until_it_is_back(one, gateways, providers):
-    server = providers()
+    server = providers(port=free_ports(1))
     server.stop()
     gateway = gateways([one], providers={"local": local(server), "paid": providers()}, models={"m": ["local/big", "paid/m"]})
     assert post(one).headers["Hypha-Route"] == "paid/m" and gateway.metric("hypha_llm_provider_failing") == 1

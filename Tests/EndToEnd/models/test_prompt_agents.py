@@ -112,13 +112,13 @@ def test_a_task_waits_for_a_gateway_and_obeys_the_agents_limit_and_a_cancellatio
     assert "hypha llm" in node.get("/api/tasks/first").json()["waiting_for"]
     gateways(three, providers={"p": provider})
     poll(lambda: provider.seen, 10, "the first task runs")
-    manifest = node.get("/api/agents/single").json()
-    assert (manifest["online_status"], manifest["status"]) == ("online", "busy")
+    # The gateway may get its tasks from any node.
+    poll(lambda: {"online_status": "online", "status": "busy"}.items() <= node.get("/api/agents/single").json().items(), 10, "the agent is busy")
     post(node, "second", "single")
     poll(lambda: "single" in node.get("/api/tasks/second").json().get("waiting_for", ""), 10, "the second task waits for a slot")
     assert node.request("DELETE", "/api/tasks/first").ok
     poll(lambda: len(provider.seen) == 2, 20, "the second task runs")
-    held = node.get("/api/tasks/second").json()
+    held = poll(lambda: (task := node.get("/api/tasks/second").json())["lease_expires_at"] and task, 10, "the node has the claim")
     put(node, "/api/agents/eve")
     assert node.post("/api/tasks/second/complete", {"agent_id": "eve", "token": held["token"], "result": "forged"}).status_code == 409
     poll(lambda: node.get("/api/tasks/second").json()["lease_expires_at"] != held["lease_expires_at"], 10, "a heartbeat has renewed the lease")
@@ -149,7 +149,7 @@ def test_a_worker_under_its_name_comes_first_and_outlives_the_prompt(three, prov
     poll(lambda: node.metric("hypha_workers") == 3, 10, "the gateway works at all nodes")
     worker = Agent(node, "double", lambda _: "by hand")
     try:
-        poll(lambda: node.metric("hypha_workers") == 4, 10, "the worker is connected")
+        poll(lambda: all(one.metric("hypha_workers") == 4 for one in three), 10, "all nodes know the worker")
         assert node.post("/api/agents/double/execute", {"input": "x"}).json()["output"] == "by hand"
         assert node.request("DELETE", "/api/prompt-agents/double").ok and node.get("/api/agents/double").ok
     finally:

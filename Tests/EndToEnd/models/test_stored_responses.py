@@ -46,7 +46,7 @@ def test_a_conversation_stays_in_its_tenant_and_outlives_all_keys(world, gateway
     flags = "--key-file", str(tmp_path / "key"), "--node", a.url
     [old] = operator.ok("GET", "/api/cluster/keys")
     succeeded(hypha("key", "rotate", *flags))
-    poll(lambda: not operator.ok("GET", "/api/cluster/keys")[0]["missing"], 10, "both nodes have the new key")
+    poll(lambda: not operator.at(a).ok("GET", "/api/cluster/keys")[0]["missing"], 10, "a knows that b has the new key")
     succeeded(hypha("key", "drop", old["id"], *flags))
     assert ada.ok("GET", f"{PATH}/{private}")["id"] == private
     assert create(ada, create(ada, private, a).json()["id"]).ok

@@ -140,6 +140,8 @@ def test_an_empty_first_node_does_not_upgrade_a_cluster_that_was_stopped(make_cl
     first.join([])
     cluster.start()
     old = first.get("/health").json()["cluster_version"]
+    # A node can be healthy before its membership is on the disk.
+    assert second.request("PUT", "/api/context/a/b", json={"value": 1}).ok
     for node in cluster:
         node.kill()
     first.wipe()

@@ -401,6 +401,9 @@ def nats_subjects(t):
     for first in range(0, 65_600, 8_200):
         t.nats(t.cluster[1]).exchange("".join(f"SUB s.{number} {number}\r\n" for number in range(first, first + 8_200)))
     t.await_metric("nats_peer_interests", 65_536)
+    # Otherwise their removal would count toward the time that the nodes have for their shutdown.
+    t.disconnect(t.attached)
+    t.await_metric("nats_peer_interests", 0)
 
 
 @probe("backlog of a client")
@@ -409,8 +412,9 @@ def nats_slow_consumer(t):
     slow.exchange("SUB noise 1\r\n")
     sender.exchange(message * 8)
     assert slow.exchange("").count(b"MSG noise") == 8
-    for _ in range(32):
-        sender.exchange(message)
+    # One message makes all 32 MB, because the node keeps the unsent bytes of a closed connection for only two seconds.
+    slow.exchange("".join(f"SUB noise {number}\r\n" for number in range(2, 33)))
+    sender.exchange(message)
     assert b"-ERR 'Slow Consumer'" in slow.rest()
 
 
