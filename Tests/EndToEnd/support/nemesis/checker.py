@@ -214,9 +214,9 @@ class Checker:
         jumps = [fault.at for fault in self.history.faults if fault.kind == "jump"]
 
         def overlap(first: Operation, second: Operation) -> bool:
-            # A jump ends the first lease.
+            # A jump ends a lease. The claim that was sent first may be granted last, such as by a paused node.
             return (first.value != second.value and first.start < second.start
-                    and not any(first.start - 1 < at < second.end for at in jumps))
+                    and not any(first.start - 1 < at < max(first.end, second.end) for at in jumps))
 
         for claims in self.history.by_key("hold").values():
             overlaps = [pair for pair in itertools.permutations([op for op in claims if op.is_ok], 2) if overlap(*pair)]
