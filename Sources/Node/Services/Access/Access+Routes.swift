@@ -225,7 +225,7 @@ extension Access {
 
     // MARK: - Handlers
 
-    private func check(_ query: Check, _ tx: borrowing Transaction) throws -> Verdict {
+    private mutating func check(_ query: Check, _ tx: borrowing Transaction) throws -> Verdict {
         if query.subject != nil { try tx.check(Self.manage) }
         let wanted: Grant
         do throws(NodeError) { wanted = try Grant(query.grant) } catch {
@@ -233,7 +233,7 @@ extension Access {
         }
         func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
         guard let subject = query.subject else { return Verdict(isAllowed: allows(tx.caller.grants), tokens: []) }
-        let tokens = try Self.validTokens(of: subject, tx).map { token in
+        let tokens = try self.tokens.valid(of: subject, tx).map { token in
             let rights = try Self.rights(subject, roles: token.roles, more: token.grants, tx.documents)
             return Verdict.OfToken(id: token.id, isAllowed: allows(rights.grants))
         }
@@ -245,7 +245,7 @@ extension Access {
         IssuedToken
     > {
         if let until = body.untilMs, until <= tx.nowMs { throw .conflict("expires_at has passed") }
-        guard try Self.validTokens(of: body.subject, tx).allSatisfy({ $0.principal == nil }) else {
+        guard try tokens.valid(of: body.subject, tx).allSatisfy({ $0.principal == nil }) else {
             throw .conflict("a tenant has issued a token for \(body.subject.shown); revoke it, or choose another name")
         }
         let (new, roles) = (

@@ -97,8 +97,10 @@ extension Access {
     }
 
     /// Revokes a token. Its work continues if it has expired and a valid token of its subject has all its rights.
-    func revoke(sparingSuccessorOf token: Token, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
-        let others = token.isOver(atMs: tx.nowMs) ? try Self.validTokens(of: token.subject, tx) : []
+    mutating func revoke(
+        sparingSuccessorOf token: Token, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        let others = token.isOver(atMs: tx.nowMs) ? try tokens.valid(of: token.subject, tx) : []
         let hasSuccessor = others.contains { $0.hasRights(of: token) }
         return try revoke(token.id, setting: hasSuccessor ? Token.Field.superseded : Token.Field.revoked, &tx)
     }
@@ -129,11 +131,6 @@ extension Access {
     /// The identity in another service for which the caller's token was issued; nil if there is none.
     package static func principal(of caller: Caller, _ tx: borrowing Transaction) -> Name? {
         token(of: caller, tx)?.principal
-    }
-
-    static func validTokens(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Token] {
-        let now = tx.nowMs
-        return try Token.all(tx.documents).filter { $0.subject == subject && !$0.isOver(atMs: now) }
     }
 
     /// For each subject whose tokens are all revoked, the hybrid timestamp of the last revocation.

@@ -21,6 +21,8 @@ struct TokenIndex: Sendable {
 
     private var valid: [Name: Entry] = [:], ended: [Name: Entry] = [:]
     private var counts: [Owner: Int] = [:]
+    /// The ids in `valid` and `ended`.
+    private var bySubject: [Name: Set<Name>] = [:]
     private var stale = StaleDocuments()
     /// No valid token expires before this time.
     private var nextExpiryMs = UInt64.max
@@ -52,16 +54,32 @@ struct TokenIndex: Sendable {
     }
 
     private mutating func read(_ id: Name, nowMs: UInt64, _ documents: DocumentMap) {
+        if let subject = (valid[id] ?? ended[id])?.subject {
+            bySubject[subject]?.remove(id)
+            if bySubject[subject]?.isEmpty == true { bySubject[subject] = nil }
+        }
         if let old = valid.removeValue(forKey: id) {
             counts[old.owner] = counts[old.owner].flatMap { $0 > 1 ? $0 - 1 : nil }
         }
         ended[id] = nil
         guard let token = try? Token(id, documents) else { return }
         let entry: Entry = (Owner(documents.owner(of: Token.document(id))), token.subject, token.endMs, token.revokedMs)
+        bySubject[token.subject, default: []].insert(id)
         guard !token.isOver(atMs: nowMs) else { return ended[id] = entry }
         valid[id] = entry
         counts[entry.owner, default: 0] += 1
         nextExpiryMs = min(nextExpiryMs, entry.endMs)
+    }
+
+    /// The valid tokens of a subject, sorted by id.
+    mutating func valid(of subject: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Token] {
+        refresh(tx)
+        var found: [Token] = []
+        // An expired token is valid again if the wall clock is set back.
+        for id in (bySubject[subject] ?? []).sorted() where ended[id]?.revokedMs == nil {
+            if let token = try Token(id, tx.documents), !token.isOver(atMs: tx.nowMs) { found.append(token) }
+        }
+        return found
     }
 
     /// Throws 507 if an owner may not have one more valid token.
