@@ -169,8 +169,9 @@ struct SearchTests {
     func moved(dimension: Int) {
         var rng = SeededRandom(seed: 9)
         var (index, kept): (VectorIndex, [UInt32: [Float]]) = (VectorIndex(), [:])
-        for _ in 0..<300 {
-            let number = UInt32(rng.next() % 20)
+        for _ in 0..<3_000 {
+            // About 256 are kept, so the second chunk is added and removed repeatedly.
+            let number = UInt32(rng.next() % 384)
             let vector = (0..<dimension).map { _ in Float(Int64(rng.next() % 2_001)) - 1_000.5 }
             kept[number] = rng.next() % 3 == 0 ? nil : vector
             index.set(number, kept[number])

@@ -11,8 +11,11 @@ package struct VectorIndex: Sendable {
 
     /// The vectors of one dimension, back to back. Each is padded with zeroes to whole lanes.
     private struct Block: Sendable {
+        /// The number of vectors in a chunk. Growing a single array would copy hundreds of megabytes at once.
+        static let chunkSize = 256
+
         var numbers: [UInt32] = []
-        var lanes: ContiguousArray<Lanes> = []
+        var chunks: [ContiguousArray<Lanes>] = []
         var signs: SignSketch
     }
 
@@ -58,8 +61,9 @@ package struct VectorIndex: Sendable {
         var block = blocks[vector.count] ?? Block(signs: SignSketch(width: lanes.count * Lanes.scalarCount))
         blocks[vector.count] = nil
         positions[number] = (vector.count, block.numbers.count)
+        if block.numbers.count % Block.chunkSize == 0 { block.chunks.append([]) }
         block.numbers.append(number)
-        block.lanes.append(contentsOf: lanes)
+        block.chunks[block.chunks.count - 1].append(contentsOf: lanes)
         block.signs.append { $0 < vector.count && vector[$0] > 0 }
         blocks[vector.count] = block
         byteCount += Self.bytes(vector.count)
@@ -71,13 +75,17 @@ package struct VectorIndex: Sendable {
         blocks[dimension] = nil
         let width = Self.width(dimension)
         let last = block.numbers.count - 1
+        let (lastChunk, lastSlot) = last.quotientAndRemainder(dividingBy: Block.chunkSize)
         if at < last {
             block.numbers[at] = block.numbers[last]
             positions[block.numbers[at]] = (dimension, at)
-            for lane in 0..<width { block.lanes[at * width + lane] = block.lanes[last * width + lane] }
+            let (chunk, slot) = at.quotientAndRemainder(dividingBy: Block.chunkSize)
+            for lane in 0..<width {
+                block.chunks[chunk][slot * width + lane] = block.chunks[lastChunk][lastSlot * width + lane]
+            }
         }
         block.numbers.removeLast()
-        block.lanes.removeLast(width)
+        if lastSlot == 0 { block.chunks.removeLast() } else { block.chunks[lastChunk].removeLast(width) }
         block.signs.moveLast(to: at)
         if !block.numbers.isEmpty { blocks[dimension] = block }
         byteCount -= Self.bytes(dimension)
@@ -120,10 +128,11 @@ package struct VectorIndex: Sendable {
 
     private static func score(_ wanted: ContiguousArray<Lanes>, _ block: borrowing Block, _ at: Int) -> Double {
         let width = wanted.count
+        let (chunk, slot) = at.quotientAndRemainder(dividingBy: Block.chunkSize)
         return wanted.withUnsafeBufferPointer { wanted in
-            block.lanes.withUnsafeBufferPointer { lanes in
+            block.chunks[chunk].withUnsafeBufferPointer { lanes in
                 var sum = Lanes(repeating: 0)
-                for lane in 0..<width { sum += lanes[at * width + lane] * wanted[lane] }
+                for lane in 0..<width { sum += lanes[slot * width + lane] * wanted[lane] }
                 var cosine: Float = 0
                 for lane in 0..<Lanes.scalarCount { cosine += sum[lane] }
                 return min(max(Double(cosine), 0), 1)
