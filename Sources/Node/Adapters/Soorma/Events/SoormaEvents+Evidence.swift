@@ -273,8 +273,9 @@ extension SoormaEvents {
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         var sent: InFlightEvents.Event?
         let scope = streams[session]?.scope ?? TenantScope()
-        let frame = tx.clients.frame { out, log in
+        let frame = tx.clients.frame { [meter = tx.meter] out, log in
             sent = log.read(stored, for: .node) { json -> InFlightEvents.Event? in
+                meter.charge(steps: Meter.steps(toParse: json))
                 guard let fields = try? BusFields(json, isStored: true) else { return nil }
                 let start = out.count
                 out.append(constant: "event: message\ndata: ")

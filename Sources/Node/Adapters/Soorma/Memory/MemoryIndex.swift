@@ -57,11 +57,6 @@ struct MemoryIndex: Sendable {
         self[kind].newest(term, of: tenancy).flatMap { Tenancy.parts($0).last }
     }
 
-    /// When a plan or its context was last written.
-    func updated(plan key: Name) -> HybridTimestamp? {
-        self[.plan].updated(key).map { max($0, self[.planContext].updated(key) ?? $0) }
-    }
-
     /// When a session or one of its plans was last written.
     func updated(session key: Name) -> HybridTimestamp? {
         guard let session = self[.session].updated(key) else { return nil }

@@ -59,24 +59,56 @@ private struct PlanQuery: JSONRecord {
     ]
 }
 
-private struct Plan: DocumentView {
+/// A list can have tens of thousands of plans and has no pages, so this reads the document in one pass instead of
+/// building a `MemoryDocument`.
+private struct Plan: JSONView {
     /// The status of a new plan.
     static let running: Name = "running"
 
-    let key: Name, document: MemoryDocument, status: [UInt8], updated: HybridTimestamp
+    private let tenant: Name, id: Name
+    /// The stored fields, as JSON.
+    private var user, session, event, data, status, parent: [UInt8]?
+    private var createdMs: UInt64 = 0, updatedMs: UInt64 = 0
 
     static let schemaName: String? = "Plan"
     static let fields: [JSONField<Self>] = [
-        .tenant, .stored("userId", .text, default: "\"\(Tenancy.defaultUser)\""), .id("planId", .text),
-        .storedOrNull("sessionId", .text), .stored("goalEvent", .text, default: "\"\""),
-        .stored("goalData", .object, default: "{}"), .computed("status", \.status, JSONType<String>.text.copied),
-        .storedOrNull("parentPlanId", .text), .createdAt, .time("updatedAt", \.updated),
+        .computed("tenantId", { $0.tenant }, .anyName),
+        stored("userId", .text, default: .name(Tenancy.defaultUser)) { $0.user },
+        .computed("planId", { $0.id.text }, .text),
+        stored("sessionId", .nullable(.text), default: .null) { $0.session },
+        stored("goalEvent", .text, default: "") { $0.event },
+        stored("goalData", .object, default: .object([])) { $0.data },
+        stored("status", .text, default: .name(running)) { $0.status },
+        stored("parentPlanId", .nullable(.text), default: .null) { $0.parent },
+        .computed("createdAt", { $0.createdMs }, .time), .computed("updatedAt", { $0.updatedMs }, .time),
     ]
 
-    init?(_ key: Name, _ index: MemoryIndex, _ documents: borrowing DocumentMap) {
-        guard let document = MemoryDocument(DocumentKind.plan.name(key), documents) else { return nil }
-        (self.key, self.document, updated) = (key, document, index.updated(plan: key) ?? document.updated)
-        status = documents.planStatus(key) ?? Self.running.encoded()
+    private static func stored<Value>(
+        _ name: String, _ type: JSONType<Value>, default json: JSONValue,
+        _ value: @escaping @Sendable (Self) -> [UInt8]?
+    ) -> JSONField<Self> { .computed(name, { [json = json.encoded()] in value($0) ?? json }, type.copied) }
+
+    /// `contextUpdated` is nil if the plan has no context.
+    init?(_ key: Name, contextUpdated: HybridTimestamp?, _ documents: borrowing DocumentMap) {
+        let (parts, name) = (Tenancy.parts(key), Array(DocumentKind.plan.name(key).utf8))
+        (tenant, id) = (parts[0], parts[parts.count - 1])
+        var updated = contextUpdated
+        let created = documents.readFields(of: name.span.bytes, inOrder: false) { field, value, stamp in
+            updated = max(updated ?? stamp, stamp)
+            switch field.string {
+            case "userId": user = value.array
+            case "sessionId": session = value.array
+            case "goalEvent": event = value.array
+            case "goalData": data = value.array
+            case "status": status = value.array
+            case "parentPlanId": parent = value.array
+            default: break
+            }
+        }
+        guard let created else { return nil }
+        if contextUpdated != nil { status = documents.planStatus(key) }
+        createdMs = documents.leads.wallMs(of: created)
+        updatedMs = documents.leads.wallMs(of: max(updated ?? created, created))
     }
 }
 
@@ -189,18 +221,22 @@ extension SoormaMemory {
         _ key: Name, stamp: HybridTimestamp?, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Plan> {
         index.refresh(.plan, .planContext, in: tx)
-        return try .written(Plan(key, index, tx.documents), stamp: stamp)
+        return try .written(Plan(key, contextUpdated: index[.planContext].updated(key), tx.documents), stamp: stamp)
     }
 
     private func plans(_ query: PlanQuery, of tenancy: Tenancy, _ tx: borrowing Transaction) -> Response<[Plan]> {
         let (documents, status) = (tx.documents, query.status?.encoded())
         tx.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
         let term = query.session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
+        let showsAll = status == nil && tenancy.user == Tenancy.defaultUser
         let wanted = index[.plan].keys(term).lazy.filter { key in
-            documents.isShown(DocumentKind.plan.name(key), to: tenancy)
-                && (status.map { documents.planStatus(key) == $0 } ?? true)
+            if showsAll { return true }
+            if let status, documents.planStatus(key) != status { return false }
+            return documents.isShown(DocumentKind.plan.name(key), to: tenancy)
         }
-        return .bulk(wanted.prefix(query.page.limit).map { [index] in Plan($0, index, documents) })
+        let contexts = index[.planContext]
+        return .bulk(
+            wanted.prefix(query.page.limit).lazy.map { Plan($0, contextUpdated: contexts.updated($0), documents) })
     }
 
     /// The plans of a session, newest first.

@@ -81,6 +81,7 @@ package struct Tenancy: JSONRecord, Hashable {
     /// Splits a document key into its unescaped parts.
     package static func parts(_ key: Name) -> [Name] {
         key.bytes.split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).map { part in
+            guard part.contains(UInt8(ascii: "%")) else { return Name(bytes: part) }
             var plain: [UInt8] = []
             var at = part.startIndex
             while at < part.endIndex {
