@@ -146,6 +146,7 @@ private struct RunnableAgent: JSONView {
     let isBusy: Bool
 
     init(_ name: Name, _ workflows: borrowing Workflows, _ tx: borrowing Transaction) {
+        tx.meter.charge(steps: 70)
         var settings = Prompt()
         if let stored = Prompt(of: name, tx) { settings = stored } else { settings.model = "" }
         (config, isBusy) = (Configuration(name: name, settings: settings), workflows.isBusy(name, tx))

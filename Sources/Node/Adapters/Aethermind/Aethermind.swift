@@ -100,7 +100,15 @@ package struct Aethermind: Service {
     package init() {}
 
     private static func respelled<Native>(_ route: Route<Native>) -> Route<Self> {
-        Route<Self>(route, under: prefix, tag: tag, spelling: spelling).pagedByOffset
+        // A named schema is built each time that it is read, which the conversion would do for every item of a list.
+        let route = route.with { operation in
+            for (at, status) in operation.statuses.enumerated() {
+                guard case .array(.named(let name, let build), let length)? = status.schema else { continue }
+                let item = build()
+                operation.statuses[at].schema = .array(.named(name) { item }, length: length)
+            }
+        }
+        return Route<Self>(route, under: prefix, tag: tag, spelling: spelling).pagedByOffset
     }
 
     /// The native routes whose requests are the same as Aethermind's.

@@ -44,6 +44,10 @@ struct AgentIndex: Sendable {
     var termCount: Int { terms.count }
 
     func id(_ number: UInt32) -> Name { Name(bytes: entries.keys[Int(number)]) }
+    func hashOfID(_ number: UInt32) -> UInt64 {
+        let id = entries.keys[Int(number)]
+        return XXH64.hash(id.span.bytes)
+    }
     func aliveMs(_ number: UInt32) -> UInt64 { entries.values[Int(number)].aliveMs }
     func hasPromptType(_ number: UInt32) -> Bool { entries.values[Int(number)].hasPromptType }
     /// When an agent was last seen or registered; nil if it has never had a session or sent a heartbeat.

@@ -135,15 +135,16 @@ extension Agents {
         func judge(_ number: UInt32) -> Bool {
             guard names.count == 1 || judged.insert(number).inserted else { return true }
             let isBusy = index.has(number, busy) ? 1 : 0
-            guard isBusy <= best?.load.isBusy ?? 1, !isOffline(number, offline, tx) else { return true }
+            // Rendezvous hashing (Thaler, Ravishankar, 1998): adding an agent moves keys only to that agent.
+            let weight = ~XXH64.avalanche(seed ^ index.hashOfID(number))
+            // Skip the lookups for an agent that would lose even without any load.
+            if let lowest = best?.load, lowest < (isBusy, 0, 0, 0, weight) { return true }
+            guard !isOffline(number, offline, tx) else { return true }
             let id = index.id(number)
-            let bytes = id.bytes
             guard tx.may(.read, .agent, id), capability != AgentDirectory.gatewaySkill || tx.agents.isGateway(id) else {
                 return true
             }
             let mail = mailboxes.load(of: id, tx)
-            // Rendezvous hashing (Thaler, Ravishankar, 1998): adding an agent moves keys only to that agent.
-            let weight = ~XXH64.avalanche(seed ^ XXH64.hash(bytes.span.bytes))
             let load: Rank = (isBusy, tasks.claimedCount(by: id), mail.waiting, mail.messages, weight)
             if best.map({ load < $0.load }) ?? true { best = (id, load) }
             return true

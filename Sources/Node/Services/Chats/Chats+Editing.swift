@@ -106,6 +106,7 @@ extension Chats {
             return !counts
         }
         let roles = chat.members.map { (key: chat.name(of: $0), value: chat.role(of: $0) ?? .member) }
+        tx.meter.charge(steps: 60 + 4 * roles.count)
         return ChatView(id: index.id(of: number), chat: chat, roles: roles, lastActivityMs: lastActivityMs)
     }
 

@@ -231,7 +231,9 @@ extension Spending {
         Route(.get, "/api/prices", "List the prices of models", tag: tag, needs: reading) {
             (spending, page: Page<Name>, tx) -> Response<[PriceView]> in
             let own = SettingKind.prices.keys(tx).map { SettingDocument(.prices, key: $0).subject }
-            let models = Set(try spending.clusterPrices.inForce(tx).keys).union(own)
+            // Keep the order of `own`, so that sorting takes linear time.
+            var seen: Set<Name> = []
+            let models = try (own + spending.clusterPrices.inForce(tx).keys).filter { seen.insert($0).inserted }
             return try page.response(sorting: models, tx.meter) { try spending.price($0, tx) }
         },
         Route(

@@ -7,8 +7,11 @@ import Tasks
 /// The agents that can be run by name: registered agents, connected workers and prompts.
 extension Workflows {
     package func agentNames(_ tx: borrowing Transaction) throws(NodeError) -> [Name] {
+        // Collecting the keys is most of the work, so the limit is checked first.
+        let count = [DocumentKind.agent, .prompt].reduce(0) { $0 + tx.documents.usage(ofKind: $1.rawValue).count }
+        try tx.meter.require(steps: 20 * count, for: "looking through all \(count) agents")
         let known = tx.keys(of: .agent) + tx.keys(of: .prompt)
-        try tx.meter.require(steps: 20 * known.count, for: "looking through all \(known.count) agents")
+        try tx.meter.require(for: "looking through all \(count) agents")
         return Set(known + tx.reading(Tasks.self) { Array($0.workers.agents) }).sorted()
     }
 
