@@ -65,6 +65,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         }
     }
 
+    /// Remove a target's filters in the reverse order of their insertion, because the search begins with the newest.
     package mutating func remove(_ filter: Filter, _ target: Target) {
         guard !filter.kind.isForMembers else { return }
         count -= 1

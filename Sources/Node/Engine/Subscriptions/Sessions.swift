@@ -287,7 +287,7 @@ package struct Sessions: Sendable {
         channels[Int(channel.rawValue)] = nil
         freeChannels.append(channel.rawValue)
         numbers[left.subscription] = nil
-        for filter in left.subscription.filters { index.remove(filter, channel) }
+        for filter in left.subscription.filters.reversed() { index.remove(filter, channel) }
         cursorChannels.remove(channel)
         if left.subscription.grants != nil { restrictedChannels -= 1 }
         if let agent = left.subscription.agent {

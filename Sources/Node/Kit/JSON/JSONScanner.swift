@@ -129,7 +129,10 @@ public struct JSONScanner {
         case UInt8(ascii: "["):
             let before = skipped
             try enterArray(bytes)
-            while try nextElement(bytes) { _ = try value(bytes) }
+            while try nextElement(bytes) {
+                // Numbers are the densest input, so they are scanned without a call.
+                _ = at < end && isDigit(bytes) ? try number(bytes) : try value(bytes)
+            }
             return Value(kind: .array, range: start..<at, isLoose: skipped > before)
         case UInt8(ascii: "t"): return try word("true", .true_, bytes)
         case UInt8(ascii: "f"): return try word("false", .false_, bytes)
@@ -287,7 +290,7 @@ public struct JSONScanner {
     }
 
     /// Moves to the next element; false at the array's end.
-    @inlinable public mutating func nextElement(_ bytes: RawSpan) throws(JSONError) -> Bool {
+    @inlinable @inline(__always) public mutating func nextElement(_ bytes: RawSpan) throws(JSONError) -> Bool {
         try step(UInt8(ascii: "]"), "expected ',' or ']' after an element", bytes)
     }
 
@@ -477,7 +480,7 @@ public struct JSONScanner {
 
     // MARK: - Numbers and words
 
-    private mutating func number(_ bytes: RawSpan) throws(JSONError) -> Value {
+    @inline(__always) private mutating func number(_ bytes: RawSpan) throws(JSONError) -> Value {
         let start = at
         if byte(bytes) == UInt8(ascii: "-") { at &+= 1 }
         let integer = at

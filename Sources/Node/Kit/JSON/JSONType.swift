@@ -317,7 +317,7 @@ extension JSONType {
                 guard !json.isBlobReference else {
                     throw .invalid("this object cannot itself be a reference to a blob; put the reference in a field")
                 }
-                var seen: Set<Name> = []
+                var seen = Set<Name>(minimumCapacity: all.count)
                 return try all.map { (key, value) throws(NodeError) in
                     guard seen.insert(Name(key)).inserted else { throw .duplicate(field: key) }
                     if let keyBytes, !keyBytes.contains(key.utf8.count) {

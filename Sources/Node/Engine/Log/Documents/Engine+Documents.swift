@@ -154,7 +154,7 @@ extension DocumentMap.Change {
 extension [DocumentMap.Change] {
     /// The changes, without those that a later change of the same field overrides.
     fileprivate var lastOfEachField: [DocumentMap.Change] {
-        guard count > 1 else { return self }
+        guard count > 1, mayRepeatField else { return self }
         var seen: Set<[UInt8]> = []
         var kept: [DocumentMap.Change] = []
         for change in reversed() {
@@ -165,5 +165,17 @@ extension [DocumentMap.Change] {
             }
         }
         return kept.reversed()
+    }
+
+    /// Compares hashes, which needs no copy of each name.
+    private var mayRepeatField: Bool {
+        var hashes: [UInt64] = []
+        hashes.reserveCapacity(count)
+        for change in self {
+            guard var field = change.field else { continue }
+            hashes.append(field.withUTF8 { XXH64.hash(UnsafeRawBufferPointer($0).bytes) })
+        }
+        hashes.sort()
+        return hashes.indices.dropFirst().contains { hashes[$0] == hashes[$0 - 1] }
     }
 }
