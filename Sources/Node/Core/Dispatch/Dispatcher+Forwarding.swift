@@ -222,7 +222,7 @@ extension Dispatcher {
     }
 
     mutating func stopForwarding(because reason: String, _ engine: inout Engine, _ reaction: inout Reaction) {
-        for number in forwarded.numbers(where: { _ in true }) {
+        for number in forwarded.numbers {
             let outcome = forwarded[number]?.coordinator.guarantee.map { "and \($0)" } ?? "so the outcome is unknown"
             giveUp(number, &engine, &reaction) { node, subject in
                 "\(reason) before \(node) made a decision about \(subject), \(outcome); "

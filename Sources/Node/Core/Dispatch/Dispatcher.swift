@@ -256,17 +256,15 @@ struct Dispatcher: Sendable {
         switch occurrence {
         case .closing(let id):
             parked.noteClosing(id)
-            for number in forwarded.numbers(where: { $0.request == id }) {
-                forwarded[number]?.job.call.isClosing = true
-            }
+            for number in forwarded.numbers(of: id) { forwarded[number]?.job.call.isClosing = true }
         // Drop the request of a client that has gone. If it was already forwarded, its coordinator may still carry it
         // out.
         case .abandoned(let id):
             parked.remove(id)
-            for number in forwarded.numbers(where: { $0.request == id }) { withdraw(number, &engine, &reaction) }
+            for number in forwarded.numbers(of: id) { withdraw(number, &engine, &reaction) }
         case .closed(let session, _):
             parked.remove(session)
-            for number in forwarded.numbers(where: { $0.session == session }) { withdraw(number, &engine, &reaction) }
+            for number in forwarded.numbers(of: session) { withdraw(number, &engine, &reaction) }
         case .linked(let peer, _): forwarded.noteNewLink(to: peer)
         case .caughtUp: parked.wakeAll()
         case .frame(ForwardFrame.type, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)

@@ -48,6 +48,8 @@ struct ForwardedRequests: Sendable {
 
     private var entries: [UInt64: Entry] = [:]
     private var deadlines = Deadlines()
+    private var byRequest: [RequestID: Set<UInt64>] = [:]
+    private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var answered: Set<UInt64> = []
     private(set) var pool = JobPool(countPerLabel: maximumCount, bytes: maximumBytes)
     private var nextNumber: UInt64?
@@ -70,6 +72,10 @@ struct ForwardedRequests: Sendable {
                 deadlines.remove(number, at: old.due)
                 answered.remove(number)
                 pool.count(old.job, bytes: old.byteCount, -1)
+                if newValue == nil { unindex(number, of: old.job.call) }
+            } else if let call = newValue?.job.call {
+                if let id = call.request { byRequest[id, default: []].insert(number) }
+                if let id = call.session { bySession[id, default: []].insert(number) }
             }
             entries[number] = newValue
             guard let newValue else { return }
@@ -77,6 +83,16 @@ struct ForwardedRequests: Sendable {
             if newValue.answer != nil { answered.insert(number) }
             pool.count(newValue.job, bytes: newValue.byteCount, 1)
         }
+    }
+
+    private mutating func unindex(_ number: UInt64, of call: Call) {
+        func remove<Client>(_ client: Client?, from index: inout [Client: Set<UInt64>]) {
+            guard let client else { return }
+            index[client]?.remove(number)
+            if index[client]?.isEmpty == true { index[client] = nil }
+        }
+        remove(call.request, from: &byRequest)
+        remove(call.session, from: &bySession)
     }
 
     /// The requests that have to be sent again, or whose time is up.
@@ -87,11 +103,16 @@ struct ForwardedRequests: Sendable {
         for (number, entry) in entries where entry.coordinator.node == peer { entries[number]?.awaitedUntil = nil }
     }
 
-    func numbers(where isWanted: (Call) -> Bool) -> [UInt64] {
-        entries.filter { isWanted($0.value.job.call) }.keys.sorted()
-    }
+    var numbers: [UInt64] { entries.keys.sorted() }
+
+    func numbers(of request: RequestID) -> [UInt64] { byRequest[request]?.sorted() ?? [] }
+
+    func numbers(of session: SessionID) -> [UInt64] { bySession[session]?.sorted() ?? [] }
 
     func checkInvariants() {
+        let indexed = byRequest.values.joined().count + bySession.values.joined().count
+        let expected = entries.values.count { $0.job.call.request != nil || $0.job.call.session != nil }
+        precondition(indexed == expected, "\(expected) forwarded requests have a client, \(indexed) are indexed")
         precondition(
             deadlines.count == entries.count, "\(entries.count) forwarded requests, \(deadlines.count) deadlines")
         precondition(

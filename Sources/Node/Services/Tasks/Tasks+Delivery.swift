@@ -191,6 +191,7 @@ extension Tasks {
         }
         let session = lastPoll.map { SessionID($0.rawValue + 1) } ?? .firstPoll(&tx)
         lastPoll = session
+        pollsByRequest[request, default: []].append(session)
         polls[session] = Poll(
             request: request, agent: agent, due: tx.now.advanced(milliseconds: UInt64(max(claim.waitMs, 20))))
         tx.clients.presence.open(session, agent: agent, isStream: true, nowMs: nowMs)
@@ -218,6 +219,8 @@ extension Tasks {
     /// Returns the tasks that were assigned to the poll.
     private mutating func closePoll(_ session: SessionID, _ tx: inout Transaction) -> [Assignment] {
         guard let poll = polls.removeValue(forKey: session) else { return [] }
+        pollsByRequest[poll.request]?.removeAll { $0 == session }
+        if pollsByRequest[poll.request]?.isEmpty == true { pollsByRequest[poll.request] = nil }
         tx.clients.presence.close(session)
         workers.notePresenceChanged()
         return poll.tasks

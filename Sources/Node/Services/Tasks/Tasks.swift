@@ -63,6 +63,7 @@ package struct Tasks: Service {
     /// The tasks that were held when a member died, and may have been given away by that member.
     var unaffirmed: Set<Name> = []
     var polls: [SessionID: Poll] = [:]
+    var pollsByRequest: [RequestID: [SessionID]] = [:]
     /// The session id of the latest long poll.
     var lastPoll: SessionID?
     var deliveries: [Name: Delivery] = [:]
@@ -438,7 +439,7 @@ package struct Tasks: Service {
         case .stored(_, let key): for task in proposals where owners[task] == key { documents.recheck(task) }
         case .archiveSearched(let page, let ticket):
             if let task = inputSearches.removeValue(forKey: ticket) { searchedInputs.append((ticket, task, page)) }
-        case .abandoned(let id): for (session, poll) in polls where poll.request == id { dropPoll(session, &tx) }
+        case .abandoned(let id): for session in pollsByRequest[id] ?? [] { dropPoll(session, &tx) }
         case .stopping: for session in polls.keys.sorted(by: { $0.rawValue < $1.rawValue }) { dropPoll(session, &tx) }
         default: break
         }
