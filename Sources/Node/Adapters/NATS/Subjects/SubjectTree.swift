@@ -28,6 +28,8 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
     }
 
     private var nodes = [Node()]
+    /// Leaves share the storage of this node's empty map, so adding or freeing one allocates none.
+    private let emptyNode = Node()
     /// Each value's index in its list and its reference count, so that removal takes constant time.
     private var slots: [Slot: (index: Int, count: Int)] = [:]
     private var free: [Int32] = []
@@ -78,7 +80,7 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
 
     private mutating func makeNode() -> Int32 {
         if let old = free.popLast() { return old }
-        nodes.append(Node())
+        nodes.append(emptyNode)
         return Int32(nodes.count - 1)
     }
 
@@ -103,7 +105,7 @@ struct SubjectTree<Value: Hashable & Sendable>: Sendable {
         }
         guard remove(value, rest.dropFirst(), from: next) else { return false }
         if nodes[next].isEmpty {
-            nodes[next] = Node()
+            nodes[next] = emptyNode
             free.append(Int32(next))
             if let place { nodes[at].words.remove(at: place) } else { nodes[at].any = -1 }
         }

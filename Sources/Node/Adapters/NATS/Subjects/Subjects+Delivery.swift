@@ -177,7 +177,10 @@ extension Subjects {
         let frame = message.write(bytes, withHeaders: receiver.wantsHeaders, &tx)
         tx.clients.send(frame, to: receiver.session, subscription: receiver.number)
         let reply = message.parts.reply
-        if !reply.isEmpty { clients[receiver.session]?.noteRequest(reply: bytes.extracting(reply)) }
+        if !reply.isEmpty, message.lastClient != receiver.session, let at = clients.index(forKey: receiver.session) {
+            message.lastClient = receiver.session
+            clients.values[at].noteRequest(reply: bytes.extracting(reply))
+        }
         counters.delivered += 1
         receivers[Int(id)].received += 1
         if receiver.most > 0, receiver.received + 1 >= receiver.most { end(id) }
@@ -336,6 +339,8 @@ extension Subjects {
 /// inserted.
 private struct WrittenMessage {
     let parts: SubjectMessage
+    /// The last client for which the reply subject was recorded. Its further subscriptions need no record.
+    var lastClient: SessionID?
     private var plain: Connections.Frame?
     private var withHeaders: Connections.Frame?
 
