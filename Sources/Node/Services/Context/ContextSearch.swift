@@ -41,23 +41,24 @@ struct ContextSearch: Sendable {
     /// Returns the keys that contain a word of `query`, best match first. `document` is the namespace's document, whose
     /// field names start with `prefix`.
     ///
-    /// - Throws: 503 if the meter interrupts indexing. The next search continues where this one stopped.
+    /// - Throws: 503 if indexing exhausts the meter. The next search continues where this one stopped.
     mutating func find(
         _ query: String, in document: String, prefix: String, _ documents: borrowing DocumentMap, _ meter: Meter
     ) throws(NodeError) -> [Name] {
         guard documents.exists(document) else { return [] }
         var namespace = namespaces.remove(Name(document)) ?? Namespace()
-        if namespace.version != documents.version(of: document) {
-            Self.refresh(&namespace, document, prefix, documents, meter)
-        }
+        let wasCurrent = namespace.version == documents.version(of: document)
+        if !wasCurrent { Self.refresh(&namespace, document, prefix, documents, meter) }
         var found: [(name: Name, score: Double)] = []
         namespace.index.forEachMatch(query) { number, score in
             if let (name, _) = namespace.keys[Int(number)] { found.append((name, score)) }
         }
         namespaces.insert(namespace, for: Name(document), cost: namespace.index.byteCount)
-        guard namespace.version == documents.version(of: document) else {
+        guard wasCurrent || !meter.isExhausted else {
             throw NodeError(.unavailable, "this node is still indexing the namespace; repeat the search")
         }
+        // The work of indexing must not make the page of results fail.
+        meter.beginUnit()
         return found.sorted { $0.score != $1.score ? $0.score > $1.score : $0.name < $1.name }.map(\.name)
     }
 

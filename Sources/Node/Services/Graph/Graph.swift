@@ -23,6 +23,8 @@ package struct Graph: Service {
     static let maximumFields = 4_000
     /// Limits the size of a node with its data and edges, because each response contains the whole node.
     private static let maximumNodeBytes = 8 << 20
+    /// The cost of finding and rendering a node, apart from its fields.
+    private static let stepsPerListedNode = 20
     /// An upper bound on the data that one POST can create. A larger node cannot be the result of the same request, so
     /// the check for retries does not parse it.
     private static let maximumPostedBytes = 2 << 20
@@ -82,7 +84,7 @@ package struct Graph: Service {
             tx.documents.created($0)
         } element: { name in
             guard let id = UUID(name.dropping(bytes: prefix.utf8.count)), exists(id, tx) else { return nil }
-            tx.meter.charge(steps: 10 * tx.documents.fieldCount(of: name))
+            tx.meter.charge(steps: stepsPerListedNode + 10 * tx.documents.fieldCount(of: name))
             return try Node(id, tx)
         }
     }
