@@ -265,15 +265,30 @@ def unread_responses(t):
     assert [wire.response().status for _ in range(65)] == [200] * 64 + [201]
 
 
+def pages(t, path: str) -> list[bytes]:
+    """The bodies of all pages of a list."""
+    bodies = []
+    for _ in range(10):
+        t.require(page := t.exchange(GET(path)), 200)
+        bodies.append(page.body)
+        if "link" not in page.headers:
+            return bodies
+        path = page.headers["link"][1:].partition(">")[0]
+    raise AssertionError(f"{path}: the list has more than 10 pages")
+
+
 @probe("one list", slow=True)
 def long_lists(t):
     t.fill(17, lambda _: publish(bus("x" * 1_000_000)))
-    t.fill(150, lambda _: POST("/api/tasks", {"description": "x" * 64 * KIB}, by="ada"))
+    t.fill(260, lambda _: POST("/api/tasks", {"description": "x" * 64 * KIB}, by="ada"))
     t.fill(1_001, lambda number: introduce(name(number, 1_000)))
     t.fill(150, lambda _: POST("/api/chats", {"chat_type": "group", "participants": names(60, 1_000)}, by=name(0, 1_000)))
-    for path, size in (("/api/events/topic/probe", 16 * MIB), ("/api/tasks", 8 * MIB), ("/api/chats", 8 * MIB)):
-        assert size - MIB < len(t.exchange(GET(f"{path}?{ALL}")).body) < size + MIB, path
-    assert len(t.get(f"/api/agents?{ALL}")) == 1_000
+    # The limit on the work for one page may end a page of tasks or chats earlier.
+    for path, count, least in (("/api/events/topic/probe", 17, 15 * MIB), ("/api/tasks", 260, 7 * MIB), ("/api/chats", 150, 7 * MIB)):
+        found = pages(t, f"{path}?{ALL}")
+        assert len(found) > 1 and least < len(found[0]) < 17 * MIB, (path, len(found[0]))
+        assert sum(len(json.loads(page)) for page in found) == count, path
+    assert sum(len(json.loads(page)) for page in pages(t, f"/api/agents?{ALL}")) == 1_001
 
 
 @probe("one list", slow=True)
@@ -281,9 +296,8 @@ def list_of_100_000(t):
     for first in range(0, 101_000, 1_000):
         t.send(POST("/api/batch", {"writes": [{"node": {"id": uid(first + n), "type": "t"}} for n in range(1_000)]}))
     # The limit on the work for one page may end it earlier.
-    page = t.exchange(GET("/api/graph/nodes?limit=200000"))
-    count = page.body.count(b'"id":')
-    assert count <= 100_000 and count + len(t.get(page.headers["link"][1:].partition(">")[0])) == 101_000
+    counts = [page.count(b'"id":') for page in pages(t, "/api/graph/nodes?limit=200000")]
+    assert max(counts) <= 100_000 and sum(counts) == 101_000
     t.publish_all(100_001, lambda number: semp(payload={"pattern": name(number)}))
     assert "link" in t.exchange(GET(f"/api/events?{ALL}")).headers
     t.send(GET("/api/signals"), 422)

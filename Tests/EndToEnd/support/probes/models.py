@@ -114,9 +114,13 @@ def model_stream(t):
     provider = start_provider(t)
     start_gateway(t, provider, dialects=["chat"])
     ending = [chunk({}, "stop"), "[DONE]"]
-    for size, status in ((31 * MIB, 200), (33 * MIB, 502)):
-        provider.plan = [[chunk({"content": "x" * size}), *ending]]
-        t.require(t.exchange(complete(prompt(stream=True))), status)
+    provider.plan = [[chunk({"content": "x" * 31 * MIB}), *ending]]
+    t.require(response := t.exchange(complete(prompt(stream=True))), 200)
+    assert len(response.body) > 31 * MIB
+    provider.plan = [[chunk({"content": "x" * 33 * MIB}), *ending]]
+    # If the event takes two seconds to arrive, a keep-alive has begun the stream, and the error is an event.
+    start = t.connect().send(complete(prompt(stream=True))).take_through(b"its response is too large")
+    assert start.startswith(b"HTTP/1.1 502") or b": keep-alive" in start, start[:300]
     # The padding counts toward the limit, and is not part of the translation.
     for count, status in ((255, 200), (256, 502)):
         provider.plan = [itertools.chain(itertools.repeat(chunk({"content": "x"}, padding="x" * MIB), count), ending)]
