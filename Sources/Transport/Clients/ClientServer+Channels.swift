@@ -10,7 +10,7 @@ extension ClientServer {
         guard let connection = connection(id), connection.isOpen, !connection.hasOverrun, !connection.isCutOff else {
             return
         }
-        if connection.output.count > settings.subscriberBytes {
+        if connection.output.count > (connection.isRelayed ? settings.relayedBytes : settings.subscriberBytes) {
             connection.hasOverrun = true
             overrun(connection)
         } else if connection.phase == .webSocket {

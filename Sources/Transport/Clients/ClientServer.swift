@@ -36,6 +36,8 @@ package final class ClientServer: EventHandler, LoopObserver {
     var notices: [Notice] = []
     var resuming: [Int32] = []
     var dead: [Int32] = []
+    /// The last loop iteration that destroyed dead connections, and the time that it spent on them.
+    private var cleanup: (turn: Int, microseconds: UInt64) = (0, 0)
     var report = Fanout.FlushReport()
     var head = ResponseHeadWriter()
     var heads = HeadCache()
@@ -332,7 +334,7 @@ package final class ClientServer: EventHandler, LoopObserver {
                 markDead(connection)
             }
         }
-        if connection.isDead { destroy(connection) }
+        if connection.isDead { cleanUp(connection) }
     }
 
     /// Flushes the output of this iteration, runs deferred callbacks, and checks timeouts.
@@ -349,7 +351,8 @@ package final class ClientServer: EventHandler, LoopObserver {
                 let gone = dead
                 dead.removeAll(keepingCapacity: true)
                 for slot in gone {
-                    if let connection = connections[Int(slot)], connection.isDead { destroy(connection) }
+                    guard let connection = connections[Int(slot)], connection.isDead else { continue }
+                    if !cleanUp(connection) { dead.append(slot) }
                 }
             }
             if deadline != 0 { break }
@@ -397,6 +400,22 @@ package final class ClientServer: EventHandler, LoopObserver {
         guard !connection.isDead else { return }
         connection.isDead = true
         dead.append(Int32(connection.id.slot))
+    }
+
+    /// Destroys a connection, or leaves it to a later loop iteration and returns false.
+    ///
+    /// Thousands of clients can disconnect at once, and the handler may have much to release for each. This work has
+    /// its own time limit, so that a busy loop does not keep the handler serving a client that has gone.
+    @discardableResult private func cleanUp(_ connection: ClientConnection) -> Bool {
+        if cleanup.turn != loop.turns { cleanup = (loop.turns, 0) }
+        guard cleanup.microseconds <= EventLoop.turnMicroseconds else {
+            markDead(connection)
+            return false
+        }
+        let start = loop.elapsedMicroseconds
+        destroy(connection)
+        cleanup.microseconds &+= loop.elapsedMicroseconds &- start
+        return true
     }
 
     func destroy(_ connection: ClientConnection) {
@@ -468,7 +487,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     private func sweep(late: UInt32) {
         let now = seconds
         if late > 1 { for case let connection? in connections { connection.shiftDeadlines(late, now: now) } }
-        for case let connection? in connections {
+        for case let connection? in connections where !connection.isDead {
             let silence = now &- connection.lastActivity
             switch connection.phase {
             case .http:
@@ -481,12 +500,12 @@ package final class ClientServer: EventHandler, LoopObserver {
                     silence >= (connection.isSpare ? settings.closeSeconds : settings.idleSeconds)
                 {
                     counts.timeouts += 1
-                    destroy(connection)
+                    cleanUp(connection)
                 }
             case .webSocket, .lines:
                 if silence >= settings.idleSeconds {
                     counts.timeouts += 1
-                    destroy(connection)
+                    cleanUp(connection)
                 } else if silence >= settings.pingSeconds, !connection.wasPinged, !connection.isFull {
                     connection.wasPinged = true
                     if connection.isLineProtocol {
@@ -505,7 +524,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             case .closing, .finishing, .lingering:
                 if now >= connection.deadline {
                     if connection.phase != .lingering { counts.timeouts += 1 }
-                    destroy(connection)
+                    cleanUp(connection)
                 }
             }
         }

@@ -105,6 +105,8 @@ package struct ClientSettings: Sendable {
     package var unsentBytes = 1 << 20
     /// How far a subscriber may lag behind its channel. The same limit applies to its pending direct messages.
     package var subscriberBytes = 8 << 20
+    /// The same limit for a relayed stream. It also has room for a model's event of 32 MiB, which arrives all at once.
+    package var relayedBytes = 40 << 20
     /// The memory for the unfinished requests and messages of all connections.
     package var totalInputBytes = 128 << 20
     /// The memory for the unsent responses, messages and broadcasts of all connections.

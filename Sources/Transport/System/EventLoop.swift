@@ -192,8 +192,11 @@ public final class EventLoop {
 
     /// Whether the current loop iteration has run for more than 50 ms, so that deferrable work should wait for the next
     /// one.
-    package var isOverdue: Bool { clock() &- now > Self.turnMicroseconds }
-    private static let turnMicroseconds: UInt64 = 50_000
+    package var isOverdue: Bool { elapsedMicroseconds > Self.turnMicroseconds }
+    static let turnMicroseconds: UInt64 = 50_000
+
+    /// The time since the current loop iteration began.
+    var elapsedMicroseconds: UInt64 { clock() &- now }
 
     /// Makes ``run()`` return after the current loop iteration.
     public func stop() { isStopping = true }

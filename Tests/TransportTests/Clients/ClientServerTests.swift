@@ -55,6 +55,40 @@ struct ClientServerTests {
         #expect(world.server.counters.requests == 3)
     }
 
+    @Test("The cleanup after many clients is spread over loop iterations", arguments: [false, true])
+    func massDisconnect(byTimeout: Bool) throws {
+        let world = try ServerWorld()
+        let peers = (0..<10).map { _ in world.upgraded().peer }
+        var closedPerTurn: [Int: Int] = [:]
+        world.handler.onClosed = { [clock = world.world.clock, loop = world.world.loop] in
+            clock.now += 30_000
+            closedPerTurn[loop.turns, default: 0] += 1
+        }
+        if byTimeout { world.world.pass(seconds: UInt64(world.server.settings.idleSeconds) + 1) }
+        for peer in peers { peer.shutWriting() }
+        world.world.turn { world.server.counters.open == 0 }
+        #expect(closedPerTurn.values.reduce(0, +) == 10)
+        #expect(closedPerTurn.values.max() == 2)
+        #expect(world.server.counters.timeouts == (byTimeout ? 10 : 0))
+    }
+
+    @Test("A relayed stream has its own limit on the backlog")
+    func relayedBacklog() throws {
+        let world = try ServerWorld { ($0.subscriberBytes, $0.relayedBytes) = (1_000, 5_000) }
+        world.handler.holds = true
+        let peer = world.connect()
+        peer.send(get("/model"))
+        world.world.turn { world.handler.held.count == 1 }
+        let id = world.handler.held[0]
+        #expect(world.server.stream(id, relaying: HTTPHeaderLines()))
+        for (pieces, events) in [(4, []), (7, ["overran nil"])] {
+            for _ in 0..<pieces { world.handler.send(id, String(repeating: "x", count: 1_000)) }
+            world.world.settle()
+            peer.read()
+            #expect(world.handler.events == events)
+        }
+    }
+
     @Test("Pipelined requests get their responses in order")
     func pipelining() throws {
         let world = try ServerWorld()

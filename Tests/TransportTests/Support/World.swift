@@ -129,6 +129,7 @@ final class RecordingHandler: ClientHandler {
     /// The connections for which `admit` was called.
     var admitted: [ConnectionID] = []
     var onWritable: () -> Void = {}
+    var onClosed: () -> Void = {}
 
     /// Charges a connection to the caller that `Host` names.
     private func assign(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) {
@@ -202,7 +203,10 @@ final class RecordingHandler: ClientHandler {
     }
 
     func emptied(_ connection: ConnectionID) { events.append("emptied") }
-    func closed(_ connection: ConnectionID, code: UInt16) { events.append("closed \(code)") }
+    func closed(_ connection: ConnectionID, code: UInt16) {
+        events.append("closed \(code)")
+        onClosed()
+    }
     func drained() { events.append("drained") }
     func connectionLimitReached() { events.append("connectionLimitReached") }
     func receivedPeerFrame(_ remote: SocketAddress) { events.append("receivedPeerFrame") }
