@@ -32,7 +32,11 @@ package struct Name: Hashable, Comparable, Sendable {
 
     package static func == (a: Self, b: Self) -> Bool { a.text.isSame(as: b.text) }
 
-    package static func < (a: Self, b: Self) -> Bool { a.text.utf8.lexicographicallyPrecedes(b.text.utf8) }
+    package static func < (a: Self, b: Self) -> Bool {
+        // Iterating over the `utf8` views is slow for names with a long common prefix.
+        var (left, right) = (a.text, b.text)
+        return left.withUTF8 { bytes in right.withUTF8 { bytes.lexicographicallyPrecedes($0) } }
+    }
 
     package func hash(into hasher: inout Hasher) {
         var text = text
