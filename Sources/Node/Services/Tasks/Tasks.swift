@@ -102,13 +102,16 @@ package struct Tasks: Service {
 
     func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TaskView]> {
         let (reader, all) = (tx.caller, index.all)
-        let found = all.newest(query.page.lookahead, before: query.page.cursor) { task, entry in
+        // Reading and rendering a small task takes about 50 µs, several times the steps that its JSON is charged.
+        var page = query.page
+        page.limit = min(page.limit, 5_000)
+        let found = all.newest(page.lookahead, before: page.cursor) { task, entry in
             query.filter.matches(entry.summary) && (reader.isOperator || reader.may(.read, .task, task))
                 && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
         }
         let tasks = Array(found.prefix(try tx.prefetchDetails(of: found.map(DocumentKind.task.name))))
         let stoppedAt = tasks.count < found.count ? tasks.last.flatMap { all[$0]?.created } : nil
-        return try query.page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
+        return try page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
             task -> TaskView? in
             do throws(NodeError) {
                 return try TaskCache.read(task, tx).map { TaskView($0, tx).withTotals(source, tx) }

@@ -61,6 +61,9 @@ extension Workflows {
         where isWanted: (Name, ExecutionIndex.Entry) -> Bool, related: (Self, Name) -> [Name] = { _, _ in [] },
         element: (inout Self, Name) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
+        // Rendering an item takes about 30 µs, which the meter does not count. An `OffsetWindow` needs up to this many.
+        var page = page
+        page.limit = min(page.limit, 12_000)
         let all = index.all
         let ids =
             keys.map { all.newest(page.lookahead, among: $0, before: page.cursor, where: isWanted) }

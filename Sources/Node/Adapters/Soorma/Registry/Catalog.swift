@@ -50,8 +50,8 @@ struct Catalog: Sendable {
         scope.candidates(name).lazy.compactMap { entries[$0] }.first ?? []
     }
     /// All variants that are visible to a tenant, ordered by name.
-    func all(in scope: TenantScope) -> [Variant] {
-        Set(entries.keys.compactMap(scope.shown)).sorted().flatMap { variants(of: $0, in: scope) }
+    func all(in scope: TenantScope) -> some Sequence<Variant> {
+        Set(entries.keys.compactMap(scope.shown)).sorted().map { variants(of: $0, in: scope) }.joined()
     }
 
     /// Reads the documents that have changed.

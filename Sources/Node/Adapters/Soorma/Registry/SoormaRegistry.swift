@@ -141,7 +141,7 @@ package struct SoormaRegistry: Service {
         }
         let scope = try TenantScope(tx)
         let registered = Listing<EventType>(
-            query.name.map { eventTypes.variants(of: $0, in: scope) } ?? eventTypes.all(in: scope)
+            query.name.map { eventTypes.variants(of: $0, in: scope) } ?? Array(eventTypes.all(in: scope))
         ) { query.topic == nil || query.topic == $0.name ? $0.definition(tx) : nil }
         let builtIn = BuiltInEvent.all(in: scope).filter {
             query.name ?? $0.name == $0.name && query.topic ?? $0.topic == $0.topic
@@ -158,7 +158,8 @@ package struct SoormaRegistry: Service {
         let scope = try TenantScope(tx)
         return Listing(schemas.all(in: scope)) { variant in
             let isWanted =
-                owner == nil || tx.documents.value(of: Self.owners[variant.name].name, in: variant.document) == owner
+                owner == nil
+                || tx.documents.value(of: Self.owners.prefix + variant.name.text, in: variant.document) == owner
             return isWanted ? variant.definition(tx) : nil
         }
         .appending(owner == nil ? BuiltInEvent.all(in: scope).map(\.schemaVersion) : [])
