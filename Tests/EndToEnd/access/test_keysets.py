@@ -363,7 +363,8 @@ def test_clients_notice_no_upgrade_of_a_cluster_that_has_rotated(sites, tmp_path
     def restore(*flags: str) -> str:
         for node in site:
             node.kill()
-            node.wipe()
+            if node.data.exists():
+                node.wipe()
         succeeded(done := hypha("data", "restore", *flags, str(tmp_path / "unfinished"), str(first.data)))
         return done.stderr
 

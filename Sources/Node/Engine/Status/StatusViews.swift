@@ -180,8 +180,9 @@ package struct KeyStatus: JSONView {
             "Null for a key that was given to every node by hand."),
         .computed("in_use", \.isInUse, .bool, "Whether this node encrypts with the key."),
         .computed(
-            "reveals_authority", \.revealsAuthority, .bool,
-            "Whether the certificate authority is derived from the key, which can then sign until a revocation."),
+            "reveals_authority", { $0.revealsAuthority ? true : nil }, .optional(.bool),
+            "Present if the certificate authority is derived from the key, which can then sign until a revocation."
+        ).omittingNull,
         .computed("members", \.holders, .list(of: .text), "Linked members that have the key."),
         .computed("missing", \.missing, .list(of: .text), "Members that have not reported having the key."),
     ]
