@@ -167,7 +167,7 @@ def nested_workflows(t):
 
 @probe("the [journal](journal.md#append) of a task; entries in one request", slow=True)
 def journal(t):
-    t.send(execute("e", [WORK | {"timeout_ms": HOUR}]))
+    t.send(execute("e", [WORK | {"timeout_ms": HOUR, "lease_ms": HOUR}]))
     [task] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by="bob"))
 
     def append(head: str | None, entries: list[dict], **more) -> bytes:
@@ -187,10 +187,9 @@ def journal(t):
 
 
 def tree_outcome(t, id: str, branches: int, leaves: int) -> str:
-    once = {"id": "s", "retry": {"attempts": 1}}
     t.send(PUT("/api/workflows/leaf", {"steps": [SKIPPED]}))
-    t.send(PUT("/api/workflows/branch", {"steps": [once | {"workflow": "leaf", "for_each": "{{input}}", "input": 0}]}))
-    step = once | {"workflow": "branch", "for_each": "{{input.branches}}", "input": "{{input.leaves}}"}
+    t.send(PUT("/api/workflows/branch", {"steps": [{"id": "s", "workflow": "leaf", "for_each": "{{input}}", "input": 0}]}))
+    step = {"id": "s", "workflow": "branch", "for_each": "{{input.branches}}", "input": "{{input.leaves}}"}
     t.send(execute(id, [step], {"branches": [0] * branches, "leaves": [0] * leaves}))
     return outcome(t, id)
 
