@@ -167,7 +167,7 @@ def nested_workflows(t):
 
 @probe("the [journal](journal.md#append) of a task; entries in one request", slow=True)
 def journal(t):
-    t.send(execute("e", [WORK | {"timeout_ms": HOUR, "lease_ms": HOUR}]))
+    t.send(execute("e", [WORK | {"timeout_ms": HOUR * 1_000, "lease_ms": HOUR * 1_000}]))
     [task] = t.send(POST("/api/tasks/claim", {"wait_ms": 60_000}, by="bob"))
 
     def append(head: str | None, entries: list[dict], **more) -> bytes:
