@@ -111,6 +111,21 @@ def test_a_node_without_a_key_keeps_its_state(stored, is_supported, tmp_path):
             stored.check_responses(node, "plain_reads")
 
 
+def test_a_replacement_of_the_keys_can_be_undone_but_a_revocation_cannot(stored, is_supported, tmp_path):
+    if not is_supported:
+        pytest.skip("it needs the releases in between")
+    if stored.manifest["release"] == releases.FIRST:
+        pytest.skip("its fixtures have no such directory")
+    keys = stored.manifest["rekeyed_keys"]
+    with Past(tmp_path, stored.manifest["rekeyed_time"]) as world:
+        node = stored.start_rekeyed(world)
+        for given, expected in (None, "current"), ("revoked", "current"), ("replaced", "replaced"):
+            if given:
+                world.start_with_key(keys[given]["key"], "--replace-keys")
+            assert {"key": world.operate("key", "show"), "authority": authority(node)} == keys[expected]
+            stored.check_responses(node, "rekeyed_reads")
+
+
 def test_a_backup_restores(stored, past, is_supported):
     if not is_supported:
         pytest.skip("it needs the releases in between")

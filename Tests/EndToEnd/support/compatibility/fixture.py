@@ -7,6 +7,7 @@ nothing in them ever expires.
 |---|---|
 | `a`, `b` | The data directories of a cluster, after SIGKILL. `a` has snapshots, and `b` has merged those of a peer. |
 | `plain` | The directory of a single node without a key, whose records and blobs are not encrypted. |
+| `rekeyed` | The directory of a single node after a revocation, a rotation and `--replace-keys`. From 0.3.0 on. |
 | `backup`, `keys`, `export.ndjson` | A backup of `a`, its keys and its export. |
 | `openapi.json` | The description of the API. |
 | `workflows.py` | The program whose functions are waiting. |
@@ -89,9 +90,27 @@ class Past(World):
         [old] = self[0].get("/api/cluster/keys").json()
         self.operate("key", "rotate")
         poll(lambda: [self.operate("key", "drop", old["id"])], 30, "the old key is dropped", every=0.5)
+        self.log_in()
+
+    def log_in(self):
+        """Uses the operator's token for the current key of the first node."""
         self.token = self.operate("key", "show", "--token")
         for node in self:
             node.session.headers.update(bearer(self.token))
+
+    def start_with_key(self, key: str, *flags: str):
+        """Starts or restarts the only node. The key and the flags apply to this start alone."""
+        [node], file = self, self.directory / "given.key"
+        if node.running:
+            node.kill()
+        file.write_text(key)
+        node.session.headers.pop("Authorization", None)
+        usual = node.command
+        node.command = [*usual, "--key-file", str(file), *flags]
+        poll(node.start().alive, 30, f"{node.name} serves")
+        node.command = usual
+        self.log_in()
+        settle([node])
 
 
 def observe(node: Node, request: dict) -> dict:
@@ -155,6 +174,12 @@ class Fixture:
 
     def start_plain(self, world: Past) -> Node:
         copy_like_a_disk_image(self.folder / "plain", world.machine("plain").data)
+        settle([world[0].start()])
+        return world[0]
+
+    def start_rekeyed(self, world: Past) -> Node:
+        copy_like_a_disk_image(self.folder / "rekeyed", world.machine("rekeyed").data)
+        world.log_in()
         settle([world[0].start()])
         return world[0]
 

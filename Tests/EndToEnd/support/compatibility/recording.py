@@ -53,9 +53,13 @@ def age(world: Past, script: state.Script):
 
 
 def fill_in(script: state.Script, node):
-    """Stores the node's responses to the script's requests."""
+    """Stores the node's responses to the script's requests, once its chat no longer changes."""
     # A read marks messages as delivered, after a delay.
     poll(lambda: all(one["status"] != "sent" for one in call(node, "GET", "/api/chats/planning/messages", agent="bob")), 30, "all are delivered")
+    store_responses(script, node)
+
+
+def store_responses(script: state.Script, node):
     for request in script.retries + script.reads:
         response = observe(node, request)
         assert response["status"] == request["response"]["status"], (request, response)
@@ -87,6 +91,31 @@ def record_plain(directory: Path, folder: Path, at: int) -> dict:
         node.kill()
         shutil.copytree(node.data, folder / "plain")
         return {"plain_backlog": backlog, "plain_reads": script.reads, "plain_time": world.now()}
+
+
+def record_rekeyed(directory: Path, folder: Path, at: int) -> dict:
+    """Stores a node that has written under each of its keys. It is not in the cluster, where dropping a key deletes `keys.replaced`."""
+    with Past(directory, at) as world:
+        script, keys = state.Script(node := world.machine("rekeyed")), {}
+
+        def write(label: str):
+            world.log_in()
+            state.encrypted(script, label)
+            keys[label] = {"key": world.operate("key", "show"), "authority": authority(node)}
+
+        world.start_with_key(world.hypha("key", "new"))
+        write("revoked")
+        world.operate("key", "rotate", "--revoke")
+        write("rotated")
+        world.operate("key", "rotate")
+        write("replaced")
+        world.start_with_key(world.hypha("key", "new"), "--replace-keys")
+        write("current")
+        script.read("/api/bus/history?agent_id=bob")
+        store_responses(script, node)
+        node.kill()
+        shutil.copytree(node.data, folder / "rekeyed")
+        return {"rekeyed_keys": keys, "rekeyed_reads": script.reads, "rekeyed_time": world.now()}
 
 
 def add_second_node(world: Past, key: Path):
@@ -215,6 +244,7 @@ def record(directory: Path) -> Fixture:
                         "backlog": backlog, "cursor": cursor, "after_cursor": news[1:], "reads": script.reads, "retries": script.retries}
             manifest |= plain | store(world, folder)
         (folder / "export.ndjson").write_text(world.hypha("data", "export", a.data) + "\n")
+    manifest |= record_rekeyed(directory / "rekeyed", folder, BEGINNING)
     (folder / "manifest.json").write_text(json.dumps(manifest))
     fixture = Fixture(folder)
     assert not (missing := kinds.missing(fixture)), f"the fixtures lack {missing}; write them in support/compatibility/state.py"
@@ -235,10 +265,13 @@ def carry_forward(fixture: Fixture, directory: Path):
         for name in "a", "b", "backup":
             shutil.rmtree(fixture.folder / name)
         fixture.manifest |= store(world, fixture.folder)
-    with Past(directory / "plain", fixture.manifest["plain_time"]) as world:
-        node = fixture.start_plain(world)
-        world.hypha("upgrade", "finish")
-        node.kill()
-        shutil.rmtree(fixture.folder / "plain")
-        shutil.copytree(node.data, fixture.folder / "plain")
-        fixture.manifest["plain_time"] = world.now()
+    for name, start in ("plain", fixture.start_plain), ("rekeyed", fixture.start_rekeyed):
+        if not (fixture.folder / name).exists():
+            continue
+        with Past(directory / name, fixture.manifest[f"{name}_time"]) as world:
+            node = start(world)
+            (world.operate if world.token else world.hypha)("upgrade", "finish")
+            node.kill()
+            shutil.rmtree(fixture.folder / name)
+            shutil.copytree(node.data, fixture.folder / name)
+            fixture.manifest[f"{name}_time"] = world.now()

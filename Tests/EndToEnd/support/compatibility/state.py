@@ -144,12 +144,17 @@ def soorma(script: Script):
 SERVICES = [agents, work, shared_state, access, spending, soorma]
 
 
+def encrypted(script: Script, label: str, headers=None):
+    """Writes a blob and a message, which a node stores under its current data key."""
+    script.put(f"/api/context/plans/{label}", {"value": (blob := script.upload(label, headers))}, headers)
+    script.read(f"/api/blobs/{blob['$blob']}", headers=headers)
+    script.post("/api/bus/messages", message("ada", "bob", label), headers)
+
+
 def entries(script: Script, label: str, tenants=(None, ACME)):
     """Writes each kind of log entry. The recorder calls it under each key, for the archive and for the log."""
     for headers in tenants:
-        script.put(f"/api/context/plans/{label}", {"value": (blob := script.upload(label, headers))}, headers)
-        script.read(f"/api/blobs/{blob['$blob']}", headers=headers)
-        script.post("/api/bus/messages", message("ada", "bob", label), headers)
+        encrypted(script, label, headers)
     script.send("PUT", "/api/context/plans/deleted", {"value": label})
     script.send("DELETE", "/api/context/plans/deleted")
     script.post("/api/chats/planning/messages", {"content": label}, ADA)
