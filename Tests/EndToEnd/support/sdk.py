@@ -179,7 +179,10 @@ def wait_all(client: Program, items: list, seconds: float, without=lambda: set()
 
 
 def settled(stage: Stage, quiet_s: float = 1):
-    """Waits until no process has logged anything for `quiet_s`, so that late duplicates have arrived."""
+    """Waits until no process has logged anything for `quiet_s`, so that late duplicates have arrived.
+
+    Fails after 30 seconds without a first result for any item, because agents may still work on redelivered events.
+    """
     last = [-1, time.monotonic()]
 
     def quiet():
@@ -187,4 +190,10 @@ def settled(stage: Stage, quiet_s: float = 1):
         if lines != last[0]:
             last[:] = lines, time.monotonic()
         return time.monotonic() - last[1] > quiet_s
-    poll(quiet, 30, "all are quiet", every=0.1)
+
+    def answered() -> int:
+        return sum(len(program.ids("answered")) for program in stage.programs)
+
+    while not quiet():
+        before = answered()
+        poll(lambda: quiet() or answered() > before, 30, "all are quiet", every=0.1)
