@@ -130,9 +130,14 @@ def test_a_peer_is_drained_and_replaced(make_cluster, tmp_path, version, way):
         for program in (client, listener):
             assert len(program.output("Connecting to SSE stream")) == 1, "clients of the other nodes did not reconnect"
             assert not program.output("Error publishing event")
+        serving = leaving if way == "same address" else cluster[0]
+        registered = {one["name"].partition(":")[0] for one in serving.get("/v1/agents").json()["agents"]}
         for agent in agents:
             assert agent.output("Received disconnect from Event Service"), "the node announced that it leaves"
             assert 2 <= len(agent.output("Connecting to SSE stream")) <= 12, "it comes back, but not all the time"
-            assert len(agent.output("Registering ")) == 1, "it is still registered"
+            # The SDK also registers again if a heartbeat cannot reach the node.
+            assert len(agent.output("Registering ")) == 1 + len(agent.output("Attempting to re-register"))
+            assert "PUT 404" not in agent.http_requests("/v1/agents"), "no heartbeat found it unregistered"
+            assert agent.part.name in registered, "it is still registered"
         again = [id for id, count in collections.Counter(line["event"] for line in received).items() if count > 1]
         assert not again, f"{len(again)} events came twice to a stream that was never disturbed"
