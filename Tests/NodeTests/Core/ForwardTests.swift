@@ -133,7 +133,7 @@ struct ForwardTests {
         for _ in 0..<30 { world.run(milliseconds: 50) }
         var forwarded = ForwardedRequests()
         world.act(0) { core, _ in forwarded = core.services.dispatcher.forwarded }
-        let copies = forwarded.numbers { _ in true }.compactMap { forwarded[$0]?.unanswered }
+        let copies = forwarded.numbers.compactMap { forwarded[$0]?.unanswered }
         #expect(copies == [2], "a slow coordinator gets at most one copy a second")
         let written = world.written(1)
         world.silent = []
@@ -373,7 +373,7 @@ struct ForwardTests {
         var world = pair()
         world.silent = [1]
         _ = world.task(0, .post("/api/tasks/t/claim"), claim("ada"))
-        let waiting = world.nodes[0].core.services.dispatcher.forwarded.numbers { _ in true }
+        let waiting = world.nodes[0].core.services.dispatcher.forwarded.numbers
         let (number, peer) = (try #require(waiting.first), world.nodes[1].engine.replica)
         world.receive(.decision(number, success, head: nil), at: 0, from: ReplicaID(0xbad))
         world.receive(.decision(number + 1, success, head: nil), at: 0, from: peer)
