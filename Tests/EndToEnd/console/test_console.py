@@ -416,7 +416,8 @@ def test_events_are_filtered_paged_and_paused(page, one):
 def test_a_reward_at_one_node_moves_the_signal_on_the_page_of_another(page, three):
     visit(page, f"{three.url(0)}/#/signals")
     three[1].emit(event("reward", "ui.login", {"pattern": "passkeys", "value": 0.5}) | {"agent_id": "eve"})
-    expect(page.get_by_role("row", name="passkeys")).to_contain_text(re.compile(r"0\.(60|59)"))
+    # The strength is 0.57 if a step of decay, by the factor 0.95, falls between the reward and the read.
+    expect(page.get_by_role("row", name="passkeys")).to_contain_text(re.compile(r"0\.(60|57)"))
     page.get_by_role("link", name="passkeys").click()
     expect(page.get_by_role("list", name="Events")).to_contain_text("eve sent a reward: passkeys 0.5")
 
