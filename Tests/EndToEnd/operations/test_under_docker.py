@@ -96,7 +96,8 @@ def run_job(machine, name: str):
             folder = folders[volume["name"]] = "/srv/" + claim["claimName"].removeprefix("data-")
             machine.run(f"sudo install -d -m 2775 -g {security['fsGroup']} {folder} {folder}/lost+found")
     mounts = " ".join(f"-v {folders[mount['name']]}:{mount['mountPath']}" for mount in container["volumeMounts"])
-    machine.run(f"docker run --rm --read-only --cap-drop ALL --user {security['runAsUser']}:{security['fsGroup']} {mounts} hypha {shlex.join(container['args'])}")
+    machine.run(f"docker run --rm --read-only --cap-drop ALL --user {security['runAsUser']}:{security['fsGroup']} "
+                f"{mounts} hypha {shlex.join(container['args'])}")
 
 
 def test_the_pods_of_the_manifest_survive_new_addresses_an_outdated_secret_and_the_loss_of_volumes(machine):
