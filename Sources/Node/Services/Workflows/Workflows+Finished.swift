@@ -18,6 +18,9 @@ extension Workflows {
     static let finishedRetryMs: UInt64 = 60_000
     /// The memory of a document with one field, beyond the names and the value.
     private static let summaryOverheadBytes = 192
+    /// A page ends after this many executions, including related ones. Finding and rendering one takes about 30 µs, which
+    /// the meter does not count. An `OffsetWindow` needs up to this many.
+    private static let maximumPerPage = 12_000
 
     // MARK: - Reading
 
@@ -61,16 +64,19 @@ extension Workflows {
         where isWanted: (Name, ExecutionIndex.Entry) -> Bool, related: (Self, Name) -> [Name] = { _, _ in [] },
         element: (inout Self, Name) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
-        // Rendering an item takes about 30 µs, which the meter does not count. An `OffsetWindow` needs up to this many.
         var page = page
-        page.limit = min(page.limit, 12_000)
+        page.limit = min(page.limit, Self.maximumPerPage)
         let all = index.all
         let ids =
             keys.map { all.newest(page.lookahead, among: $0, before: page.cursor, where: isWanted) }
             ?? all.newest(page.lookahead, before: page.cursor, where: isWanted)
-        let needed = ids.indices.flatMap { at in ([ids[at]] + related(self, ids[at])).map { (item: at, id: $0) } }
+        var (needed, count) = ([(item: Int, id: Name)](), 0)
+        while count < ids.count, needed.count <= Self.maximumPerPage {
+            for id in [ids[count]] + related(self, ids[count]) { needed.append((count, id)) }
+            count += 1
+        }
         let ready = try tx.prefetchDetails(of: needed.map { DocumentKind.execution.name($0.id) })
-        let count = ready < needed.count ? max(1, needed[ready].item) : ids.count
+        if ready < needed.count { count = max(1, needed[ready].item) }
         return try page.response(
             of: Array(ids.prefix(count)), tx.meter, stoppedAt: count < ids.count ? all[ids[count - 1]]?.created : nil,
             position: { all[$0]?.created }, element: { try element(&self, $0) })
