@@ -53,7 +53,7 @@ struct InFlightEvents: Sendable {
     static let listenMs: UInt64 = 500
 
     struct Event: Equatable, Sendable {
-        let group: String
+        var group: String
         let key: EntryKey
         /// Hashes of its correlation id, of the task id in its data, and of its data; 0 for none.
         var correlation: UInt64 = 0

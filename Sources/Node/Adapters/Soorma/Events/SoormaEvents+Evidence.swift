@@ -272,6 +272,8 @@ extension SoormaEvents {
         // The client already has the event; only the group's coordinator has changed.
         if event.attempt > 1, streams[session]?.inFlight.contains(event.key, of: event.group) == true { return .sent }
         var sent: InFlightEvents.Event?
+        var known = lastSent?.key == event.key ? lastSent : nil
+        known?.group = event.group
         let scope = streams[session]?.scope ?? TenantScope()
         let frame = tx.clients.frame { [meter = tx.meter] out, log in
             sent = log.read(stored, for: .node) { json -> InFlightEvents.Event? in
@@ -282,10 +284,11 @@ extension SoormaEvents {
                 Envelope.append(json, fields, in: scope, into: &out)
                 EventFrame.escapeSeparators(from: start, into: &out)
                 out.append(constant: "\n\n")
-                return InFlightEvents.Event(event, fields, json)
+                return known ?? InFlightEvents.Event(event, fields, json)
             }
         }
         guard let sent else { return .isDone }
+        lastSent = sent
         tx.clients.send(frame, to: session)
         counters.delivered += 1
         if let answer = sent.answer { awaiting[answer, default: []].insert(session) }

@@ -64,6 +64,8 @@ package struct SoormaEvents: Service {
     var tenantSearches: [Int: SessionID] = [:]
     /// By queue group.
     var recentIDs: [String: RecentIDs] = [:]
+    /// An event often goes to many groups in a row, which reuse its hashes.
+    var lastSent: InFlightEvents.Event?
 
     /// The events and occurrences that are not processed yet.
     var published: [Publication] = []

@@ -73,6 +73,7 @@ extension Response {
             if out.count > 1 { out.append(UInt8(ascii: ",")) }
             type.write(item, into: &out)
         }
-        return .other(Reply(status: 200), Encoded<Body>(bytes: out + [UInt8(ascii: "]")]))
+        out.append(UInt8(ascii: "]"))
+        return .other(Reply(status: 200), Encoded<Body>(bytes: out))
     }
 }

@@ -229,12 +229,17 @@ extension SoormaMemory {
         tx.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
         let term = query.session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
         let showsAll = status == nil && tenancy.user == Tenancy.defaultUser
+        let contexts = index[.planContext]
         let wanted = index[.plan].keys(term).lazy.filter { key in
             if showsAll { return true }
-            if let status, documents.planStatus(key) != status { return false }
-            return documents.isShown(DocumentKind.plan.name(key), to: tenancy)
+            let name = DocumentKind.plan.name(key)
+            if let status {
+                let hasContext = contexts.updated(key) != nil
+                let found = hasContext ? documents.planStatus(key) : documents.value(of: "status", in: name)
+                guard found == status else { return false }
+            }
+            return documents.isShown(name, to: tenancy)
         }
-        let contexts = index[.planContext]
         return .bulk(
             wanted.prefix(query.page.limit).lazy.map { Plan($0, contextUpdated: contexts.updated($0), documents) })
     }
