@@ -144,6 +144,8 @@ extension DocumentMap {
             if !register.isRemoved { if inOrder { found.append(at) } else { visit(at) } }
             at = register.following
         }
+        // Sorting copies the map into its closure several times, even if there is nothing to sort.
+        guard inOrder else { return documents[slot].created }
         found.sort { a, b in
             texts.name(registers[a].text) { left in
                 texts.name(registers[b].text) { right in left.precedes(right) }
