@@ -33,7 +33,7 @@ extension Queues {
         slice = tx.meter.slice(steps: Self.stepsPerTurn)
         let wasPostponed = deliveriesDue.take() != nil
         if !undelivered.isEmpty, wasPostponed || undeliveredEnd != tx.events.index.end {
-            for name in undelivered.sorted() { deliver(name, &tx) }
+            resumeDeliveries(&tx)
         }
         if !inbox.isEmpty { receiveMessages(&tx) }
         finishTurn(&tx)
@@ -257,18 +257,37 @@ extension Queues {
 
     // MARK: - Delivering
 
+    /// The steps that deliveries have used in this loop iteration.
+    private func deliverySteps(at now: Instant) -> Int { deliveryWork.turn == now ? deliveryWork.steps : 0 }
+
+    private mutating func resumeDeliveries(_ tx: inout Transaction) {
+        guard deliverySteps(at: tx.now) < Self.stepsPerTurn else {
+            return deliveriesDue = tx.now.advanced(milliseconds: 1)
+        }
+        let names = undelivered.sorted()
+        let first = names.partitionPoint { $0 > lastServed }
+        for name in names[first...] + names[..<first] { deliver(name, &tx) }
+    }
+
     /// Sends assigned events to their local consumers. Events that this node has not replicated yet stay queued.
     private mutating func deliver(
         _ name: String, _ tx: inout Transaction
     ) {
-        guard !tx.meter.isOver(slice) else { return postponeDeliveries(of: name, tx) }
+        // Each delivery can cause a flush notification, and so another pass with a new `slice` in the same iteration.
+        let (used, start) = (deliverySteps(at: tx.now), tx.meter.total)
+        let turn = tx.meter.slice(steps: Self.stepsPerTurn - used)
+        guard !tx.meter.isOver(slice), !tx.meter.isOver(turn) else { return postponeDeliveries(of: name, tx) }
+        defer {
+            deliveryWork = (tx.now, used + tx.meter.total - start)
+            if tx.meter.isOver(turn) { lastServed = name }
+        }
         let keys = groups[name]?.undelivered ?? []
         groups[name]?.undelivered = []
         undelivered.remove(name)
         defer { forgetDelivered(name) }
         for key in keys {
             guard let delivery = groups[name]?.consumers.deliveries[key], delivery.event == nil else { continue }
-            guard !tx.meter.isOver(slice) else {
+            guard !tx.meter.isOver(slice), !tx.meter.isOver(turn) else {
                 groups[name]?.undelivered.append(key)
                 postponeDeliveries(of: name, tx)
                 continue

@@ -69,8 +69,12 @@ package struct Queues: Service {
     var undeliveredEnd = 0
     /// By group: those of its undelivered events that their coordinators have sent along.
     var received: [String: [EntryKey: ArchivedEvent]] = [:]
-    /// The work budget of this loop iteration for deliveries, scans and dead letters.
+    /// The work budget of this pass for deliveries, scans and dead letters.
     var slice = Meter.Slice.empty
+    /// The work of the deliveries in one loop iteration, which has a pass for each of its inputs.
+    var deliveryWork = (turn: Instant(microseconds: 0), steps: 0)
+    /// The group that last used up the budget for deliveries. Those after it go first, so that none starves.
+    var lastServed = ""
     /// When to continue with deliveries that did not fit into a loop iteration.
     var deliveriesDue: Instant?
     /// No group is due before this moment.
