@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from contextlib import contextmanager
 
 import pytest
 
@@ -40,26 +41,76 @@ print(json.dumps([asdict(task) for task in [
 """
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-def test_a_plan_runs(make_cluster, version, tmp_path):
-    python = environments.require(f"soorma-{version}")
-    program = tmp_path / "worker.py"
-    program.write_text(WORKER)
-    tasks = json.loads(subprocess.run([python, "-c", PLAN], capture_output=True, text=True, check=True).stdout)
-    workers, three = [], make_cluster(3).start()
-    for node, name in zip(three, ("researcher", "writer")):
-        urls = {f"SOORMA_{one}_URL": node.url
-                for one in ("REGISTRY", "EVENT_SERVICE", "MEMORY", "MEMORY_SERVICE", "TRACKER")}
-        workers.append(subprocess.Popen([python, str(program), name], env=clean_environment(NO_PROXY="*", **urls),
-                                        stdout=subprocess.DEVNULL, stderr=open(tmp_path / f"{name}.log", "w")))
+@contextmanager
+def running(python, program: str, node, *arguments: str):
+    urls = {f"SOORMA_{one}_URL": node.url for one in ("REGISTRY", "EVENT_SERVICE", "MEMORY", "MEMORY_SERVICE", "TRACKER")}
+    worker = subprocess.Popen([python, "-c", program, *arguments], env=clean_environment(NO_PROXY="*", **urls))
     try:
+        yield
+    finally:
+        worker.terminate()
+        worker.wait(10)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_plan_runs(make_cluster, version):
+    python = environments.require(f"soorma-{version}")
+    tasks = json.loads(subprocess.run([python, "-c", PLAN], capture_output=True, text=True, check=True).stdout)
+    three = make_cluster(3).start()
+    with running(python, WORKER, three[0], "researcher"), running(python, WORKER, three[1], "writer"):
         # The plan starts at node 3, which must first know both agents and their queue groups.
         poll(lambda: len(three[2].get("/v1/agents").json()["agents"]) == 2
              and three[2].metric("hypha_groups") == 2, 40, "both listen")
         run = three[2].post("/v1/plans/execute?wait_ms=20000", {"tasks": tasks}).json()
         assert run["status"] == "completed" and run["output"] == {"text": "ants and more!"}, run
-    finally:
-        for worker in workers:
-            worker.terminate()
-        for worker in workers:
-            worker.wait(10)
+
+
+DELEGATOR = """
+from soorma import Worker
+
+worker = Worker(name="clerk", description="has each order checked", capabilities=["order"])
+
+
+@worker.on_task("order")
+async def order(task, context):
+    await task.delegate("check", {"item": task.data["item"]}, "checked")
+
+
+@worker.on_result("checked")
+async def checked(result, context):
+    task = await result.restore_task()
+    await task.complete({"item": task.data["item"]})
+
+
+worker.run()
+"""
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_an_input_cannot_take_over_the_context_of_another_task(make_cluster, version):
+    """The SDK stores a task's context under `data.task_id`, and responds with that as the correlation id."""
+    python, node = environments.require(f"soorma-{version}"), make_cluster(1).start()[0]
+
+    def start(item: str, **more):
+        step = {"id": "a", "event": "order", "input": "{{input}}"}
+        assert node.post("/api/executions?wait_ms=0", {"id": item, "steps": [step], "input": {"item": item, **more}}).ok
+
+    def checks() -> list[dict]:
+        return [event for event in node.get("/api/events/topic/action-requests").json() if event["type"] == "check"]
+
+    with running(python, DELEGATOR, node):
+        poll(lambda: node.get("/v1/agents").json()["agents"] and node.metric("hypha_groups") == 2, 40, "the worker listens")
+        start("tea")
+        poll(checks, 20, "the first order is delegated")
+        start("gold", task_id="tea:a")
+        task = {"id": "silk", "created_by": "eve", "description": "d", "skills_required": ["order"]}
+        assert node.post("/api/tasks", task | {"input": {"item": "silk", "task_id": "tea:a"}}).ok
+        poll(lambda: len(checks()) == 3, 20, "all orders are delegated")
+        assert node.get("/v1/memory/task-context/tea:a").json()["data"]["item"] == "tea"
+        for check in checks():
+            result = {key: check[key] for key in ("correlation_id", "tenant_id", "user_id")}
+            result |= {"topic": "action-results", "type": "checked", "source": "checker", "data": {}}
+            assert node.post("/v1/events/publish", {"event": result}).ok
+        for item in ("tea", "gold"):
+            assert node.get(f"/api/executions/{item}?wait_ms=20000").json()["output"] == {"item": item}
+        assert node.get("/api/tasks/silk?wait_ms=20000").json()["result"] == {"item": "silk"}

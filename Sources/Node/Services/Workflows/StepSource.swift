@@ -307,9 +307,9 @@ struct StepSource: WorkSource {
         if case .object(let members) = input, !input.isBlobReference { data = members }
         let namesBasis = execution.task(part.name)?.claimed?.namesBasis == true
         let asked = execution.correlation(part, attempt: attempt, namesBasis: namesBasis)
-        let more: [(key: String, value: JSONValue)] = [("task_id", .name(asked)), ("task_name", .string(type))]
-        data = more.filter { member in !data.contains { $0.key == member.key } } + data
-        // Workers choose their requests by `assigned_to`, and the input may come from a caller with fewer grants.
+        if !data.contains(where: { $0.key == "task_name" }) { data.insert(("task_name", .string(type)), at: 0) }
+        // The input may come from a caller with fewer grants. Workers choose their requests by `assigned_to`. They store
+        // their context under `task_id`, and respond with it as the correlation id.
         let target = part.target.map(JSONValue.name)
         let source = author.isOperator ? execution.terms.workflow : author.agent ?? Name(author.rights.subject)
         let event: JSONValue = [
@@ -317,7 +317,7 @@ struct StepSource: WorkSource {
             "correlation_id": .name(asked), "response_event": .string("\(type).done"),
             "response_topic": .name(Workflows.answerTopic), "tenant_id": .string(Self.defaultTenant),
             "user_id": .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by),
-            "data": JSONValue.object(data).overwritten(by: .members(["assigned_to": target])),
+            "data": JSONValue.object(data).overwritten(by: .members(["task_id": .name(asked), "assigned_to": target])),
         ]
         // Adapters keep the step from other tenants by this field, which no input can set.
         let text = event.overwritten(by: .members(["addressed_to": target])).encoded()
