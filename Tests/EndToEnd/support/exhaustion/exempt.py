@@ -109,7 +109,8 @@ exempt(CONNECTION, "events of one topic that a client holds", "bytes that a clie
 exempt(EVICTION, "requests whose sender is tracked", "ids kept for deduplication, per group and node")
 
 exempt = Section("Soorma: memory").exempt
-exempt(REQUEST, "correlation ids of a plan", "one value: `data`, a key of a state, a sub-task, …", "an id, a name, a key",
+exempt(REQUEST, "plans or sessions in one list", "correlation ids of a plan",
+       "one value: `data`, a key of a state, a sub-task, …", "an id, a name, a key",
        "a tenant and an id of the path together", "fields that one request changes")
 
 exempt = Section("Soorma: searchable memory").exempt

@@ -43,7 +43,10 @@ def soorma_groups(t):
     for number in range(7):
         listen(t, f"single{number}")
     t.send(GET("/v1/events/stream?topics=action-requests&agent_id=more&agent_name=more"), 507)
-    t.send(POST("/v1/events/publish", {"event": event(data={"x": numbers(50_000)})}))
+    t.send(POST("/v1/events/publish", {"event": event(data={"x": numbers(50_000)}, id=uid(0))}))
+    for stream in streams:
+        while uid(0) not in stream.block():
+            pass
     streams[0].close()
     poll(lambda: listen(t, "more"), PATIENCE_S, "an idle group is replaced")
 
@@ -70,12 +73,36 @@ def plan(id: str = "p", **more) -> bytes:
     return POST("/v1/memory/plans", {"planId": id, "goalEvent": "g", **more})
 
 
+def session(id: str = "s", **more) -> bytes:
+    return POST("/v1/memory/sessions", {"sessionId": id, **more})
+
+
 @probe("documents of one kind", slow=True)
 def memory_documents(t):
     t.fill(100_000, lambda number: plan(name(number), sessionId="s", parentPlanId=name(0)), 507)
-    t.send(POST("/v1/memory/sessions", {"sessionId": "s"}))
-    t.read(f"/v1/memory/plans?{ALL}", "/v1/memory/plans?status=failed", "/v1/memory/sessions", "/v1/tracker/sessions/s/plans",
-           f"/v1/tracker/plans/{name(0)}/sub-plans")
+    t.fill(100_000, lambda number: plan_context(name(number), state={"status": "paused"}), 507)
+    t.send(session())
+    t.fill(99_999, lambda number: session(name(number)), 507)
+    for path in ("/v1/memory/plans", "/v1/memory/sessions"):
+        t.send(GET(f"{path}?{ALL}"), 422)
+        assert len(t.get(f"{path}?limit=1000")) == 1_000
+        assert t.get(f"{path}?user_id=nobody") == []
+    assert t.get("/v1/memory/plans?status=running") == []
+    t.read("/v1/tracker/sessions/s/plans", f"/v1/tracker/plans/{name(0)}/sub-plans")
+
+
+@probe("plans or sessions in one list")
+def memory_lists(t):
+    for path, build, id, data in (("/v1/memory/plans", plan, "planId", "goalData"), ("/v1/memory/sessions", session, "sessionId", "metadata")):
+        t.fill(1_001, lambda number: build(name(number)))
+        t.boundary(1_000, lambda count: GET(f"{path}?limit={count}"), 422)
+        for number in (0, 1_000):
+            t.send(DELETE(f"{path}/{name(number)}"))
+        newest = [name(number) for number in range(999, 0, -1)]
+        assert [item[id] for item in t.get(f"{path}?{ALL}")] == newest
+        assert [item[id] for item in t.get(path)] == newest[:20]
+        t.fill(33, lambda number: build(f"large{number}", **{data: {"x": "x" * 500 * KIB}}))
+        t.boundary(32, lambda count: GET(f"{path}?limit={count}"), 422)
 
 
 @probe("sub-tasks of a task; keys of its state")
@@ -141,8 +168,8 @@ def knowledge(content: str, **more) -> bytes:
     return POST("/v1/memory/semantic", {"content": content, **more})
 
 
-def interaction(content: str, agent: str = "ada") -> bytes:
-    return POST("/v1/memory/episodic", {"agentId": agent, "role": "user", "content": content})
+def interaction(content: str, agent: str = "ada", **more) -> bytes:
+    return POST("/v1/memory/episodic", {"agentId": agent, "role": "user", "content": content, **more})
 
 
 def query(text: str, limit: int = 100) -> bytes:
@@ -228,6 +255,13 @@ def search_results(t):
     t.fill(101, lambda number: knowledge(f"needle {number} ".ljust(60 * KIB, "."), metadata={"x": numbers(60 * KIB)}))
     t.send(query("needle", 101), 422)
     assert len(t.search(query("needle"))) == 100
+
+
+@probe("results", slow=True)
+def recalled_metadata(t):
+    t.fill(100, lambda _: interaction("0001 hi", metadata={"x": numbers(63 * KIB)}))
+    for found in (t.get("/v1/memory/episodic/recent?agent_id=ada&limit=100"), t.search(recall())):
+        assert [item["metadata"] for item in found] == [{"x": numbers(63 * KIB)}] * 100
 
 
 @probe("conversations whose index is in memory", flags=("--documents-bytes", "8GiB"), slow=True)

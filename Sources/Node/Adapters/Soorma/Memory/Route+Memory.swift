@@ -65,15 +65,28 @@ extension Response {
         return .ok(body, stamp: stamp)
     }
 
-    /// An unpaged list that is truncated once it reaches `Paging.maximumBytes`. Nil items are skipped.
-    static func bulk<Item>(_ items: some Sequence<Item?>) -> Self where Body == [Item] {
-        var (out, type) = ([UInt8(ascii: "[")], Item.jsonType)
+    /// A list without pages. Nil items are skipped.
+    ///
+    /// - Throws: 422 if it exceeds `Paging.maximumBytes`, since a client would take a truncated list for the whole.
+    static func bulk<Item>(_ items: some Sequence<Item?>, _ meter: Meter) throws(NodeError) -> Self
+    where Body == [Item] {
+        var (out, type, count) = ([UInt8(ascii: "[")], Item.jsonType, 0)
+        defer { meter.charge(steps: 100 * count, bytes: out.count) }
         for case let item? in items {
-            guard out.count < Paging.maximumBytes else { break }
-            if out.count > 1 { out.append(UInt8(ascii: ",")) }
+            if count > 0 { out.append(UInt8(ascii: ",")) }
             type.write(item, into: &out)
+            guard out.count < Paging.maximumBytes else {
+                throw .listTooLong("\(Paging.maximumBytes >> 20) MiB", fitting: count)
+            }
+            count += 1
         }
         out.append(UInt8(ascii: "]"))
         return .other(Reply(status: 200), Encoded<Body>(bytes: out))
+    }
+}
+
+extension NodeError {
+    static func listTooLong(_ maximum: String, fitting count: Int) -> Self {
+        NodeError(.tooMuchWork, "the list would have more than \(maximum); set `limit` to \(count) or less")
     }
 }

@@ -45,9 +45,21 @@ private struct PlanUpdate: JSONRecord {
 }
 
 private struct ListLimit: JSONRecord {
+    /// The most items in a response. Soorma's own service refuses a `limit` above 100.
+    private static let maximum = 1_000
+
     var limit = 20
 
-    static let fields: [JSONField<Self>] = [.limit(\.limit)]
+    static let fields: [JSONField<Self>] = [
+        .field("limit", \.limit, .integer(1...Int.max), "The maximum number of items.")
+    ]
+
+    /// Calls `find` with the number of items to find. Throws 422 if they do not fit into a response.
+    func select<Item>(_ find: (Int) -> [Item]) throws(NodeError) -> [Item] {
+        let found = find(min(limit, Self.maximum + 1))
+        guard found.count <= Self.maximum else { throw .listTooLong("\(Self.maximum) items", fitting: Self.maximum) }
+        return found
+    }
 }
 
 private struct PlanQuery: JSONRecord {
@@ -59,8 +71,7 @@ private struct PlanQuery: JSONRecord {
     ]
 }
 
-/// A list can have tens of thousands of plans and has no pages, so this reads the document in one pass instead of
-/// building a `MemoryDocument`.
+/// For long lists, this reads the document in one pass instead of building a `MemoryDocument`.
 private struct Plan: JSONView {
     /// The status of a new plan.
     static let running: Name = "running"
@@ -132,15 +143,16 @@ private struct MemorySession: DocumentView {
         .time("lastInteraction", \.updated),
     ]
 
-    init?(_ key: Name, _ index: MemoryIndex, _ documents: borrowing DocumentMap) {
+    init?(_ key: Name, used: HybridTimestamp?, _ documents: borrowing DocumentMap) {
         guard let document = MemoryDocument(DocumentKind.session.name(key), documents) else { return nil }
-        (self.key, self.document, updated) = (key, document, index.updated(session: key) ?? document.updated)
+        (self.key, self.document, updated) = (key, document, max(used ?? .never, document.updated))
     }
 }
 
 /// Plans and the sessions that they belong to: the documents `plan/<tenant>/<plan>` and `session/<tenant>/<session>`.
 extension SoormaMemory {
-    private static let listed = "Filtered by user if the request specifies one. The response is limited to 16 MiB."
+    private static let listed =
+        "Filtered by user if the request specifies one. A list of more than 1,000 items or 16 MiB gets 422."
 
     static let planRoutes: [Route<Self>] = [
         // A redelivered goal creates its plan again, so this must be idempotent.
@@ -152,7 +164,7 @@ extension SoormaMemory {
             return try memory.plan(Tenancy.key(tenancy.tenant, new.goal.plan), stamp: stamp, tx)
         },
         .memory(.get, "plans", "List plans, newest first", about: listed, of: .tenant) {
-            $0.plans($1, of: $2, $3)
+            try $0.plans($1, of: $2, $3)
         },
         .memory(
             .put, "plans/{plan_id}", "Set the status of a plan",
@@ -181,7 +193,7 @@ extension SoormaMemory {
             statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
         ) { try $0.writeSession($1, of: $2, &$3) },
         .memory(.get, "sessions", "List sessions, most recently used first", about: listed, of: .tenant) {
-            $0.sessions($1, of: $2, $3)
+            try $0.sessions($1, of: $2, $3)
         },
         .memory(
             .delete, "sessions/{session_id}", "Delete a session", about: "Its plans stay.", of: .tenant,
@@ -224,24 +236,14 @@ extension SoormaMemory {
         return try .written(Plan(key, contextUpdated: index[.planContext].updated(key), tx.documents), stamp: stamp)
     }
 
-    private func plans(_ query: PlanQuery, of tenancy: Tenancy, _ tx: borrowing Transaction) -> Response<[Plan]> {
-        let (documents, status) = (tx.documents, query.status?.encoded())
-        tx.meter.charge(steps: (status == nil ? 1 : 16) * index[.plan].count)
-        let term = query.session.map { Tenancy.key(tenancy.tenant, $0) } ?? Tenancy.key(tenancy.tenant)
-        let showsAll = status == nil && tenancy.user == Tenancy.defaultUser
-        let contexts = index[.planContext]
-        let wanted = index[.plan].keys(term).lazy.filter { key in
-            if showsAll { return true }
-            let name = DocumentKind.plan.name(key)
-            if let status {
-                let hasContext = contexts.updated(key) != nil
-                let found = hasContext ? documents.planStatus(key) : documents.value(of: "status", in: name)
-                guard found == status else { return false }
-            }
-            return documents.isShown(name, to: tenancy)
+    private func plans(
+        _ query: PlanQuery, of tenancy: Tenancy, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[Plan]> {
+        let keys = try query.page.select {
+            index.newestPlans($0, status: query.status, session: query.session, of: tenancy, tx.meter)
         }
-        return .bulk(
-            wanted.prefix(query.page.limit).lazy.map { Plan($0, contextUpdated: contexts.updated($0), documents) })
+        let (documents, contexts) = (tx.documents, index[.planContext])
+        return try .bulk(keys.lazy.map { Plan($0, contextUpdated: contexts.updated($0), documents) }, tx.meter)
     }
 
     /// The plans of a session, newest first.
@@ -264,19 +266,16 @@ extension SoormaMemory {
         try changes.set("userId", to: nil, initially: tenancy.user)
         let stamp = try write(.session, key, changes, &tx)
         index.refresh(.session, .plan, .planContext, in: tx)
-        return try .written(MemorySession(key, index, tx.documents), stamp: stamp)
+        let used = index.updated(plansOf: key, tx.meter)
+        return try .written(MemorySession(key, used: used, tx.documents), stamp: stamp)
     }
 
     private func sessions(
         _ page: ListLimit, of tenancy: Tenancy, _ tx: borrowing Transaction
-    ) -> Response<[MemorySession]> {
-        tx.meter.charge(steps: 8 * index[.session].count)
+    ) throws(NodeError) -> Response<[MemorySession]> {
+        let found = try page.select { index.latestSessions($0, of: tenancy, tx.meter) }
         let documents = tx.documents
-        var all = index[.session].keys(Tenancy.key(tenancy.tenant))
-            .filter { documents.isShown(DocumentKind.session.name($0), to: tenancy) }
-            .compactMap { key in index.updated(session: key).map { (key: key, at: $0) } }
-        all.sort { $0.at == $1.at ? $0.key < $1.key : $0.at > $1.at }
-        return .bulk(all.prefix(page.limit).lazy.map { [index] in MemorySession($0.key, index, documents) })
+        return try .bulk(found.lazy.map { MemorySession($0.key, used: $0.stamp, documents) }, tx.meter)
     }
 }
 
@@ -294,10 +293,5 @@ extension DocumentMap {
             }
         }
         return latest?.value
-    }
-
-    /// Whether a document is listed for a request. A request without a user sees the documents of all users.
-    fileprivate func isShown(_ document: String, to tenancy: Tenancy) -> Bool {
-        tenancy.user == Tenancy.defaultUser || value(of: "userId", in: document) == tenancy.user.encoded()
     }
 }

@@ -14,6 +14,14 @@ package struct DocumentIndex: Sendable {
             _ key: Name, _ field: RawSpan, _ value: RawSpan, _ terms: inout Set<Name>
         ) throws -> Void
 
+    /// What `refresh` has done, for data that is kept in step with the index.
+    package enum Step: Sendable {
+        /// All documents will be read again.
+        case cleared
+        /// The document with this key has changed or was removed.
+        case read(Name)
+    }
+
     private struct Entry: Sendable {
         let created: HybridTimestamp
         let updated: HybridTimestamp
@@ -51,11 +59,14 @@ package struct DocumentIndex: Sendable {
     package var isRefreshDue: Bool { !waiting.isEmpty || !stale.isEmpty }
 
     /// Reads changed documents. If a meter is given, stops when it is exhausted; the next call resumes.
-    package mutating func refresh(_ tx: borrowing Transaction, within meter: Meter? = nil) {
+    package mutating func refresh(
+        _ tx: borrowing Transaction, within meter: Meter? = nil, observer: (Step) -> Void = { _ in }
+    ) {
         if !stale.isEmpty {
             let (keys, isEverything) = stale.take()
             if isEverything {
                 (entries, positions) = ([:], [:])
+                observer(.cleared)
                 // The oldest are read first, so that each position is appended to the lists of its terms.
                 let all = tx.documents.names(prefix: kind.prefix).map { Name(bytes: $0) }.compactMap { key in
                     tx.documents.created(kind.name(key)).map { Position(created: $0, key: key) }
@@ -67,6 +78,7 @@ package struct DocumentIndex: Sendable {
         }
         while meter?.isExhausted != true, let key = waiting.popLast() {
             meter?.charge(steps: read == nil ? 10 : 60)
+            observer(.read(key))
             guard let read else {
                 replace(key, tx.documents.created(kind.name(key)).map { Entry(created: $0, updated: $0, terms: []) })
                 continue
@@ -92,6 +104,11 @@ package struct DocumentIndex: Sendable {
     /// - Throws: 503 if that takes more work than one request may use.
     package mutating func prepare(_ tx: borrowing Transaction) throws(NodeError) {
         refresh(tx, within: tx.meter)
+        try checkReady()
+    }
+
+    /// Throws 503 if the last `refresh` has stopped early.
+    package func checkReady() throws(NodeError) {
         if !waiting.isEmpty { throw .notIndexed(waiting.count) }
     }
 

@@ -5,14 +5,38 @@ import Kit
 import Search
 import Soorma
 
-/// The value of a field `i/<stamp>` of a conversation.
-private struct Message: JSONRecord {
-    var role = "", content = "", metadata = JSONValue.object([])
+private struct MessageText: JSONRecord {
+    var role = "", content = ""
 
     static let fields: [JSONField<Self>] = [
         .required("role", \.role, .oneOf(["user", "assistant", "system", "tool"])), .content(\.content),
-        .metadata(\.metadata),
     ]
+}
+
+/// The value of a field `i/<stamp>` of a conversation.
+private struct Message: JSONRecord {
+    var text = MessageText(), metadata = JSONValue.object([])
+
+    static let fields: [JSONField<Self>] = [.inline(\.text), .metadata(\.metadata)]
+
+    /// Reads a stored message. Its metadata stays JSON text, because that of one list can have millions of values.
+    static func read(_ stored: [UInt8], at stamp: HybridTimestamp) throws(NodeError) -> (MessageText, [UInt8]) {
+        var rest = stored
+        let range = try? metadataRange(stored.span.bytes)
+        if let range { rest.replaceSubrange(range, with: "{}".utf8) }
+        let message = try jsonType.read(stored: rest, at: "interaction \(stamp)")
+        return (message.text, range.map { Array(stored[$0]) } ?? message.metadata.encoded())
+    }
+
+    private static func metadataRange(_ json: RawSpan) throws(JSONError) -> Range<Int>? {
+        var (scanner, range) = (JSONScanner(0..<json.byteCount), Range<Int>?.none)
+        guard try scanner.peek(json) == .object else { return nil }
+        _ = try scanner.object(json) { (scanner, key) throws(JSONError) in
+            let value = try scanner.value(json)
+            if value.kind == .object, JSONText.matches(key, "metadata", json) { range = value.range }
+        }
+        return range
+    }
 }
 
 private struct NewInteraction: JSONRecord {
@@ -25,14 +49,15 @@ private struct NewInteraction: JSONRecord {
 }
 
 private struct Interaction: JSONView {
-    let tenancy: Tenancy, agent: Name, stamp: HybridTimestamp, createdMs: UInt64, message: Message
+    let tenancy: Tenancy, agent: Name, stamp: HybridTimestamp, createdMs: UInt64, text: MessageText, metadata: [UInt8]
     var score: Double?
 
     static let schemaName: String? = "SoormaInteraction"
     static let fields: [JSONField<Self>] = [
         .computed("id", { UUID(named: [$0.tenancy.conversation(with: $0.agent).text, $0.stamp.description]) }, .uuid),
         .computed("tenantId", \.tenancy.tenant, .anyName), .computed("userId", \.tenancy.user, .anyName),
-        .computed("agentId", \.agent, .anyName), .inline(computed: \.message),
+        .computed("agentId", \.agent, .anyName), .inline(computed: \.text),
+        .computed("metadata", \.metadata, JSONType<JSONValue>.object.copied, "At most 64 KiB."),
         .computed("createdAt", \.createdMs, .time), .score(\.score),
     ]
 }
@@ -80,14 +105,15 @@ extension SoormaMemory {
         _ tx: borrowing Transaction
     ) throws -> Response<[Interaction]> {
         let name = DocumentKind.episodes.name(tenancy.conversation(with: agent))
-        return .bulk(
-            try found.map { stamp, score -> Interaction? in
+        return try .bulk(
+            found.map { stamp, score -> Interaction? in
                 let field = "\(Conversations.prefix)\(stamp)"
                 guard let value = tx.documents.value(of: field, in: name) else { return nil }
+                let (text, metadata) = try Message.read(value, at: stamp)
                 return Interaction(
                     tenancy: tenancy, agent: agent, stamp: stamp, createdMs: tx.wallMs(of: stamp),
-                    message: try Message.jsonType.read(stored: value, at: "interaction \(stamp)"), score: score)
-            })
+                    text: text, metadata: metadata, score: score)
+            }, tx.meter)
     }
 }
 
@@ -103,7 +129,7 @@ extension SearchableMemory {
         var fields = FieldChanges()
         fields.set("\(Conversations.prefix)\(stamp)", value)
         if let vector = new.vector {
-            fields.set("\(Conversations.vectorPrefix)\(stamp)", Embedding.encoded(vector, of: new.message.content))
+            fields.set("\(Conversations.vectorPrefix)\(stamp)", Embedding.encoded(vector, of: new.message.text.content))
         }
         let dropped = conversations.surplus(key, adding: value.count, tx)
         for old in dropped {
@@ -117,7 +143,8 @@ extension SearchableMemory {
         conversations.note(key, added: stamp, bytes: value.count, dropped: dropped)
         counters.dropped += dropped.count
         let interaction = Interaction(
-            tenancy: tenancy, agent: new.agent, stamp: stamp, createdMs: tx.wallMs(of: stamp), message: new.message)
+            tenancy: tenancy, agent: new.agent, stamp: stamp, createdMs: tx.wallMs(of: stamp), text: new.message.text,
+            metadata: new.message.metadata.encoded())
         return .ok(interaction, stamp: written)
     }
 }

@@ -140,7 +140,7 @@ extension SoormaMemory {
         let found = searchable.knowledge.search(
             tenancy.tenant, query, most: request.limit, for: tenancy.user, includePublic: request.includesPublic)
         let searchedBy = query.vector == nil ? "words" : "meaning"
-        return Response.bulk(found.map { Knowledge($0.key, score: $0.score, searchedBy: searchedBy, tx.documents) })
-            .changingHead { $0.searchedBy = method.rawValue }
+        let items = found.map { Knowledge($0.key, score: $0.score, searchedBy: searchedBy, tx.documents) }
+        return try Response.bulk(items, tx.meter).changingHead { $0.searchedBy = method.rawValue }
     }
 }

@@ -115,6 +115,6 @@ extension SearchableMemory {
             partition, SearchIndex.Query(words: query.search.words), most: query.limit, for: user)
         // If nothing matches, general instructions are more useful than none.
         if found.isEmpty { found = procedures.newest(partition, most: query.limit, for: user).map { ($0, 0) } }
-        return .bulk(found.map { Procedure($0.key, for: user, score: $0.score, tx.documents) })
+        return try .bulk(found.map { Procedure($0.key, for: user, score: $0.score, tx.documents) }, tx.meter)
     }
 }
