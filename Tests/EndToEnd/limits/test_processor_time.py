@@ -67,6 +67,7 @@ def test_a_suspension_is_not_charged(secured):
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.parametrize("callers, tenant, role, says", [
     (1, None, "agent", "m0 has reached"), (8, "acme", "agent", "the tenant of"), (8, "acme", "operator", "the tenant of"),
 ], ids=["caller", "tenant", "tenant's operators"])

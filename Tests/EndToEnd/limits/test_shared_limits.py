@@ -28,7 +28,11 @@ def test_every_count_that_the_node_limits_has_a_case(one):
     assert "groups" in limits and sorted(limits - {case.name for case in CASES}) == []
 
 
-@pytest.mark.parametrize("case", [pytest.param(case, id=case.name, marks=[pytest.mark.soak] if case.slow else []) for case in CASES])
+def marks(case) -> list:
+    return [mark for mark, applies in ((pytest.mark.soak, case.slow), (pytest.mark.alone, case.alone)) if applies]
+
+
+@pytest.mark.parametrize("case", [pytest.param(case, id=case.name, marks=marks(case)) for case in CASES])
 def test_one_caller_exhausts_a_limit(case, tmp_path):
     share = case.share if isinstance(case.share, range) else range(case.share, case.share + 1)
 

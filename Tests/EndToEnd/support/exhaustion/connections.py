@@ -101,7 +101,7 @@ case("client_output_bytes", "unread responses and events of all clients", share=
 case("rate", "requests of one caller", status=429, prepare=limit_rate,
      take=lambda c, _: c.t.exchange(c.signed(GET("/api/events"))), says="retry in", back=lambda _: None)
 case("processor_time", "processor time of one caller; of one tenant", flags=("--log-bytes", "16MiB"), share=0, status=429, slow=True,
-     take=compute, says="processor time at this node; retry in", back=move)
+     alone=True, take=compute, says="processor time at this node; retry in", back=move)
 case.exempt("Each connection has its own, and it ends with the connection.", "a connection without a valid credential")
 
 

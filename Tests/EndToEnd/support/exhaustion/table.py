@@ -114,6 +114,7 @@ class Case:
     flags: tuple[str, ...] = ()
     node: dict = field(default_factory=dict)
     slow: bool = False
+    alone: bool = False
 
     @property
     def probe(self) -> Probe:
