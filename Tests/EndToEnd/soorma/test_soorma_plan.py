@@ -107,6 +107,7 @@ def test_an_input_cannot_take_over_the_context_of_another_task(make_cluster, ver
         assert node.post("/api/tasks", task | {"input": {"item": "silk", "task_id": "tea:a"}}).ok
         poll(lambda: len(checks()) == 3, 20, "all orders are delegated")
         assert node.get("/v1/memory/task-context/tea:a").json()["data"]["item"] == "tea"
+        assert node.get("/v1/memory/task-context/gold:a").json()["data"]["input_task_id"] == "tea:a"
         for check in checks():
             result = {key: check[key] for key in ("correlation_id", "tenant_id", "user_id")}
             result |= {"topic": "action-results", "type": "checked", "source": "checker", "data": {}}

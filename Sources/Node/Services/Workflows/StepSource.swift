@@ -310,14 +310,15 @@ struct StepSource: WorkSource {
         if !data.contains(where: { $0.key == "task_name" }) { data.insert(("task_name", .string(type)), at: 0) }
         // The input may come from a caller with fewer grants. Workers choose their requests by `assigned_to`. They store
         // their context under `task_id`, and respond with it as the correlation id.
-        let target = part.target.map(JSONValue.name)
+        let target = part.target.map(JSONValue.name), givenID = data.first { $0.key == "task_id" }?.value
+        let reserved = JSONValue.members(["task_id": .name(asked), "input_task_id": givenID, "assigned_to": target])
         let source = author.isOperator ? execution.terms.workflow : author.agent ?? Name(author.rights.subject)
         let event: JSONValue = [
             "topic": .name(Workflows.requestTopic), "type": .string(type), "source": .name(source),
             "correlation_id": .name(asked), "response_event": .string("\(type).done"),
             "response_topic": .name(Workflows.answerTopic), "tenant_id": .string(Self.defaultTenant),
             "user_id": .name(execution.terms.by.isEmpty ? execution.terms.workflow : execution.terms.by),
-            "data": JSONValue.object(data).overwritten(by: .members(["task_id": .name(asked), "assigned_to": target])),
+            "data": JSONValue.object(data).overwritten(by: reserved),
         ]
         // Adapters keep the step from other tenants by this field, which no input can set.
         let text = event.overwritten(by: .members(["addressed_to": target])).encoded()
