@@ -36,8 +36,15 @@ package struct ExportRule: Sendable {
         Self(kind, handling: .omitted(reason: reason))
     }
 
-    /// For documents that are imported as they are, unless they exist.
-    package static func whole(_ kind: DocumentKind) -> Self { Self(kind) { $1.copy($0, $2) } }
+    /// For documents that are imported as they are, unless they exist. `validate` throws to refuse one.
+    package static func whole(
+        _ kind: DocumentKind, validate: @escaping @Sendable (ExportedDocument) throws -> Void = { _ in }
+    ) -> Self {
+        Self(kind) { document, options, tx in
+            try validate(document)
+            return options.copy(document, tx)
+        }
+    }
 
     /// For documents that are collections, whose missing entries are imported. `entry` maps a field's name to its entry's.
     package static func entries(_ kind: DocumentKind, by entry: @escaping @Sendable (String) -> String = { $0 }) -> Self

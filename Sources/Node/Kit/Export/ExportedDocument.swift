@@ -9,6 +9,8 @@ package struct ExportedDocument: JSONRecord {
         package var stamp = HybridTimestamp.never, wallMs: UInt64 = 0
         var owner: Name = ""
 
+        package var writer: Owner { Owner(key: owner) }
+
         private var text: String? {
             get { value.contains { $0 < 0x20 } ? nil : String(validating: value, as: UTF8.self) }
             set { if let newValue { value = Array(newValue.utf8) } }
@@ -115,7 +117,7 @@ package struct ExportedDocument: JSONRecord {
         if contents.isEmpty, !tx.documents.exists(name) { try tx.create(name, [], for: owner) }
         for (_, fields) in Dictionary(grouping: contents, by: \.stamp).sorted(by: { $0.key < $1.key }) {
             let changes = fields.map { DocumentMap.Change.set(field: $0.name, value: $0.value) }
-            let writer = Owner(key: fields[0].owner)
+            let writer = fields[0].writer
             if writer != owner, !tx.documents.exists(name) {
                 times.add(try tx.create(name, changes, for: owner), fields[0].wallMs)
             }
@@ -124,7 +126,7 @@ package struct ExportedDocument: JSONRecord {
                 ? try tx.put(name, changes, for: writer) : try tx.create(name, changes, for: owner)
             times.add(stamp, fields[0].wallMs)
         }
-        for change in times.changes where keepingTimes { try tx.put(name, [change], for: owner) }
+        for change in times.changes() where keepingTimes { try tx.put(name, [change], for: owner) }
     }
 
     /// Like `write`, and removes the document's other fields unless `isKept` accepts their names.

@@ -12,14 +12,17 @@ package struct OriginalTimes {
 
     private var bytes: [UInt8] = []
 
-    var changes: [DocumentMap.Change] {
+    package init() {}
+
+    /// The writes of the table. A continuation leaves the first field to another table, since entries have no order.
+    package func changes(asContinuation: Bool = false) -> [DocumentMap.Change] {
         stride(from: 0, to: bytes.count, by: Self.bytesPerField).map { start in
-            let name = start == 0 ? Self.field : "\(Self.field)/\(start)"
+            let name = start == 0 && !asContinuation ? Self.field : "\(Self.field)/\(start)"
             return .set(field: name, value: Array(bytes[start...].prefix(Self.bytesPerField)))
         }
     }
 
-    mutating func add(_ stamp: HybridTimestamp, _ wallMs: UInt64) {
+    package mutating func add(_ stamp: HybridTimestamp, _ wallMs: UInt64) {
         bytes.append(littleEndian: stamp.time)
         bytes.append(littleEndian: wallMs)
     }

@@ -42,14 +42,9 @@ extension Agents {
                 }
             }
         },
-        ExportRule(.prompt) { document, options, tx in
-            _ = try Prompt.stored.value(in: document.stored)
-            return options.copy(document, tx)
-        }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
-        ExportRule(.attention) { document, options, tx in
-            _ = try AttentionQueue.table.entries(in: document.stored)
-            return options.copy(document, tx)
-        }.part(of: .agent),
+        ExportRule.whole(.prompt) { _ = try Prompt.stored.value(in: $0.stored) }
+            .with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+        ExportRule.whole(.attention) { _ = try AttentionQueue.table.entries(in: $0.stored) }.part(of: .agent),
         // The fields are named after the nodes that have counted, so they add to those of another cluster.
         ExportRule(.reputation) { document, options, tx in
             try checkCounts(ofReputation: document)

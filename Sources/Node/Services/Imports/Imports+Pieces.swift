@@ -19,7 +19,7 @@ struct PartialLine: Sendable {
     var bytes: Int { text.reduce(documentBytes) { $0 + $1.count } }
 }
 
-/// The changes that one piece causes, before they are committed.
+/// The uncommitted changes of a single piece.
 struct ParsedPiece: Sendable {
     let id: Name, stamp: HybridTimestamp, readAt: Instant, caller: Caller, options: ImportOptions
     /// The line, including this piece.

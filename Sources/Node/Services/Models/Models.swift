@@ -74,10 +74,7 @@ package struct Models: Service {
     ]
 
     private static func limitRule(_ kind: DocumentKind) -> ExportRule {
-        ExportRule(kind) { document, options, tx in
-            _ = try Limit.stored.value(in: document.stored)
-            return options.copy(document, tx)
-        }
+        .whole(kind) { _ = try Limit.stored.value(in: $0.stored) }
     }
 
     package init() {}

@@ -37,10 +37,7 @@ extension Spending {
     ]
 
     private static func prices(_ kind: DocumentKind) -> ExportRule {
-        ExportRule(kind) { document, options, tx in
-            _ = try Price.stored.value(in: document.stored)
-            return options.copy(document, tx)
-        }
+        .whole(kind) { _ = try Price.stored.value(in: $0.stored) }
     }
 
     /// An existing budget keeps its creations, because they decide which shares count.

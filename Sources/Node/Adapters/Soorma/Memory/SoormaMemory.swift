@@ -55,14 +55,13 @@ package struct SoormaMemory: Service {
 
     package static let exports: [ExportRule] = kinds.map { kind in
         guard kind != .taskContext else {
-            return ExportRule(kind) { document, options, tx in
+            return ExportRule.whole(kind) { document in
                 for field in document.contents {
                     guard let id = field.name.dropping(prefix: "\(DocumentIndex.subTaskPrefixes.pending)") else {
                         continue
                     }
                     _ = try TaskContextView.SubTask(id: Name(id), field.value)
                 }
-                return options.copy(document, tx)
             }
         }
         guard kind == .working || kind == .episodes else { return .whole(kind) }
