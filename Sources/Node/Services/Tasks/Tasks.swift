@@ -58,6 +58,8 @@ package struct Tasks: Service {
     private(set) var proposals: Set<Name> = []
 
     package internal(set) var workers = Workers()
+    /// The latest event loop iteration in which `assignWaiting` had work.
+    var lastAssignmentTurn: Instant?
     /// The tasks whose agents have disconnected, with the time until which they may return.
     var absent: [Name: UInt64] = [:]
     /// The tasks that were held when a member died, and may have been given away by that member.
@@ -104,7 +106,7 @@ package struct Tasks: Service {
         let (reader, all) = (tx.caller, index.all)
         // Reading and rendering a small task takes about 50 µs, several times the steps that its JSON is charged.
         var page = query.page
-        page.limit = min(page.limit, 5_000)
+        page.limit = min(page.limit, 2_500)
         let found = all.newest(page.lookahead, before: page.cursor) { task, entry in
             query.filter.matches(entry.summary) && (reader.isOperator || reader.may(.read, .task, task))
                 && (query.concurrencyKey == nil || query.concurrencyKey == Permits.key(of: .task(task), tx))
