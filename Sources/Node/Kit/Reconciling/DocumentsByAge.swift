@@ -10,7 +10,7 @@ package protocol DocumentEntry: Sendable {
 
 /// An index of one kind of document by age, for list requests, with a count for each status.
 package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
-    private var entries: [Name: Entry] = [:]
+    private var entries = ShardedDictionary<Entry>()
     /// The documents by creation stamp. Elements before `start` are deleted, which makes the common removal of the
     /// oldest document cheap. Each has its entry, so that a filtered list needs no lookup for the documents that it skips.
     private var order: [(created: HybridTimestamp, key: Name, entry: Entry?)] = []

@@ -14,7 +14,7 @@ package struct ReconcileQueue: Sendable {
     /// The deadlines of the documents that this node coordinates.
     private var timers = LeaseTimers()
     /// Documents with work in progress. A new coordinator must reconcile them.
-    package private(set) var live: Set<Name> = []
+    private var live = ShardedDictionary<Void>()
     /// Whether the live documents must be reconciled again, because their coordinator may have changed.
     private var isLiveStale = false
     /// The documents to reconcile now, with the next one last.
@@ -59,6 +59,9 @@ package struct ReconcileQueue: Sendable {
     /// Whether every change has been reconciled.
     package var isIdle: Bool { queue.isEmpty && stale.isEmpty }
 
+    /// Whether a document has work in progress.
+    package func isLive(_ key: Name) -> Bool { live[key] != nil }
+
     /// How many documents have a timer here.
     package var timedCount: Int { timers.count }
 
@@ -84,7 +87,7 @@ package struct ReconcileQueue: Sendable {
     /// Queues a document because state that it depends on has changed.
     package mutating func recheck(_ key: Name) {
         // The pass over all documents would miss a key that has no document of its own.
-        if stale.isEverything { live.insert(key) } else { stale.note(key) }
+        if stale.isEverything { live[key] = () } else { stale.note(key) }
     }
 
     /// Queues a document after a pause, because a decision that was made outside its reconciler has failed.
@@ -155,9 +158,9 @@ package struct ReconcileQueue: Sendable {
         let (changed, isEverything) = stale.take()
         var keys = Set(changed)
         // Include deleted documents that still have a timer.
-        if isEverything { keys.formUnion(tx.keys(of: kind) + timers.keys + live) }
+        if isEverything { keys.formUnion(tx.keys(of: kind) + timers.keys + Array(live.keys)) }
         if level == .decide {
-            if exchange(&isLiveStale, with: false) { keys.formUnion(live) }
+            if exchange(&isLiveStale, with: false) { keys.formUnion(live.keys) }
             if !undecided.isEmpty { keys.formUnion(exchange(&undecided, with: [])) }
         }
         round += 1
@@ -171,7 +174,7 @@ package struct ReconcileQueue: Sendable {
     mutating func schedule(_ key: Name, _ next: NextCheck, _ tx: borrowing Transaction) {
         let (dueMs, nowMs) = (next.dueMs, tx.nowMs)
         // An overdue document waits for its coordinator, which may change.
-        if next.isLive || dueMs ?? .max <= nowMs { live.insert(key) } else { live.remove(key) }
+        if next.isLive || dueMs ?? .max <= nowMs { live[key] = () } else { live[key] = nil }
         if dueMs != Self.heldMs { held.remove(key) }
         var pauseMs: UInt64 = 0
         if let due, due.key == key, due.dueMs == dueMs {

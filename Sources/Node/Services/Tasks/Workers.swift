@@ -88,7 +88,7 @@ package struct Workers: Sendable {
     private var load: [Worker: Int] = [:]
     private var tasksByAgent: [Name: Set<Name>] = [:]
 
-    private var waiting: [Name: (need: Need, ticket: Ticket, sinceMs: UInt64)] = [:]
+    private var waiting = ShardedDictionary<(need: Need, ticket: Ticket, sinceMs: UInt64)>()
     /// The heaps may also have tickets that have left `waiting`, but never at the top.
     private var queues: [Need: (count: Int, tickets: Heap<Ticket>)] = [:]
     /// The keys of `queues` by each agent that they name. Those that other agents may fit are under nil.
@@ -114,9 +114,8 @@ package struct Workers: Sendable {
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     /// Nor do paused steps.
     var stepWaitingSinceMs: UInt64? {
-        waiting.lazy.filter { $0.key.isOfferedTask && $0.value.need.excludedVersions.names.isEmpty }.map(
-            \.value.sinceMs
-        ).min()
+        waiting.values.lazy.filter { $0.ticket.task.isOfferedTask && $0.need.excludedVersions.names.isEmpty }
+            .map(\.sinceMs).min()
     }
     var heldTasks: some Collection<Name> { holders.keys }
     package var agents: some Collection<Name> { limits.keys }

@@ -177,7 +177,7 @@ extension Workflows {
     /// Queues the caller of a child that is no longer in use, if it has obsolete children.
     mutating func reviewCaller(of child: ExecutionIndex.Entry, before: ExecutionIndex.Entry?) {
         guard before?.isInUse == true, !child.isInUse, let link = child.parent, link.call != nil else { return }
-        if callers.live.contains(link.task) { callers.recheck(link.task) }
+        if callers.isLive(link.task) { callers.recheck(link.task) }
     }
 
     /// Queues a posted task that has changed, if it has made calls.
