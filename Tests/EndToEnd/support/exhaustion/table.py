@@ -95,7 +95,7 @@ class Case:
     `prepare(caller)` runs first for each caller, beginning with the operator. `share` is the exact number of units that the first
     caller gets, or a range. `limit` is a name for `--limit`, and `node` has options of `Probe`.
 
-    For a large share, `take` is a `Steps`.
+    For a large share, `take` is a `Steps`. `slow` and `alone` give the test the marks `soak` and `alone` of pytest.ini.
 
     If only operators can use a limit, `callers` names just the operator.
     """
