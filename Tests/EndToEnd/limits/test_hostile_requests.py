@@ -143,6 +143,25 @@ def test_a_step_input_that_would_render_24_gigabytes_fails(pair):
     assert_survives(pair)
 
 
+def test_a_busy_tree_of_executions_does_not_hold_up_the_timers_of_others(lone):
+    """The branches need more than one event loop iteration, so the node has a backlog for most of the 24,492 children."""
+    client = lone.operator
+    each = {"id": "each", "for_each": "input", "input": "{{input}}", "max_parallel": 1}
+    client.ok("PUT", "/api/workflows/leaf", {"steps": [PAUSE | {"when": "false"}]})
+    client.ok("PUT", "/api/workflows/branch", {"steps": [each | {"workflow": "leaf"}]})
+    tree = start(client, [each | {"workflow": "branch", "max_parallel": 156}], input=[0] * 156)
+    sleeper = start(client, [{"id": "a", "wait": {"for_ms": 500}}])
+    expiring = start(client, [{"id": "a", "wait": {"topic": "never"}}], timeout_ms=500)
+
+    def statuses() -> list[str]:
+        return [client.ok("GET", f"/api/executions/{id}")["status"] for id in (sleeper, expiring)]
+
+    poll(lambda: "running" not in statuses() or lone[0].metric("hypha_executions_started_total") > 15_000, 360, "the node makes progress")
+    assert statuses() == ["completed", "failed"]
+    client.ok("POST", f"/api/executions/{tree}/cancel")
+    assert outcome(client, tree) == "cancelled"
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("author, width", [("narrow", 2), ("operator", 3)])
 def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width):

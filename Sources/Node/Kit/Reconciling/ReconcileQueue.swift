@@ -9,7 +9,18 @@ import JSON
 /// stops when the `Meter` is exhausted and continues in the next event loop iteration, records each document in the
 /// `DecisionMarker`, and skips those in quarantine.
 package struct ReconcileQueue: Sendable {
+    /// When a due timer fires while changed documents are waiting.
+    package enum TimerOrder: Sendable {
+        /// After all changes, one of which may renew its lease.
+        case afterChanges
+        /// Also between two rounds, once it is `lateMs` late. This is for documents whose decisions keep each other in
+        /// the queue. A document may then have changed since its timer was set.
+        case betweenRounds
+    }
+
     let kind: DocumentKind
+    private let timerOrder: TimerOrder
+    private static let lateMs: UInt64 = 1_000
     private var stale = StaleDocuments()
     /// The deadlines of the documents that this node coordinates.
     private var timers = LeaseTimers()
@@ -38,6 +49,7 @@ package struct ReconcileQueue: Sendable {
     private var lastTurn: Instant?
     /// How many times `queue` has been refilled.
     private var round = 0
+    private var roundStart = Instant(microseconds: 0)
     private var held: HeldDocuments
     /// When to check again whether a finished document in `held`, which is kept for lagging members, may be deleted.
     private var releaseAt: Instant?
@@ -46,8 +58,8 @@ package struct ReconcileQueue: Sendable {
     private static let heldMs = UInt64.max
 
     /// `maximumHeld` limits the number of finished documents that are kept for absent members.
-    package init(_ kind: DocumentKind, maximumHeld: Int = .max) {
-        (self.kind, held) = (kind, HeldDocuments(maximumCount: maximumHeld))
+    package init(_ kind: DocumentKind, maximumHeld: Int = .max, timerOrder: TimerOrder = .afterChanges) {
+        (self.kind, self.timerOrder, held) = (kind, timerOrder, HeldDocuments(maximumCount: maximumHeld))
     }
 
     /// When `next` will return a document even if nothing changes.
@@ -155,6 +167,10 @@ package struct ReconcileQueue: Sendable {
         guard level >= .read else { return nil }
         if let key = queue.popLast() { return (key, nil) }
         guard level == .decide || !stale.isEmpty else { return nil }
+        if level == .decide, hasLateTimer {
+            due = timers.pop(now)
+            return due
+        }
         let (changed, isEverything) = stale.take()
         var keys = Set(changed)
         // Include deleted documents that still have a timer.
@@ -164,10 +180,18 @@ package struct ReconcileQueue: Sendable {
             if !undecided.isEmpty { keys.formUnion(exchange(&undecided, with: [])) }
         }
         round += 1
+        roundStart = now
         queue = keys.sorted(by: >)
         if let key = queue.popLast() { return (key, nil) }
         due = level == .decide ? timers.pop(now) : nil
         return due
+    }
+
+    /// Whether a timer was late when the last round began, so that all changes from before its deadline have been
+    /// reconciled. No timer that was set since then qualifies, so timers cannot hold up the next round forever.
+    private var hasLateTimer: Bool {
+        guard timerOrder == .betweenRounds, !stale.isEverything, let first = timers.wake else { return false }
+        return first.advanced(milliseconds: Self.lateMs) <= roundStart
     }
 
     /// Schedules a document's next check after it was reconciled.

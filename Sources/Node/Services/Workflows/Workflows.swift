@@ -52,7 +52,7 @@ package struct Workflows: Service {
     /// node that concurrently deletes the same version deletes only an older copy.
     static let versions = Table(.workflow, "v", .json)
 
-    var documents = ReconcileQueue(.execution)
+    var documents = ReconcileQueue(.execution, timerOrder: .betweenRounds)
     var schedules = ReconcileQueue(.schedule)
     var histories = ReconcileQueue(.scheduleHistory)
     /// For each schedule, a hash of the changes in its history when that was last read.
