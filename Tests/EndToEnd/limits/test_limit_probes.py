@@ -1,6 +1,6 @@
 """Every row of docs/reference/limits.md that a client can reach, tested at its limit with subscribers attached.
 
-The probes are in support/probes. The slow ones run only with HYPHA_SOAK=1.
+The probes are in support/probes. The slow ones run in `.ci/soak limits`, which also measures them.
 """
 
 import pytest
@@ -15,9 +15,7 @@ def test_every_row_has_a_probe_or_a_reason_why_no_client_can_reach_it():
     assert sorted(probed & UNREACHABLE.keys()) == [], "these rows have a probe, so they are reachable"
 
 
-@pytest.mark.parametrize("probe", [
-    pytest.param(probe, id=probe.name, marks=[pytest.mark.soak] if probe.slow else []) for probe in PROBES
-])
+@pytest.mark.parametrize("probe", [probe for probe in PROBES if not probe.slow], ids=lambda probe: probe.name)
 def test_limit(probe, tmp_path):
     with running(probe, tmp_path) as target:
         probe.run(target)
