@@ -163,6 +163,7 @@ def test_a_busy_tree_of_executions_does_not_hold_up_the_timers_of_others(lone):
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.parametrize("author, width", [("narrow", 2), ("operator", 3)])
 def test_a_workflow_that_runs_itself_for_each_element_fails(pair, author, width):
     client = pair.operator if author == "operator" else pair.client("mallory", *MINE, "read topic gate")
