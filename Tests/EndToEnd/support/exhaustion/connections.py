@@ -165,7 +165,8 @@ def join_processed_chat(c):
 
 
 LARGE = "x" * 512 * KIB
-WITH_PEER = {"node": {"peer": True}, "flags": ("--ack-timeout", "60s"), "slow": True}
+# These cases have to finish before the failure detector gives up on the frozen peer, which ends the waits.
+WITH_PEER = {"node": {"peer": True}, "flags": ("--ack-timeout", "60s"), "slow": True, "alone": True}
 
 case = Section("Waits for other nodes")
 case("clock_waits", "requests that wait for their `Hypha-Clock`", flags=("--clock-wait", "60s"),
