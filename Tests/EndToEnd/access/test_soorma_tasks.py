@@ -1,11 +1,12 @@
 """A Soorma worker publishes the tasks that it claims on `action-requests`, with its own grants and only for itself."""
 
 import json
+import re
 
 import pytest
 
-from support.callers import Client, event, secret
-from support.cluster import poll
+from support.callers import Client, event, read_until, secret
+from support.cluster import ROOT, poll
 
 NO_TOPIC = "not write topic action-requests"
 
@@ -70,3 +71,56 @@ def test_an_input_cannot_assign_work_to_another_worker(shared, assignee):
             post(eve, clerk.name, value)
         poll(lambda: len(requests_with(shared, mark)) == 3, 10, "the requests for the step and both tasks")
     assert [request["data"]["assigned_to"] for request in requests_with(shared, mark)] == [clerk.name] * 3
+
+
+def try_every_path(caller: Client, payer: str) -> dict[str, str]:
+    """Tries to give work to a worker. Returns the mark in the data of each attempt, by its path."""
+    marks = {}
+
+    def data(path: str) -> dict:
+        return {"mark": marks.setdefault(path, secret())}
+
+    def request(path: str, topic: str = "action-requests") -> dict:
+        return event(topic, data(path), caller.name, type="pay")
+
+    for path in "/api/events", "/api/request?timeout_ms=1":
+        caller.request("POST", path, request(path))
+    caller.request("POST", "/api/events", [request("batch")])
+    caller.request("POST", "/v1/events/publish", {"event": request("Soorma") | {"tenant_id": "t", "user_id": "u"}})
+    with caller.socket() as socket:
+        socket.command({"type": "publish", "event": request("WebSocket")})
+    with (nats := caller.nats()).socket:
+        body = json.dumps(request("NATS"))
+        nats.exchange(f"PUB action-requests {len(body)}\r\n{body}\r\n")
+    for step in (
+        {"event": "pay", "input": data("event step")}, {"event": "pay", "input": data("assigned_to") | {"assigned_to": payer}},
+        {"event": "pay", "agent_id": "{{input}}", "input": data("computed agent")},
+        # The SDK also takes the type of the event for the worker's name.
+        {"event": "pay", "agent_id": "pay", "input": data("alias")},
+    ):
+        caller.request("POST", "/api/executions?wait_ms=0", {"input": payer, "steps": [{"id": "a", **step}]})
+    post(caller, payer, data("task"))
+    return marks
+
+
+def test_the_denials_in_the_guide_make_an_approval_the_only_way_to_a_worker(shared):
+    payer, approved = worker(shared), secret()
+    guide = (ROOT / "docs/guides/workflows.md").read_text()
+    denials = [grant.replace("payer", payer.name) for grant in re.findall("add `(not .+?)`", guide)]
+    eve, ann = shared.agent(secret(), *denials, role="agent"), shared.agent(secret())
+    steps = [{"id": "ask", "approve": {}}, {"id": "pay", "depends_on": ["ask"], "event": "pay", "agent_id": payer.name, "input": "{{input}}"}]
+    shared.operator.ok("PUT", f"/api/workflows/{payer.name}", {"steps": steps})
+    with working(payer) as stream:
+        eve.ok("POST", f"/api/workflows/{payer.name}/execute?wait_ms=0", {"id": approved, "input": {"mark": approved}})
+        hostile = try_every_path(eve, payer.name)
+        eve.denied("POST", "/api/executions?wait_ms=0", {"steps": [{"id": "a", "agent_id": payer.name}]})
+        for path, mark in try_every_path(ann, payer.name).items():
+            poll(lambda mark=mark: requests_with(shared, mark), 10, f"{path} works without the denials")
+        assert not requests_with(shared, approved)
+        shared.operator.ok("POST", f"/api/executions/{approved}/steps/ask/answer", {"approved": True})
+        assert approved in read_until(stream, approved)
+    assert [path for path, mark in hostile.items() if requests_with(shared, mark)] == []
+    for caller, outcome in (eve, "error"), (ann, "subscribed"):
+        with caller.socket() as socket:
+            group = {"group": caller.name, "filter": {"topic": "jobs"}, "dead_letter_topic": "action-requests"}
+            assert socket.command({"type": "subscribe", **group})["type"] == outcome
