@@ -17,6 +17,7 @@ from support.cluster import ROOT, hypha_binary, poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.edited_exports import PATHS, continue_work, edits, import_line, lines_of
+from support.exports import export, load
 from support.gateways import HELLO, Gateway
 from support.history import SMALL_LOG, create_group, eventually, publish, segments, stored
 from support.provider import Provider
@@ -27,19 +28,6 @@ from support.world import call, compile_preload, exists, respond, settle
 SMALL_MEMORY, LARGE = ("--documents-bytes", str(16 << 20)), "x" * 300_000
 APPROVAL = {"steps": [{"id": "ask", "approve": {}}]}
 GRANT = {"id": str(uuid.uuid4()), "amount": 100}
-
-
-def export(cluster, file: Path, *flags: str) -> Path:
-    file.write_text(succeeded(data_command("export", cluster[0].data, "--key-file", cluster.key_file, *flags)))
-    return file
-
-
-def load(cluster, file: Path, *flags: str, at: int = 0, status: int = 0) -> dict:
-    """Imports a file. Returns the counts, and the names of the omissions as `report`."""
-    done = data_command("import", file, "--json", "--key-file", cluster.key_file, "--node", cluster.url(at), *flags)
-    assert done.returncode == status, done.stderr
-    settle(list(cluster))
-    return json.loads(done.stdout) | {"report": done.stderr}
 
 
 def claim(node, agent: str) -> dict:

@@ -168,7 +168,7 @@ extension Imports {
         _ options: ImportOptions, _ tx: inout Transaction
     ) throws -> ImportResult? {
         if line.documents.isEmpty {
-            if case .skip(let result) = try plan([document], options, &tx) {
+            if !document.hasMergedParts, case .skip(let result) = try plan([document], options, &tx) {
                 guard result.status == .present, ImportRecord.find(for: document, in: tx.documents) != nil else {
                     return result
                 }

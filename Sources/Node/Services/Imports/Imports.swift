@@ -10,6 +10,11 @@ extension DocumentKind {
     static let imported = DocumentKind(rawValue: "imported")
 }
 
+extension ExportedDocument {
+    /// Whether its parts are imported even if the cluster has this document. A budget's ledgers grow while it stays the same.
+    var hasMergedParts: Bool { ["budget", "locked_budget"].contains(kind.rawValue) }
+}
+
 /// Writes the lines of an export file into the cluster (docs/reference/export.md).
 ///
 /// Each line is compared with the current state, so an import has no session, and can be repeated from any point. The
@@ -145,7 +150,7 @@ package struct Imports: Service {
         for document in documents {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
-            case .present: if writes.isEmpty { return .skip(present(tx)) }
+            case .present: if writes.isEmpty, !documents[0].hasMergedParts { return .skip(present(tx)) }
             case .omitted(let reason): return .skip(.omitted(writes.isEmpty ? reason : "\(document.name): \(reason)"))
             case .write(let write), .writeSeparately(let write): writes.append(write)
             case .writeOnce(let reason, let write):
@@ -159,7 +164,7 @@ package struct Imports: Service {
                 recorded.append(document)
             }
         }
-        return .write(writes, recorded: recorded)
+        return writes.isEmpty ? .skip(present(tx)) : .write(writes, recorded: recorded)
     }
 
     func importItem(

@@ -85,6 +85,7 @@ struct Ledger: Sendable {
 
     private static let entriesName = "log"
     private static let entries = Table(.ledger, entriesName, Entry.jsonType)
+    private static let imported = entries["imported"]
     /// For each node, the part of its spending that running calls have reserved. It tells
     /// peers that waiting for a refund may help, so the budget holds even if it is out of date.
     private static let running = Table(.ledger, "running", Charge.jsonType)
@@ -138,19 +139,43 @@ struct Ledger: Sendable {
         }
     }
 
-    /// The change that counts the spending in an exported ledger as that of this node. Its field has a fixed name, so
-    /// concurrent imports count once.
-    static func change(importing fields: [DocumentMap.Field], _ tx: borrowing Transaction) throws(NodeError)
-        -> DocumentMap.Change
+    /// The change that counts the spending of an exported ledger which this one lacks, as that of this node; nil if
+    /// there is none.
+    ///
+    /// One field holds the highest total of all imports, so repeated, older and concurrent imports add nothing. The
+    /// total excludes spending that may be this ledger's own. An export can contain that if its cluster has imported
+    /// this ledger, or if one of the clusters was restored from a backup of the other.
+    static func change(importing export: ExportedDocument, applied: CausalContext, _ tx: borrowing Transaction)
+        throws(NodeError) -> DocumentMap.Change?
     {
-        let changes = try entries.entries(in: Subtotals.counted(fields)).flatMap(\.value.changes)
-        let refunded = try refunds.entries(in: fields).reduce(Charge()) { $0 + $1.value }
-        var sum = Entry(node: tx.cluster.me)
+        let (theirs, ours) = (export.stored, tx.documents.fields(of: export.name))
+        tx.meter.charge(steps: ours.parseSteps)
+        let (total, own) = try (spent(in: theirs), spent(in: ours.filter { $0.name != imported.name }))
+        let recent = tx.documents.created(export.name).map { created in theirs.filter { $0.stamp >= created } } ?? []
+        let known = theirs.count { applied.covers($0.stamp) }
+        if known == theirs.count, !recent.isEmpty { return nil }
+        let logs = Set(ours.map(\.name).filter { $0.hasPrefix(entries.prefix) && $0 != imported.name })
+        let isRestored = known > 0 || theirs.contains { logs.contains($0.name) }
+        let shared = try isRestored ? total : spent(in: recent.filter { $0.name == imported.name })
+        // `Charge` subtracts down to 0, so this excludes the lower of `shared` and `own`.
+        let foreign = (total - shared) + (shared - own)
+        let missing = try foreign - spent(in: ours.filter { $0.name == imported.name })
+        guard missing != Charge() else { return nil }
+        // Earlier amounts stay with their nodes, whose stakes may have moved since.
+        var entry = try imported.value(in: ours) ?? Entry(node: tx.cluster.me)
         for unit in Unit.allCases {
-            let spent = changes.filter { $0.unit == unit }.reduce(-Int64(refunded[unit])) { $0 &+ $1.stake.spent }
-            sum.add(Entry.Change(node: sum.node, unit: unit, stake: Shares.Stake(spent: min(max(0, spent), 1 << 60))))
+            entry.add(Entry.Change(node: tx.cluster.me, unit: unit, stake: Shares.Stake(spent: Int64(missing[unit]))))
         }
-        return entries["imported"].set(sum)
+        return imported.set(entry)
+    }
+
+    private static func spent(in fields: [DocumentMap.Field]) throws(NodeError) -> Charge {
+        let changes = try entries.entries(in: Subtotals.counted(fields)).flatMap(\.value.changes)
+        func sum(_ unit: Unit) -> UInt64 {
+            UInt64(clamping: changes.filter { $0.unit == unit }.reduce(Int64(0)) { $0 &+ $1.stake.spent })
+        }
+        let refunded = try refunds.entries(in: fields).reduce(Charge()) { $0 + $1.value }
+        return Charge(tokens: sum(.tokens), microdollars: sum(.usd)) - refunded
     }
 
     func shares(_ unit: Unit, amount: UInt64) -> Shares {

@@ -6,10 +6,22 @@ import Kit
 extension Spending {
     package static let exports: [ExportRule] = [
         prices(.price), prices(.lockedPrice), budgets(.budget), budgets(.lockedBudget),
-        ExportRule(.ledger) { document, _, tx in
-            guard !tx.documents.exists(document.name) else { return .present }
-            let spending = try Ledger.change(importing: document.stored, tx)
-            return .write { try $0.create(document.name, [spending]) }
+        ExportRule(.ledger) { document, options, tx in
+            guard let spending = try Ledger.change(importing: document, applied: options.applied, tx) else {
+                return .present
+            }
+            if let (period, budget) = document.key.splitAtSlash, !period.text.hasPrefix("execution "),
+                SettingDocument(.budgets, key: budget).exists(tx)
+            {
+                // It would be deleted at once, and every repetition would write it again.
+                if let endMs = Allowance.interval(of: period)?.upperBound, endMs + ledgerKeptMs <= tx.nowMs {
+                    return .present
+                }
+                if options.isFromThisCluster(document), !options.overwrites {
+                    return .omitted(reason: "the budget was reset or restored; --overwrite adds the missing spending")
+                }
+            }
+            return .write { try $0.putOrCreate(document.name, [spending]) }
         }.with {
             // A ledger without its budget or its execution would be deleted.
             $0.parent = { ledger in

@@ -1,0 +1,55 @@
+"""Imports count the spending of a budget once (docs/reference/export.md#spending)."""
+
+import contextlib
+
+from support.callers import secret
+from support.exports import export, load
+from support.gateways import HELLO, Gateway
+from support.history import eventually
+from support.provider import Provider
+from support.world import call
+
+BUDGET, TERMS, CALL_TOKENS = "/api/budgets/cluster", {"tokens": 1_000}, 15
+
+
+def counted(cluster) -> float:
+    """The number of calls that the budget has paid for."""
+    return (TERMS["tokens"] - call(cluster[0], "GET", BUDGET)["tokens_left"]) / CALL_TOKENS
+
+
+def test_a_later_export_adds_only_its_further_spending(secured, tmp_path):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+
+    def export_after(calls: int, cluster):
+        expected = counted(cluster) + calls
+        for _ in range(calls):
+            call(cluster[0], "POST", "/v1/chat/completions", {"model": "m", "messages": HELLO, "max_tokens": 9})
+        eventually(lambda: counted(cluster), expected, "the calls are settled")
+        # The response to a write shows that the earlier ones are on the disk.
+        call(cluster[0], "PUT", BUDGET, TERMS)
+        return export(cluster, tmp_path / secret(), "--only", "budget")
+
+    def imported(cluster, file, *flags: str) -> tuple[int, float]:
+        return load(cluster, file, *flags)["imported"], counted(cluster)
+
+    with contextlib.ExitStack() as stack:
+        stack.callback((provider := Provider()).stop)
+        for cluster in old, new:
+            (directory := tmp_path / secret()).mkdir()
+            stack.callback(Gateway(directory, [cluster[0]], {"providers": {"p": {"url": provider.url}}}, HYPHA_TOKEN=cluster.operator.token).stop)
+        call(old[0], "PUT", BUDGET, TERMS)
+        unused, first, second = (export_after(calls, old) for calls in (0, 2, 3))
+        assert imported(new, unused) == (1, 0)
+        assert imported(new, first) == (1, 2)
+        returning = export_after(1, new)
+    assert imported(new, second) == (1, 6)
+    assert imported(old, returning) == (1, 6)
+    files = first, second, returning, export_after(0, old), export_after(0, new)
+    for cluster in old, new:
+        assert [imported(cluster, file, "--overwrite") for file in files] == [(0, 6)] * len(files)
+
+    # Only --overwrite undoes a reset.
+    call(old[0], "DELETE", BUDGET)
+    call(old[0], "PUT", BUDGET, TERMS)
+    assert "--overwrite" in load(old, first)["report"] and counted(old) == 0
+    assert [imported(old, file, "--overwrite") for file in (first, second, first)] == [(1, 2), (1, 5), (0, 5)]
