@@ -64,6 +64,12 @@ def test_a_plan_runs(make_cluster, version):
         run = three[2].post("/v1/plans/execute?wait_ms=20000", {"tasks": tasks}).json()
         assert run["status"] == "completed" and run["output"] == {"text": "ants and more!"}, run
 
+        # Without `event`, a step reaches the worker as a task.
+        given = {"about": "bees", "search_papers": {"papers": ["bees"]}, "end": "?"}
+        for target in {"agent_id": three[2].get("/v1/agents").json()["agents"][0]["agentId"]}, {"capability": "reading"}:
+            run = three[2].post("/api/executions?wait_ms=20000", {"steps": [{"id": "a", "input": given, **target}]}).json()
+            assert run["status"] == "completed" and run["output"] in ({"papers": ["bees", "more"]}, {"text": "bees?"}), run
+
 
 DELEGATOR = """
 from soorma import Worker

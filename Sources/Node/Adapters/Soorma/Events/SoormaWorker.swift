@@ -1,3 +1,4 @@
+import CRDT
 import JSON
 import Kit
 import Soorma
@@ -43,7 +44,7 @@ package enum SoormaWorker {
             guard let type = types.first(where: { $0 == wanted }) ?? types.first else {
                 return claimed.report("fail", ("reason", .string("\(agent) takes no events")))
             }
-            let execution = "\(claimed.id)-\(claimed.token.plain)"
+            let execution = claimed.executionID
             let step: JSONValue = [
                 "id": "ask", "event": .string(type), "agent_id": .string(agent), "input": "{{input}}",
                 "retry": ["attempts": .number(1)],
@@ -80,6 +81,15 @@ package enum SoormaWorker {
         let agent: String
         let id: String
         var token: JSONValue
+
+        /// The id of the execution that asks the worker under this claim. It has a digest in place of a task id that
+        /// would make it invalid, such as `EXECUTION:STEP`.
+        var executionID: String {
+            let plain = "\(id)-\(token.plain)", bytes = Array(id.utf8)
+            let isValid =
+                plain.utf8.count <= 256 && bytes.allSatisfy { $0 > 0x20 && $0 < 0x7f && !":/".utf8.contains($0) }
+            return isValid ? plain : "task-\(String(XXH64.hash(bytes.span.bytes), radix: 16))-\(token.plain)"
+        }
 
         func report(_ verb: String, _ field: (key: String, value: JSONValue)) -> ExchangeStep {
             let body = JSONValue.object([("agent_id", .string(agent)), ("token", token), field])
