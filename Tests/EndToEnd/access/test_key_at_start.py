@@ -89,7 +89,7 @@ def test_a_tenant_that_lacks_a_key_makes_the_node_unhealthy(make_cluster):
     saved = stored_keys(node)
     (node.data / "keys").unlink()
     (node.data / "keyset").unlink()
-    restart(node, "\n".join(line for line in saved.splitlines() if not line.startswith(("keyset", f"dropped {lost['id']}"))))
+    restart(node, "\n".join(line for line in saved.splitlines() if not line.startswith(("#", "keyset", f"dropped {lost['id']}"))))
     poll(lambda: "cannot serve the tenant acme" in node.output(), 20, "the tenant has failed")
     poll(lambda: node.status() == "tenant failed", 10, "the node reports it")
     assert node.get("/api/agents", headers=ACME).status_code == 503

@@ -8,9 +8,13 @@ package enum OperatorToken {
 
     /// Derives the token from a key in the format that `hypha key new` prints.
     package static func make(from key: String) throws(Problem) -> String {
-        let library: OpenSSL
-        do throws(OpenSSL.LoadError) { library = try OpenSSL.shared.get() } catch { throw Problem(error.description) }
-        return prefix + library.derive(Array(key.utf8), for: "hypha operator token 1").hex
+        try prefix + OpenSSL.required().derive(Array(key.utf8), for: "hypha operator token 1").hex
+    }
+}
+
+extension OpenSSL {
+    package static func required() throws(Problem) -> OpenSSL {
+        do throws(LoadError) { return try shared.get() } catch { throw Problem(error.description) }
     }
 }
 
@@ -45,6 +49,7 @@ package struct KeySource {
         let path = keyFile.isEmpty ? data.isEmpty ? "" : "\(data)/keys" : keyFile
         guard !path.isEmpty else { return nil }
         let text = try process.text(of: path)
+        try KeyChecksum.verify(text, at: path)
         let words = text.split { $0.isWhitespace }
         guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else {
             throw Problem("\(path) contains no cluster key")

@@ -35,8 +35,21 @@ struct KeysetFile {
         return isDamaged ? ring.dataKeys.isEmpty : !keysets.contains { $0.opened(with: ring) != nil }
     }
 
+    private func contradictedKey(in secrets: Cluster.Secrets?) -> ClusterKey.ID? {
+        secrets.flatMap { secrets in keysets.first { $0.contradicts(secrets.ring) }?.keyID }
+    }
+
     /// Throws if the file is locked. A node would otherwise overwrite it, and create another certificate authority.
-    func requireKey(in secrets: Cluster.Secrets?) throws(Problem) {
+    ///
+    /// Also throws if it was written with another version of one of the keys, unless `trustsKeys` is set: the operator has
+    /// then chosen a file `keys` whose keyset replaces this one.
+    func requireKey(in secrets: Cluster.Secrets?, trustsKeys: Bool) throws(Problem) {
+        if let id = contradictedKey(in: secrets) {
+            if trustsKeys { return }
+            throw Problem(
+                "the key \(id) differs from the key with that id that encrypted \(path); check it for a typing error, and "
+                    + "if it is correct, restore with --accept-loss and the file `keys` of any member")
+        }
         guard isLocked(for: secrets) else { return }
         let advice = "a saved copy of the file `keys`, or that of any member, with --key-file"
         guard !isDamaged else { throw Problem("\(path) is damaged; pass \(advice)") }
@@ -47,7 +60,7 @@ struct KeysetFile {
     func verify(_ report: inout DataReport, _ secrets: Cluster.Secrets?) {
         if isDamaged {
             report.damage.append("\(Self.name) is corrupt; a start or a restore with the file `keys` rewrites it")
-        } else if isLocked(for: secrets) {
+        } else if isLocked(for: secrets) || contradictedKey(in: secrets) != nil {
             report.lacksKey = true
         }
     }

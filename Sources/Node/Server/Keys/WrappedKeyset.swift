@@ -31,12 +31,12 @@ struct WrappedKeyset {
     /// The intact lines of a text.
     static func all(in text: String) -> [WrappedKeyset] {
         text.split(whereSeparator: \.isNewline).compactMap { line in
-            let words = line.split(separator: " ")
+            let words = line.split(whereSeparator: \.isWhitespace)
             guard words.count == 4, let id = ClusterKey.ID(String(words[1])),
                 let bytes = try? Base64URL.decode(Array(words[2].utf8).span.bytes)
             else { return nil }
             let found = WrappedKeyset(keyID: id, bytes: bytes)
-            return found.line == line ? found : nil
+            return found.line == words.joined(separator: " ") ? found : nil
         }
     }
 
@@ -49,6 +49,9 @@ struct WrappedKeyset {
         MessageKey(
             library, key: library.derive(key.content, salt: Array(bytes.prefix(saltBytes)), for: "hypha keyset 1"))
     }
+
+    /// Whether the ring has a key with this id that does not fit. Either that key or the one that wrote this line is damaged.
+    func contradicts(_ ring: KeyRing) -> Bool { ring[keyID]?.content.isEmpty == false && opened(with: ring) == nil }
 
     /// The plain text; nil if the ring lacks the key.
     func opened(with ring: KeyRing) -> [UInt8]? {

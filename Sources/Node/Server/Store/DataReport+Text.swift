@@ -19,6 +19,7 @@ extension DataReport {
         let keyset = try KeysetFile(in: path)
         try FileManifest(in: path).verify(&report, keyset)
         keyset.verify(&report, secrets)
+        do { _ = try KeyStore(directory: path).replacedFiles() } catch { report.damage.append("\(error)") }
         report.warnOfMissingBlobs(in: path)
         return (report, purpose)
     }

@@ -29,9 +29,11 @@ enum DirectoryCopy {
         do {
             try checkSource(source)
             let sourceKeys = KeyStore(directory: source, foundsCluster: purpose == .found)
-            let (secrets, nodeKeys) = try sourceKeys.offlineKeys(keyFile: options.keyFile)
+            let (secrets, nodeKeys, givesKeyset) = try sourceKeys.offlineKeys(keyFile: options.keyFile)
             let keyset = try KeysetFile(in: source)
-            if !options.keyFile.isEmpty, !options.discardsUnreadable { try keyset.requireKey(in: nodeKeys) }
+            if !options.keyFile.isEmpty, !options.discardsUnreadable {
+                try keyset.requireKey(in: nodeKeys, trustsKeys: acceptsLoss && givesKeyset)
+            }
             let destination = try CopyTarget(target)
             undo.append(destination.undo)
             guard try options.replaces || destination.contents().isEmpty else {
