@@ -154,7 +154,16 @@ extension Cluster {
         seal?.introduce(salt, after: try cursor.varint(bytes), now: now)
         var theirs = try KeyRing(&cursor, bytes)
         if cursor.remaining > 0 { try theirs.decodeKeyset(&cursor, bytes) }
-        holders.keys[peer] = theirs.live.map(\.id)
+        // A damaged key keeps its id. If it counted, dropping the older keys would cut the peer off.
+        let differing = secrets.ring.live.filter { own in
+            !secrets.isDerived && theirs[own.id].map { !$0.isDropped && $0.secret != own.secret } == true
+        }.map(\.id)
+        let held = theirs.live.map(\.id).filter { !differing.contains($0) }
+        if holders.keys.updateValue(held, forKey: peer) != held, let id = differing.first {
+            let name = membership.member(peer)?.name ?? "\(peer)"
+            let advice = "stop the node with the damaged key, and give it the file `keys` of another member"
+            effects.append(.log(.error, "the key \(id) differs between this node and \(name); \(advice)"))
+        }
         if !secrets.isDerived, let trial = secrets.trial, endsTrial(trial, theirs) {
             var accepted = KeyRing(secrets.ring.keys.filter { trial.stored[$0.id] == nil })
             accepted.merge(theirs)

@@ -43,6 +43,15 @@ struct EvictionTests {
         #expect(world.states[...2] == [["secret"], [], ["forged"]])
     }
 
+    @Test("A peer that has a key's id with another secret does not count as its holder")
+    func damagedKey() {
+        var world = Self.world()
+        for i in 0...1 { world.rotate(i, to: key(2)) }
+        world.rotate(2, to: ClusterKey(id: key(2).id, secret: key(3).secret, createdMs: 2))
+        world.settle()
+        #expect(world.clusters[0].keys.map(\.holders) == [[ReplicaID(2)], [ReplicaID(2), ReplicaID(3)]])
+    }
+
     @Test("The newest evictions are remembered, whatever their ids, and a merge does not restore older ones")
     func manyEvictions() {
         var ring = KeyRing()
