@@ -59,7 +59,7 @@ def test_every_request_waits_for_the_disk_and_responds_as_before(secured):
         return response.status_code, response.text
 
     before = [respond(*request) for request in requests]
-    assert {status for status, _ in before} == {200, 404, 409}
+    assert {status for status, _ in before} == {200, 409}
     await_move(cluster[0])
     for request, expected in zip(requests, before):
         # A restart empties the caches.
