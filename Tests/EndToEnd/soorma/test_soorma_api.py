@@ -71,7 +71,10 @@ class Stream(Wire):
 
     def frame(self) -> tuple[str, dict] | None:
         """The next frame, which has both a kind and data, each once."""
-        if (lines := self.lines()) is None:
+        # A keep-alive comment is no frame (WHATWG HTML, section 9.2.6).
+        while (lines := self.lines()) == [":"]:
+            pass
+        if lines is None:
             return None
         assert re.fullmatch(r"event: ?\w+", lines[0]) and re.match(r"data: ?\{", lines[1]) and len(lines) == 2, lines
         return lines[0][6:].strip(), json.loads(lines[1][5:])
