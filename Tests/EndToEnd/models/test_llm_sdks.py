@@ -185,6 +185,7 @@ def test_a_provider_without_a_translation_is_skipped(three, kinds):
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.parametrize("client", CLIENTS)
 def test_a_client_works_with_llama_cpp(three, gateways, llama, client):
     """It uses Chat Completions, because llama.cpp's own Responses and Messages endpoints ignore a schema for the output."""
