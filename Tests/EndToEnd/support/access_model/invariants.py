@@ -159,8 +159,8 @@ class Findings:
             now = after.get(label, (place, None))[1]
             is_stopped = label.startswith("/api/executions/") and now and now["status"] in ("paused", "cancelled")
             is_allowed = grants.may_stop(now) if is_stopped else grants.may_remove(place)
-            # A worker pauses an execution by reporting a bug, which needs the same grant as reporting a failure.
-            if is_stopped and now["status"] == "paused" and now.get("failure", {}).get("code") == "bug":
+            # A worker pauses an execution by reporting a failure with `pause`, which needs no further grant.
+            if is_stopped and now["status"] == "paused" and "failure" in now:
                 is_allowed = is_allowed or any(grants.allows(verb, "task", now["workflow"]) for verb in ("work", "write"))
             if not is_allowed and (change := self.destructive_change(place, content, now)):
                 example = f"grants: {grants}\nbefore: {json.dumps(content)[:700]}\nafter: {json.dumps(now)[:700]}"
