@@ -70,17 +70,24 @@ package struct Batch: Service {
     }
 
     private static func elements(of body: RawSpan) throws(NodeError) -> [JSONScanner.Value] {
-        let fields = try Members(body)
-        try fields.checkNames(["writes"])
-        guard let list = fields["writes"], list.kind == .array else {
-            throw .invalid(field: "writes", "required, an array of 1 to \(maximumWrites) writes")
+        var (found, kind, unknown) = ([JSONScanner.Value](), JSONScanner.Kind?.none, String?.none)
+        try JSONScanner.oneObject(body, "the body") { (scanner, key) throws(JSONError) in
+            let name = JSONText.text(key, body)
+            if name == "writes" {
+                guard kind == nil else { throw .twice(key) }
+                kind = try scanner.peek(body)
+            } else {
+                unknown = unknown ?? name
+            }
+            if name == "writes", kind == .array {
+                _ = try scanner.array(body) { (scanner) throws(JSONError) in found.append(try scanner.value(body)) }
+            } else {
+                _ = try scanner.value(body)
+            }
         }
-        var found: [JSONScanner.Value] = []
-        do throws(JSONError) {
-            var scanner = JSONScanner(list.range)
-            _ = try scanner.array(body) { (scanner) throws(JSONError) in found.append(try scanner.value(body)) }
-        } catch {
-            throw .invalid(error, in: body)
+        if let unknown { throw .unknown(field: unknown, known: ["writes"]) }
+        guard kind == .array else {
+            throw .invalid(field: "writes", "required, an array of 1 to \(maximumWrites) writes")
         }
         guard (1...maximumWrites).contains(found.count) else {
             throw NodeError(
