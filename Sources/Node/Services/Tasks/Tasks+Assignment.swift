@@ -36,9 +36,11 @@ extension Tasks {
     /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
     mutating func assignWaiting(_ tx: inout Transaction) {
         guard workers.hasAssignments(at: tx.now) else { return }
-        // This runs several times in a turn. Each call must advance, but in a busy turn only the first may take long.
-        let isRepeated = exchange(&lastAssignmentTurn, with: tx.now) == tx.now
-        let slice = tx.meter.slice(steps: Meter.backgroundStepsPerTurn / (isRepeated && tx.meter.isExhausted ? 32 : 2))
+        // This runs several times in a turn. Each call must advance, but in a busy turn all calls share one budget.
+        if assigning.turn != tx.now { assigning = (tx.now, 0) }
+        let (before, used) = (tx.meter.total, tx.meter.isExhausted ? assigning.steps : 0)
+        defer { assigning.steps += tx.meter.total - before }
+        let slice = tx.meter.slice(steps: max(1, Meter.backgroundStepsPerTurn / 2 - used))
         while !tx.meter.isOver(slice), let task = workers.next(tx) {
             tx.meter.beginUnit()
             do throws(NodeError) {

@@ -58,8 +58,8 @@ package struct Tasks: Service {
     private(set) var proposals: Set<Name> = []
 
     package internal(set) var workers = Workers()
-    /// The latest event loop iteration in which `assignWaiting` had work.
-    var lastAssignmentTurn: Instant?
+    /// The latest event loop iteration in which `assignWaiting` had work, and the steps that it used in it.
+    var assigning = (turn: Instant(microseconds: 0), steps: 0)
     /// The tasks whose agents have disconnected, with the time until which they may return.
     var absent: [Name: UInt64] = [:]
     /// The tasks that were held when a member died, and may have been given away by that member.
@@ -493,6 +493,9 @@ package struct Tasks: Service {
         case summarized(Summarized)
     }
 
+    /// The work of reading, indexing and checking a task that has no summary, in steps of the `Meter`.
+    private static let stepsPerLoad = 300
+
     private mutating func load(_ task: Name, _ tx: borrowing Transaction) throws(NodeError)
         -> Reconciler<Self>.Finding<Loaded>
     {
@@ -506,6 +509,7 @@ package struct Tasks: Service {
             queue(task, nil, isHere: false, tx)
             return .undecided(.summarized(summarized))
         }
+        tx.meter.charge(steps: Self.stepsPerLoad)
         undelivered.insert(task)
         let found = Result { () throws(NodeError) in try find(task, tx) }
         let state = (try? found.get()) ?? nil
