@@ -153,9 +153,9 @@ package struct Workers: Sendable {
         guard isStale, now >= nextRefresh else { return [] }
         isStale = false
         let sessions = tx.clients.presence.sessions(now: now)
-        // A refresh takes about a microsecond per worker. The pause limits that to a tenth of the time, and with many
-        // sessions to once per turn.
-        let pause = count >= 64 ? count * 10 : sessions.count >= 64 ? 1 : 0
+        // A refresh takes about a microsecond per worker, and several times that among thousands. The pause limits that
+        // to a tenth of the time, and with many sessions to once per turn.
+        let pause = count >= 64 ? count * 10 + max(0, count - 2_000) * 40 : sessions.count >= 64 ? 1 : 0
         nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
         let before = exchange(&limits, with: [:])
         (count, scopes, versionStartsMs) = (0, [:], [:])
