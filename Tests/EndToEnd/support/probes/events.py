@@ -84,10 +84,11 @@ def duplicate_window(t):
 
 @probe("ids of dropped events kept for deduplication", flags=("--log-events", "1000"), slow=True)
 def remembered_ids(t):
-    t.publish_all(1 << 20, bus)
+    # Other entries count too, such as the progress of the subscribers' group.
+    t.publish_all((1 << 20) - 25_000, bus)
     assert t.metric("log_forgotten_early_total") == 0
     t.publish_all(50_000, bus)
-    assert t.metric("log_forgotten_early_total") > 0 and t.metric("log_remembered") <= 1 << 20
+    assert t.metric("log_forgotten_early_total") > 0 and t.metric("log_remembered") == 1 << 20
 
 
 @probe("filters of one connection")
