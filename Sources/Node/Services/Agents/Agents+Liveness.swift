@@ -8,7 +8,7 @@ import Tasks
 /// Heartbeats, and the searches that depend on them.
 extension Agents {
     /// A disconnected agent counts as offline after this long without a heartbeat.
-    static let offlineAfterMs: UInt64 = 300_000
+    private static let offlineAfterMs: UInt64 = 300_000
 
     /// Records a heartbeat. An agent that was offline becomes active.
     package mutating func heartbeat(
@@ -28,9 +28,21 @@ extension Agents {
 
     /// Whether an agent has the status `offline`, or has no connection to any node and no recent heartbeat.
     package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
-        let isSilent =
-            tx.nowMs > view.aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(view.id, now: tx.now)
-        return view.status == "offline" || isSilent && !Self.isRunByGateway(view.id, tx)
+        view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx) && !Self.isRunByGateway(view.id, tx)
+    }
+
+    /// Like `isOffline(_:_:)`, but reads the index, which must be up to date. `number` is the agent's number in the
+    /// index, and `offline` is the number of the search term for the status `offline`.
+    private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
+        index.has(number, offline)
+            || isSilent(index.id(number), since: index.aliveMs(number), tx)
+                && !(index.hasPromptType(number) && Self.isRunByGateway(index.id(number), tx))
+    }
+
+    private func isSilent(
+        _ agent: @autoclosure () -> Name, since aliveMs: UInt64, _ tx: borrowing Transaction
+    ) -> Bool {
+        tx.nowMs > aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(agent(), now: tx.now)
     }
 
     /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.
@@ -39,7 +51,7 @@ extension Agents {
     ) throws(NodeError) -> Response<[Item]> {
         index.refresh(tx.documents)
         // An agent can go offline without a write, so liveness is not a search term and is checked for each agent.
-        let liveness = Liveness(index, tx)
+        let offline = index.term(.status, "offline")
         // The same holds for an agent that is busy because of a claim.
         let (busy, wantsBusy) = (index.term(.status, Name(AgentStatus.busy)), filter.status?.text == AgentStatus.busy)
         let atWork = filter.status == nil ? [] : busyWithClaims(tx)
@@ -48,7 +60,7 @@ extension Agents {
             capability: filter.capability, after: filter.page.cursor, atMost: filter.page.lookahead, tx
         ) { number in
             let hasStatus = wantsBusy ? index.has(number, busy) || atWork.contains(number) : !atWork.contains(number)
-            return hasStatus && filter.isAlive.map { liveness.isOffline(number) != $0 } ?? true
+            return hasStatus && filter.isAlive.map { isOffline(number, offline, tx) != $0 } ?? true
         }
         return try filter.page.response(of: ids, tx.meter, position: \.self) { id in
             guard let view = AgentView(id, tx.documents) else { return nil }
@@ -70,7 +82,8 @@ extension Agents {
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         if tx.cluster.allows(.read) { index.refresh(tx.documents) }
         let offline = index.term(.status, "offline")
-        let online = Liveness(index, tx).onlineAgents()
+        let online = Set(
+            tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
         var gone: [(seenMs: UInt64, number: UInt32)] = []
         index.find([]) { number in
             if let seenMs = index.seenMs(number), tx.nowMs > seenMs + Self.offlineAfterMs, !online.contains(number),
@@ -112,7 +125,7 @@ extension Agents {
         capability: Name?, key: Name?, _ tasks: Tasks, _ mailboxes: inout Mailboxes, _ tx: borrowing Transaction
     ) -> (id: Name, load: Rank)? {
         index.refresh(tx.documents)
-        let (liveness, busy) = (Liveness(index, tx), index.term(.status, Name(AgentStatus.busy)))
+        let (offline, busy) = (index.term(.status, "offline"), index.term(.status, Name(AgentStatus.busy)))
         let text = (key ?? capability ?? "").bytes
         let seed = XXH64.hash(text.span.bytes)
         var best: (id: Name, load: Rank)?
@@ -126,6 +139,7 @@ extension Agents {
             let weight = ~XXH64.avalanche(seed ^ index.hashOfID(number))
             // Skip the lookups for an agent that would lose even without any load.
             if let lowest = best?.load, lowest < (isBusy, 0, 0, 0, weight) { return true }
+            guard !isOffline(number, offline, tx) else { return true }
             let id = index.id(number)
             guard tx.may(.read, .agent, id), capability != AgentDirectory.gatewaySkill || tx.agents.isGateway(id) else {
                 return true
@@ -135,7 +149,7 @@ extension Agents {
             if best.map({ load < $0.load }) ?? true { best = (id, load) }
             return true
         }
-        for name in names { index.find([(.skill, name)]) { liveness.isOffline($0) || judge($0) } }
+        for name in names { index.find([(.skill, name)]) { judge($0) } }
         return best
     }
 }

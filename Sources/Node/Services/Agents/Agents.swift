@@ -52,7 +52,6 @@ package struct Agents: Service {
             index.stale.note(agent)
             RetiredMark.noteChange(of: agent, in: &reputations, tx)
             if tx.clients.sessions.hasAgents, !tx.agents.exists(agent) { retired.append(agent) }
-        case .document(.prompt, let agent): index.stale.note(agent)
         case .everything: index.stale.noteEverything()
         case .document, .event: break
         }
@@ -174,35 +173,19 @@ package struct Agents: Service {
 
     // MARK: - Finding
 
-    /// The ids of the first agents after a page's cursor that the caller may read, including its lookahead.
-    package mutating func ids(for page: Page<Name>, _ tx: borrowing Transaction) -> [Name] {
-        index.refresh(tx.documents)
-        return find([], after: page.cursor, atMost: page.lookahead, tx)
-    }
-
-    /// Visits the agents whose definitions may match this name and these events, in id order, until `body` returns
-    /// false. An agent without a definition has its id as its name.
+    /// The sorted ids of the agents whose definitions may match this name and these events. An agent without a
+    /// definition has its id as its name.
     package mutating func find(
-        name: Name?, consumed: Name?, produced: Name?, includingOffline: Bool, _ tx: borrowing Transaction,
-        _ body: (Name) -> Bool
-    ) {
+        name: Name?, consumed: Name?, produced: Name?, _ tx: borrowing Transaction
+    ) -> [Name] {
         index.refresh(tx.documents)
-        let liveness = Liveness(index, tx)
-        var wantsMore = true
-        func visit(_ number: UInt32) {
-            if wantsMore, includingOffline || !liveness.isOffline(number) { wantsMore = body(index.id(number)) }
-        }
-        // The agent whose id is `name`, until its position in the order is reached.
-        var named = name.flatMap { index.number(of: $0) }
+        var found: [Name] = []
         index.find([(.label, name), (.consumed, consumed), (.produced, produced)]) { number in
-            if let other = named, index.id(other) <= index.id(number) {
-                named = nil
-                if other != number { visit(other) }
-            }
-            visit(number)
-            return wantsMore
+            found.append(index.id(number))
+            return true
         }
-        if let named { visit(named) }
+        guard let name, !found.contains(name) else { return found }
+        return (found + [name]).sorted()
     }
 }
 
