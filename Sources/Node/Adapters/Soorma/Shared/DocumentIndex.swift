@@ -14,7 +14,7 @@ package struct DocumentIndex: Sendable {
             _ key: Name, _ field: RawSpan, _ value: RawSpan, _ terms: inout Set<Name>
         ) throws -> Void
 
-    /// What `refresh` has done, for data that is kept in step with the index.
+    /// One change that `refresh` reports to its observer.
     package enum Step: Sendable {
         /// All documents will be read again.
         case cleared
