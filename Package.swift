@@ -81,7 +81,7 @@ let features: [Target] = [
     service("Tasks", uses: ["Accounts", "Spending"]),
     service("Votes", uses: ["Chats"]),
     service("Spending", uses: ["ModelAPI"]),
-    service("Workflows", uses: ["Access", "Tasks", "Spending", "ModelAPI"]),
+    service("Workflows", uses: ["Access", "Agents", "Tasks", "Spending", "ModelAPI"]),
     service("Models", uses: ["ModelAPI", "Spending", "Tasks", "Workflows"]),
     service("Retention", uses: ["Access", "Queues", "Mailboxes", "Workflows"]),
     service("Chats"),

@@ -45,3 +45,13 @@ def test_every_node_counts_executions_attempts_and_costs(make_cluster):
         assert call(node, "GET", "/api/costs/summary")["by_workflow"] == {"w": {"count": 1, "tokens": 1_000_000, "cost": 1}}
         first, second = call(node, "GET", "/api/tasks/retried:s")["attempts"]
         assert [(one["model"], one["cost"]) for one in first["model_calls"]] == [("m", 1)] and "model_calls" not in second
+
+    # Pages combine registered agents with ada, who has only worked.
+    for agent in ("a", "ab", "ac", "b", "c"):
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    path = "/api/activity/agents?limit=2"
+    for expected in (["a", "ab"], ["ac", "ada"], ["b", "c"]):
+        page = node.get(path)
+        assert [entry["agent_id"] for entry in page.json()] == expected
+        path = page.links.get("next", {}).get("url")
+    assert path is None

@@ -7,10 +7,12 @@ import pytest
 from hypha_cluster import Client
 from hypha_cluster.errors import NotFound
 
+from support.clocks import compile_library
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.gateways import put, spent
 from support.mcp_calls import rpc
+from support.rawsocket import WebSocketWire
 from support.workers import Agent
 
 
@@ -154,3 +156,25 @@ def test_a_worker_under_its_name_comes_first_and_outlives_the_prompt(three, prov
         assert node.request("DELETE", "/api/prompt-agents/double").ok and node.get("/api/agents/double").ok
     finally:
         worker.close()
+
+
+def test_all_searches_count_it_as_alive_without_heartbeats(make_cluster, gateways, providers, tmp_path):
+    shift = tmp_path / "shift"
+    shift.write_text("0 0")
+    wrap = ("env", f"LD_PRELOAD={compile_library(tmp_path)}", f"CLOCK_SHIFT={shift}")
+    cluster = make_cluster(1, wrap=lambda _: wrap).start()
+    node = cluster[0]
+    # After this many silent agents, a search finds a9's connection in the list of all sessions.
+    for number in range(30):
+        put(node, f"/api/agents/a{number}", capabilities=["c"])
+    put(node, "/api/prompt-agents/a7", model="m")
+    shift.write_text("400 400")
+    poll(lambda: node.alive() and node.get("/v1/agents").json()["count"] == 0, 10, "all are offline")
+    gateways(cluster, providers={"p": providers()})
+    [gateway] = [it["agent_id"] for it in node.get("/api/agents?capability=llm").json()]
+    with WebSocketWire(node.host, node.http, "/ws?agent=a9").socket:
+        for alive in (["a7", "a9", gateway], ["a9", gateway]):
+            poll(lambda: [it["agentId"] for it in node.get("/v1/agents").json()["agents"]] == alive, 10, f"{alive} are alive")
+            assert [it["agent_id"] for it in node.get("/api/agents?alive=true").json()] == alive
+            assert node.get("/api/least-busy-agent?capability=c").json()["agent_id"] in alive
+            node.request("DELETE", "/api/prompt-agents/a7")

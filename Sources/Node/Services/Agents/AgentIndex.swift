@@ -3,6 +3,7 @@ import Engine
 import Gossip
 import JSON
 import Kit
+import Tasks
 
 /// The kinds of search term in the agent index.
 package enum AgentTerm: UInt8, Sendable {
@@ -26,7 +27,7 @@ struct AgentIndex: Sendable {
         /// The time of its last heartbeat or the end of its last session; 0 if it has had neither.
         var seenMs: UInt64 = 0
         var exists = false
-        var hasPromptType = false
+        var hasPrompt = false
     }
 
     /// Agent documents that have changed since they were last indexed.
@@ -49,7 +50,7 @@ struct AgentIndex: Sendable {
         return XXH64.hash(id.span.bytes)
     }
     func aliveMs(_ number: UInt32) -> UInt64 { entries.values[Int(number)].aliveMs }
-    func hasPromptType(_ number: UInt32) -> Bool { entries.values[Int(number)].hasPromptType }
+    func hasPrompt(_ number: UInt32) -> Bool { entries.values[Int(number)].hasPrompt }
     /// When an agent was last seen or registered; nil if it has never had a session or sent a heartbeat.
     func seenMs(_ number: UInt32) -> UInt64? {
         entries.values[Int(number)].seenMs == 0 ? nil : max(entries.values[Int(number)].seenMs, aliveMs(number))
@@ -75,7 +76,6 @@ struct AgentIndex: Sendable {
     private mutating func read(_ key: [UInt8], _ documents: borrowing DocumentMap) {
         let name = Array(DocumentKind.agent.prefix.utf8) + key
         var (found, aliveMs, seenMs): (Set<UInt32>, UInt64, UInt64) = ([], 0, 0)
-        var hasPromptType = false
         let created = documents.readFields(of: name.span.bytes, inOrder: false) { name, value, _ in
             guard let field = AgentField(name) else { return }
             func add(_ kind: AgentTerm, _ text: [UInt8]) {
@@ -89,10 +89,7 @@ struct AgentIndex: Sendable {
             func member() -> [UInt8] { name.extracting(field.prefixBytes..<name.byteCount).array }
             switch field {
             case .status: if let text = value.jsonText { add(.status, text) }
-            case .type:
-                guard let text = value.jsonText else { return }
-                add(.type, text)
-                hasPromptType = text.elementsEqual(Agents.promptType.utf8)
+            case .type: if let text = value.jsonText { add(.type, text) }
             case .resource:
                 add(.resource, member())
                 add(.skill, member())
@@ -120,7 +117,8 @@ struct AgentIndex: Sendable {
         let number = UInt32(entries.index(of: key.span.bytes, default: Entry()))
         let new = Entry(
             terms: found.sorted(), aliveMs: max(aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0),
-            seenMs: seenMs, exists: created != nil, hasPromptType: hasPromptType)
+            seenMs: seenMs, exists: created != nil,
+            hasPrompt: documents.exists(DocumentKind.prompt.name(Name(bytes: key))))
         let old = entries.values[Int(number)]
         entries.values[Int(number)] = new
 

@@ -56,7 +56,7 @@ package struct AgentView: Sendable {
     package func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
 
     /// The estimated CPU cost of reading and rendering the agent, in the steps that `Meter` counts.
-    var steps: Int { members.values.reduce(80) { $0 + 8 * $1.count } }
+    var steps: Int { members.values.reduce(200) { $0 + 8 * $1.count } }
 
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent was last known to be alive, in milliseconds since the Unix epoch: the latest of its creation, its

@@ -8,7 +8,7 @@ import Tasks
 /// Heartbeats, and the searches that depend on them.
 extension Agents {
     /// A disconnected agent counts as offline after this long without a heartbeat.
-    private static let offlineAfterMs: UInt64 = 300_000
+    static let offlineAfterMs: UInt64 = 300_000
 
     /// Records a heartbeat. An agent that was offline becomes active.
     package mutating func heartbeat(
@@ -28,21 +28,9 @@ extension Agents {
 
     /// Whether an agent has the status `offline`, or has no connection to any node and no recent heartbeat.
     package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
-        view.status == "offline" || isSilent(view.id, since: view.aliveMs, tx) && !Self.isRunByGateway(view.id, tx)
-    }
-
-    /// Like `isOffline(_:_:)`, but reads the index, which must be up to date. `number` is the agent's number in the
-    /// index, and `offline` is the number of the search term for the status `offline`.
-    private func isOffline(_ number: UInt32, _ offline: UInt32?, _ tx: borrowing Transaction) -> Bool {
-        index.has(number, offline)
-            || isSilent(index.id(number), since: index.aliveMs(number), tx)
-                && !(index.hasPromptType(number) && Self.isRunByGateway(index.id(number), tx))
-    }
-
-    private func isSilent(
-        _ agent: @autoclosure () -> Name, since aliveMs: UInt64, _ tx: borrowing Transaction
-    ) -> Bool {
-        tx.nowMs > aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(agent(), now: tx.now)
+        let isSilent =
+            tx.nowMs > view.aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(view.id, now: tx.now)
+        return view.status == "offline" || isSilent && !Self.isRunByGateway(view.id, tx)
     }
 
     /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.
@@ -51,7 +39,7 @@ extension Agents {
     ) throws(NodeError) -> Response<[Item]> {
         index.refresh(tx.documents)
         // An agent can go offline without a write, so liveness is not a search term and is checked for each agent.
-        let offline = index.term(.status, "offline")
+        let liveness = Liveness(index, tx)
         // The same holds for an agent that is busy because of a claim.
         let (busy, wantsBusy) = (index.term(.status, Name(AgentStatus.busy)), filter.status?.text == AgentStatus.busy)
         let atWork = filter.status == nil ? [] : busyWithClaims(tx)
@@ -60,7 +48,7 @@ extension Agents {
             capability: filter.capability, after: filter.page.cursor, atMost: filter.page.lookahead, tx
         ) { number in
             let hasStatus = wantsBusy ? index.has(number, busy) || atWork.contains(number) : !atWork.contains(number)
-            return hasStatus && filter.isAlive.map { isOffline(number, offline, tx) != $0 } ?? true
+            return hasStatus && filter.isAlive.map { liveness.isOffline(number) != $0 } ?? true
         }
         return try filter.page.response(of: ids, tx.meter, position: \.self) { id in
             guard let view = AgentView(id, tx.documents) else { return nil }
@@ -82,8 +70,7 @@ extension Agents {
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         if tx.cluster.allows(.read) { index.refresh(tx.documents) }
         let offline = index.term(.status, "offline")
-        let online = Set(
-            tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
+        let online = Liveness(index, tx).onlineAgents()
         var gone: [(seenMs: UInt64, number: UInt32)] = []
         index.find([]) { number in
             if let seenMs = index.seenMs(number), tx.nowMs > seenMs + Self.offlineAfterMs, !online.contains(number),
@@ -106,8 +93,10 @@ extension Agents {
     package mutating func leastBusy<Item>(
         _ query: LeastBusyQuery, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
     ) throws -> Response<Load<Item>> {
+        index.refresh(tx.documents)
+        let liveness = Liveness(index, tx)
         let best = try tx.with(Tasks.self) { tasks, tx in
-            try tx.with(Mailboxes.self) { leastBusy(capability: query.capability, key: query.key, tasks, &$0, $1) }
+            try tx.with(Mailboxes.self) { leastBusy(query, liveness, tasks, &$0, $1) }
         }
         guard let (id, load) = best, let view = AgentView(id, tx.documents) else {
             let having = query.capability.map { " with the capability \($0.shown)" } ?? ""
@@ -122,11 +111,11 @@ extension Agents {
     /// Agents that are not busy rank first, then those with the fewest claimed tasks, waiting messages and total
     /// messages. Ties are broken by `key`, in the same way at every node.
     private mutating func leastBusy(
-        capability: Name?, key: Name?, _ tasks: Tasks, _ mailboxes: inout Mailboxes, _ tx: borrowing Transaction
+        _ query: LeastBusyQuery, _ liveness: Liveness, _ tasks: Tasks, _ mailboxes: inout Mailboxes,
+        _ tx: borrowing Transaction
     ) -> (id: Name, load: Rank)? {
-        index.refresh(tx.documents)
-        let (offline, busy) = (index.term(.status, "offline"), index.term(.status, Name(AgentStatus.busy)))
-        let text = (key ?? capability ?? "").bytes
+        let (capability, busy) = (query.capability, index.term(.status, Name(AgentStatus.busy)))
+        let text = (query.key ?? capability ?? "").bytes
         let seed = XXH64.hash(text.span.bytes)
         var best: (id: Name, load: Rank)?
         // An agent may match several capabilities.
@@ -139,7 +128,6 @@ extension Agents {
             let weight = ~XXH64.avalanche(seed ^ index.hashOfID(number))
             // Skip the lookups for an agent that would lose even without any load.
             if let lowest = best?.load, lowest < (isBusy, 0, 0, 0, weight) { return true }
-            guard !isOffline(number, offline, tx) else { return true }
             let id = index.id(number)
             guard tx.may(.read, .agent, id), capability != AgentDirectory.gatewaySkill || tx.agents.isGateway(id) else {
                 return true
@@ -149,7 +137,7 @@ extension Agents {
             if best.map({ load < $0.load }) ?? true { best = (id, load) }
             return true
         }
-        for name in names { index.find([(.skill, name)]) { judge($0) } }
+        for name in names { index.find([(.skill, name)]) { liveness.isOffline($0) || judge($0) } }
         return best
     }
 }

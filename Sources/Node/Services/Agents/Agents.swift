@@ -52,6 +52,7 @@ package struct Agents: Service {
             index.stale.note(agent)
             RetiredMark.noteChange(of: agent, in: &reputations, tx)
             if tx.clients.sessions.hasAgents, !tx.agents.exists(agent) { retired.append(agent) }
+        case .document(.prompt, let agent): index.stale.note(agent)
         case .everything: index.stale.noteEverything()
         case .document, .event: break
         }
@@ -173,19 +174,35 @@ package struct Agents: Service {
 
     // MARK: - Finding
 
-    /// The sorted ids of the agents whose definitions may match this name and these events. An agent without a
-    /// definition has its id as its name.
-    package mutating func find(
-        name: Name?, consumed: Name?, produced: Name?, _ tx: borrowing Transaction
-    ) -> [Name] {
+    /// The ids of the first agents after a page's cursor that the caller may read, including its lookahead.
+    package mutating func ids(for page: Page<Name>, _ tx: borrowing Transaction) -> [Name] {
         index.refresh(tx.documents)
-        var found: [Name] = []
-        index.find([(.label, name), (.consumed, consumed), (.produced, produced)]) { number in
-            found.append(index.id(number))
-            return true
+        return find([], after: page.cursor, atMost: page.lookahead, tx)
+    }
+
+    /// Visits the agents whose definitions may match this name and these events, in id order, until `body` returns
+    /// false. An agent without a definition has its id as its name.
+    package mutating func find(
+        name: Name?, consumed: Name?, produced: Name?, includingOffline: Bool, _ tx: borrowing Transaction,
+        _ body: (Name) -> Bool
+    ) {
+        index.refresh(tx.documents)
+        let liveness = Liveness(index, tx)
+        var wantsMore = true
+        func visit(_ number: UInt32) {
+            if wantsMore, includingOffline || !liveness.isOffline(number) { wantsMore = body(index.id(number)) }
         }
-        guard let name, !found.contains(name) else { return found }
-        return (found + [name]).sorted()
+        // The agent whose id is `name`, until its position in the order is reached.
+        var named = name.flatMap { index.number(of: $0) }
+        index.find([(.label, name), (.consumed, consumed), (.produced, produced)]) { number in
+            if let other = named, index.id(other) <= index.id(number) {
+                named = nil
+                if other != number { visit(other) }
+            }
+            visit(number)
+            return wantsMore
+        }
+        if let named { visit(named) }
     }
 }
 

@@ -1,3 +1,4 @@
+import Agents
 import CRDT
 import Engine
 import JSON
@@ -18,7 +19,7 @@ extension Workflows {
                 Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that \
                 are still kept. `steps` covers up to 1,000 running executions.
                 """, tag: tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
-        ) { (service: inout Self, page: Page<Name>, tx) in try service.agentActivity(page, tx) },
+        ) { (service: inout Self, page: Page<Name>, tx) in try service.agentActivity(page, &tx) },
     ]
 
     private static let searchedRunning = 1_000, maximumShownSteps = 20
@@ -35,7 +36,7 @@ extension Workflows {
         return activity
     }
 
-    private mutating func agentActivity(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+    private mutating func agentActivity(_ page: Page<Name>, _ tx: inout Transaction) throws(NodeError) -> Response<
         [AgentActivity]
     > {
         var steps: [Name: [AgentActivity.RunningStep]] = [:]
@@ -51,8 +52,10 @@ extension Workflows {
                     .init(execution: id, workflow: execution.terms.workflow, title: execution.title, step: part))
             }
         }
-        let names = Set(tx.keys(of: .agent)).union(index.outcomes.keys).union(steps.keys)
-        return try page.response(sorting: names, tx.meter) { agent in
+        let registered = try tx.with(Agents.self) { $0.ids(for: page, $1) }
+        let others = Set(index.outcomes.keys).union(steps.keys).subtracting(registered)
+        return try page.response(sorting: registered + others, tx.meter) { agent in
+            tx.meter.charge(steps: 60)
             let (posted, ofSteps) = (Reputation(of: agent, tx), index.outcomes[agent] ?? Outcomes())
             let ofTasks = tx.reading(Tasks.self) { $0.completedWork(of: agent) }
             let (timed, totalMs) = (ofTasks.count + ofSteps.completed, ofTasks.ms + UInt64(ofSteps.completedMs))

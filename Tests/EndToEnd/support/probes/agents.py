@@ -15,8 +15,11 @@ AGENT_LISTS = (f"/api/agents?{ALL}", f"/compat/registry/agents?{ALL}", f"/api/ca
 def agents(t):
     t.fill(1_000_000, lambda number: introduce(name(number), capabilities=["c"]), 507)
     t.send(GET("/compat/aethermind/api/agents"), 422)
-    t.read(*set(AGENT_LISTS) - {"/compat/aethermind/api/agents"}, "/api/least-busy-agent?capability=c",
-           "/api/agents?status=none", f"/api/accounts?{ALL}")
+    # Agents go offline after five minutes, so a smaller or faster fill does not show the cost of skipping them.
+    t.read("/v1/agents", "/v1/agents?include_expired=true")
+    t.read("/api/least-busy-agent?capability=c", "/api/agents?alive=true", "/api/agents?status=none")
+    t.read(*set(AGENT_LISTS) - {"/compat/aethermind/api/agents", "/v1/agents"})
+    t.read(f"/api/accounts?{ALL}", f"/api/activity/agents?{ALL}")
 
 
 @probe("prompt agents", slow=True)

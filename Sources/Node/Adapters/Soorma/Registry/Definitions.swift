@@ -125,21 +125,29 @@ protocol Listed: JSONView {
 /// A list in the registry's form: `{"events":[…],"count":2}`.
 struct Listing<Item: Listed>: JSONView {
     private var items: [Encoded<Item>] = []
+    private var byteCount = 0
+
+    var count: Int { items.count }
+    var isFull: Bool { byteCount >= Paging.maximumBytes }
 
     static var schemaName: String? { Item.self == SoormaAgent.self ? "ServiceAgents" : nil }
     static var fields: [JSONField<Self>] {
         [.computed(Item.listName, \.items, .record), .computed("count", \.items.count, .count)]
     }
 
-    /// Lists the candidates for which `json` returns a value, up to the limits.
-    init<Candidate>(_ all: some Sequence<Candidate>, atMost most: Int = .max, json: (Candidate) -> [UInt8]?) {
-        var byteCount = 0
+    init() {}
+
+    /// Lists the candidates for which `json` returns a value, until the list is full.
+    init<Candidate>(_ all: some Sequence<Candidate>, json: (Candidate) -> [UInt8]?) {
         for candidate in all {
-            guard items.count < most, byteCount < Paging.maximumBytes else { break }
-            guard let bytes = json(candidate) else { continue }
-            items.append(Encoded(bytes: bytes))
-            byteCount += bytes.count + 1
+            guard !isFull else { break }
+            if let bytes = json(candidate) { append(bytes) }
         }
+    }
+
+    mutating func append(_ json: [UInt8]) {
+        items.append(Encoded(bytes: json))
+        byteCount += json.count + 1
     }
 
     func appending(_ others: [JSONValue]) -> Self {

@@ -97,19 +97,28 @@ package struct SoormaRegistry: Service {
     static func find(_ query: AgentQuery, _ tx: inout Transaction) throws(NodeError) -> Listing<SoormaAgent> {
         let scope = try TenantScope(tx)
         return try tx.with(Agents.self) { agents, tx in
-            let ids =
-                query.id.map { Array(scope.candidates($0).filter { tx.agents.exists($0) }.prefix(1)) }
-                ?? agents.find(name: query.name, consumed: query.discovery.consumed, produced: query.produced, tx)
-            return Listing(ids, atMost: maximumAgents) { id in
-                guard !tx.meter.isExhausted, let shownID = scope.shown(id), tx.may(.read, .agent, id),
-                    let view = AgentView(id, tx.documents),
-                    query.includesExpired || !agents.isOffline(view, tx)
-                else { return nil }
+            var listing = Listing<SoormaAgent>()
+            func add(_ id: Name) {
+                guard let shownID = scope.shown(id), tx.may(.read, .agent, id), let view = AgentView(id, tx.documents)
+                else { return }
                 var agent = SoormaAgent(view)
                 agent.id = shownID
                 tx.meter.charge(steps: 2 * agent.valueCount)
-                return agent.matches(query) ? agent.encoded() : nil
+                if agent.matches(query) { listing.append(agent.encoded()) }
             }
+            if let id = query.id {
+                let view = scope.candidates(id).compactMap { AgentView($0, tx.documents) }.first
+                if let view, query.includesExpired || !agents.isOffline(view, tx) { add(view.id) }
+                return listing
+            }
+            agents.find(
+                name: query.name, consumed: query.discovery.consumed, produced: query.produced,
+                includingOffline: query.includesExpired, tx
+            ) { id in
+                add(id)
+                return listing.count < maximumAgents && !listing.isFull && !tx.meter.isExhausted
+            }
+            return listing
         }
     }
 
