@@ -189,6 +189,14 @@ struct GraphLedger: Sendable {
             known.map { $0.stamp < taken.stamp } ?? true || concurrent.contains(taken.stamp)
         }
         let unknown = unanswered(id, number).compactMap { self.writes[$0].value(of: field, at: $0) }
-        return [known?.value ?? .absent] + others.map(\.value) + unknown
+        let collected: [GraphValue] = known.map { isRemoved(id, at: $0.stamp) } == true ? [.absent] : []
+        return [known?.value ?? .absent] + others.map(\.value) + unknown + collected
+    }
+
+    /// Whether `stamp` lies after a removal of the graph node and before its next creation. A write with such a stamp
+    /// was concurrent with the removal, and may be collected before the id is used again.
+    private func isRemoved(_ id: String, at stamp: HybridTimestamp) -> Bool {
+        let changes = (taken[id] ?? []).filter { $0.stamp <= stamp && writes[$0.place].fields.contains(.existence) }
+        return changes.max { $0.stamp < $1.stamp }.map { writes[$0.place].removes } ?? false
     }
 }

@@ -80,6 +80,15 @@ struct GraphInvariantsTests {
         ] { #expect(broken(list) == invariant, "\(list)") }
     }
 
+    @Test("Only a write between a removal and the next creation may be missing")
+    func concurrentWithRemoval() {
+        let between = ledger([(.remove("a"), "a"), (.note("a"), "a"), (.node(id: "a"), "a")])
+        #expect(broken([node("a", 5), node("b", 1)], between) == nil)
+        #expect(broken([node("a", 5, note: 4), node("b", 1)], between) == nil)
+        let after = ledger([(.remove("a"), "a"), (.node(id: "a"), "a"), (.note("a"), "a")])
+        #expect(broken([node("a", 4), node("b", 1)], after) == "a graph node has only written values")
+    }
+
     @Test("A removed element stays removed, unless it was written again later")
     func removed() {
         let edge = GraphEdge(to: "b", type: "feeds")
