@@ -146,7 +146,7 @@ struct Notices: Sendable {
     /// Records a change of this node's own ephemeral state, and returns the notice to broadcast. With `isComplete`,
     /// `bodies` is the full state after the change.
     mutating func add(_ key: Key, _ bodies: [[UInt8]], isComplete: Bool, of me: Member) -> Notice {
-        var own = series[key] ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
+        var own = remove(key) ?? Series(epoch: me.incarnation.epoch, nonce: me.nonce)
         if isComplete { own.set(bodies, at: own.last + 1) } else { own.add(bodies) }
         keep(own, key)
         return Notice(
@@ -198,9 +198,16 @@ struct Notices: Sendable {
         series[key] = next
     }
 
+    /// Takes a series out, so that appending to it does not copy its changes.
+    private mutating func remove(_ key: Key) -> Series? {
+        let removed = series.removeValue(forKey: key)
+        bytes -= removed?.bytes ?? 0
+        return removed
+    }
+
     /// Removes all stored notices of a node.
     mutating func forget(_ origin: ReplicaID) {
-        for key in series.keys where key.origin == origin { bytes -= series.removeValue(forKey: key)?.bytes ?? 0 }
+        for key in series.keys where key.origin == origin { _ = remove(key) }
     }
 
     /// Removes the notices of a member that is forgotten. If it returns, its next changes have no series to follow.
