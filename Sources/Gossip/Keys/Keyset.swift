@@ -61,6 +61,12 @@ extension KeyRing {
 
     package func dataKey(_ id: ClusterKey.ID) -> DataKey? { dataKeys.first { $0.id == id } ?? self[id]?.dataKey }
 
+    /// Whether a cluster key was dropped. A full ring forgets such keys, but keeps the data key of each one that began a
+    /// generation.
+    package func hasDropped(_ id: ClusterKey.ID) -> Bool {
+        self[id]?.isDropped ?? (keys.count >= Self.maximumKnown && dataKey(id) != nil)
+    }
+
     private var derivedDataKeys: [DataKey] { keys.compactMap(\.dataKey) }
 
     /// Creates the first keyset. The ring forgets old cluster keys, so the data keys that they yield are kept separately.
@@ -116,10 +122,13 @@ extension KeyRing {
     // MARK: - Encoding
 
     /// The keyset and all keys for stored data, without any cluster key. The server encrypts this for the disk.
+    ///
+    /// The data keys of dropped cluster keys have their own list, so that a restored node still refuses those keys.
     package var storedKeyset: [UInt8] {
         var out: [UInt8] = []
         encodeKeyset(into: &out)
-        Self.encode(derivedDataKeys, into: &out)
+        Self.encode(keys.filter { !$0.isDropped }.compactMap(\.dataKey), into: &out)
+        Self.encode(keys.filter(\.isDropped).compactMap(\.dataKey), into: &out)
         return out
     }
 
@@ -127,8 +136,15 @@ extension KeyRing {
     package mutating func mergeStoredKeyset(_ bytes: RawSpan, isCurrent: Bool) throws(DecodeError) {
         var (cursor, stored) = (ByteCursor(bytes), KeyRing())
         try stored.decodeKeyset(&cursor, bytes)
-        let missing = try Self.decodeDataKeys(&cursor, bytes).filter { dataKey($0.id) == nil }
-        if isCurrent { keyset = [keyset, stored.keyset].compactMap { $0 }.min { $0.supersedes($1) } }
+        let valid = try Self.decodeDataKeys(&cursor, bytes)
+        let dropped = try Self.decodeDataKeys(&cursor, bytes)
+        let missing = (valid + dropped).filter { dataKey($0.id) == nil }
+        if isCurrent {
+            keyset = [keyset, stored.keyset].compactMap { $0 }.min { $0.supersedes($1) }
+            for key in dropped where self[key.id] == nil && keys.count < Self.maximumKnown {
+                addDropped(key.id, content: key.secret, createdMs: key.createdMs)
+            }
+        }
         keep(stored.dataKeys + missing)
     }
 

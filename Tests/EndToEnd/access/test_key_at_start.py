@@ -157,6 +157,30 @@ def test_the_flag_undoes_only_its_own_replacements(make_cluster):
         assert node.get("/api/cluster/keys").status_code == 401 and current in stored_keys(node)
 
 
+@pytest.mark.parametrize("event", ["restore", "repair", "many revocations"])
+def test_a_revoked_key_stays_revoked_when_the_file_keys_has_forgotten_it(make_cluster, event):
+    [node], revoked = keyed(make_cluster, 1)
+    for _ in range(66 if event == "many revocations" else 1):
+        give(node, current := call(node, "POST", "/api/cluster/keys?revoke=true")["key"])
+    send(node, "kept")
+    node.kill()
+    if event == "restore":
+        succeeded(data_command("backup", node.data, backup := node.data.with_suffix(".backup")))
+        node.wipe()
+        succeeded(data_command("restore", "--key-file", node.data.with_suffix(".key"), backup, node.data))
+    elif event == "repair":
+        (node.data / "keys").unlink()
+        restart(node, current)
+    for flags in [], ["--replace-keys"]:
+        node.command += flags
+        restart(node, revoked)
+        assert node.get("/api/cluster/keys").status_code == 401 and current in stored_keys(node)
+    # A mistaken replacement can still be undone.
+    for key in new_key(), current:
+        restart(node, key)
+        expect_messages(node, "kept")
+
+
 @pytest.mark.parametrize("given", ["key", *(pytest.param(given, marks=pytest.mark.soak) for given in ("file", "key after a drop"))])
 def test_a_mistaken_replacement_does_not_spread_when_the_node_returns_with_a_later_key(make_cluster, given):
     cluster, key = keyed(make_cluster, 2)

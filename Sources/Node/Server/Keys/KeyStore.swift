@@ -137,7 +137,7 @@ struct KeyStore {
                 ring.merge(saved)
             }
             if options.replacesKeys, let stored = secrets { secrets = try undoReplacement(of: key, in: stored) }
-            if secrets?.ring[key.id]?.isDropped == true {
+            if secrets?.ring.hasDropped(key.id) == true {
                 // A container gets the same key at every start, also after a rotation.
                 log(
                     .warning,
@@ -225,12 +225,14 @@ struct KeyStore {
 
     /// The keys and the keyset from before `--replace-keys` dropped this key; `stored` if it has not.
     private func undoReplacement(of key: ClusterKey, in stored: Cluster.Secrets) throws -> Cluster.Secrets {
-        guard stored.ring[key.id]?.isDropped == true else { return stored }
+        guard stored.ring.hasDropped(key.id) else { return stored }
         for file in try replacedFiles().reversed() {
             var ring = file.secrets.ring
             guard ring[key.id]?.secret == key.secret, ring.evictions == stored.ring.evictions else { continue }
             for later in stored.ring.keys where ring[later.id] == nil {
-                ring.addDropped(later.id, content: later.content, createdMs: later.createdMs)
+                // A full ring forgets a key of unknown age first, but this one still has to open the `KeysetFile`.
+                let createdMs = later.createdMs == 0 ? WallClock.milliseconds() : later.createdMs
+                ring.addDropped(later.id, content: later.content, createdMs: createdMs)
             }
             var secrets = try Cluster.Secrets(ring, sealing: file.secrets.sealing)
             try secrets.ring.unwrap(keysets(and: file.keysets))
