@@ -20,6 +20,10 @@ struct Charge: Equatable, JSONRecord {
 
     subscript(unit: Unit) -> UInt64 { unit == .usd ? microdollars : tokens }
 
+    func limited(to limit: Charge) -> Charge {
+        Charge(tokens: min(tokens, limit.tokens), microdollars: min(microdollars, limit.microdollars))
+    }
+
     static func + (a: Charge, b: Charge) -> Charge {
         Charge(
             tokens: min(a.tokens + b.tokens, maximum),
@@ -152,13 +156,9 @@ struct Ledger: Sendable {
         tx.meter.charge(steps: ours.parseSteps)
         let (total, own) = try (spent(in: theirs), spent(in: ours.filter { $0.name != imported.name }))
         let recent = tx.documents.created(export.name).map { created in theirs.filter { $0.stamp >= created } } ?? []
-        let known = theirs.count { applied.covers($0.stamp) }
-        if known == theirs.count, !recent.isEmpty { return nil }
-        let logs = Set(ours.map(\.name).filter { $0.hasPrefix(entries.prefix) && $0 != imported.name })
-        let isRestored = known > 0 || theirs.contains { logs.contains($0.name) }
-        let shared = try isRestored ? total : spent(in: recent.filter { $0.name == imported.name })
-        // `Charge` subtracts down to 0, so this excludes the lower of `shared` and `own`.
-        let foreign = (total - shared) + (shared - own)
+        if theirs.allSatisfy({ applied.covers($0.stamp) }), !recent.isEmpty { return nil }
+        let returned = try spent(in: recent.filter { $0.name == imported.name })
+        let foreign = try total - (overlap(of: theirs, and: ours) + returned).limited(to: own)
         let missing = try foreign - spent(in: ours.filter { $0.name == imported.name })
         guard missing != Charge() else { return nil }
         // Earlier amounts stay with their nodes, whose stakes may have moved since.
@@ -167,6 +167,15 @@ struct Ledger: Sendable {
             entry.add(Entry.Change(node: tx.cluster.me, unit: unit, stake: Shares.Stake(spent: Int64(missing[unit]))))
         }
         return imported.set(entry)
+    }
+
+    /// An upper bound for the spending that two ledgers have from the same logs.
+    private static func overlap(of a: [DocumentMap.Field], and b: [DocumentMap.Field]) throws(NodeError) -> Charge {
+        let isOfLog = { (field: DocumentMap.Field) in
+            field.name.hasPrefix(entries.prefix) && field.name != imported.name
+        }
+        let (a, b) = (a.filter(isOfLog), b.filter(isOfLog))
+        return try spent(in: Subtotals.shared(a, with: b)).limited(to: spent(in: Subtotals.shared(b, with: a)))
     }
 
     private static func spent(in fields: [DocumentMap.Field]) throws(NodeError) -> Charge {
