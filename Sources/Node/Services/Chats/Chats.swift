@@ -180,7 +180,7 @@ package struct Chats: Service {
             }
             // Charge the CPU cost of removing the agent. It grows with the chat's size, because the write reloads all
             // participants.
-            tx.meter.charge(steps: 400 + 20 * index[try chat(id)].participants.count)
+            tx.meter.charge(steps: 600 + 20 * index[try chat(id)].participants.count)
             try take(agent, outOf: id, .retired, by: nil, &tx)
         }
     }

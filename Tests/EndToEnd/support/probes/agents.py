@@ -109,7 +109,7 @@ def chats_of_one_agent(t):
     introduce_all(t, 0)
     t.fill(10_000, lambda number: chat(name(number)), 409)
     t.read(f"/api/chats?{ALL}", "/api/agents/ada/unread", "/api/agents/ada", by="ada")
-    assert [t.exchange(DELETE("/api/agents/ada")).status for _ in range(3)] == [503, 503, 204]
+    assert [t.exchange(DELETE("/api/agents/ada")).status for _ in range(4)] == [503, 503, 503, 204]
 
 
 probe.unreachable("It needs an archive; events/test_archived_readers.py reaches it.",
