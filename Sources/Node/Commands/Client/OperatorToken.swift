@@ -50,7 +50,8 @@ package struct KeySource {
         guard !path.isEmpty else { return nil }
         let text = try process.text(of: path)
         try KeyChecksum.verify(text, at: path)
-        let words = text.split { $0.isWhitespace }
+        let lines = text.split(whereSeparator: \.isNewline).filter { !$0.hasPrefix("#") }
+        let words = lines.flatMap { $0.split(whereSeparator: \.isWhitespace) }
         guard let key = words.first(where: { $0.hasPrefix("hyk1_") }) else {
             throw Problem("\(path) contains no cluster key")
         }
