@@ -3,6 +3,8 @@
 import contextlib
 
 from support.callers import secret
+from support.commands import succeeded
+from support.durable import data_command
 from support.exports import export, load
 from support.gateways import HELLO, Gateway
 from support.history import eventually
@@ -17,26 +19,48 @@ def counted(cluster) -> float:
     return (TERMS["tokens"] - call(cluster[0], "GET", BUDGET)["tokens_left"]) / CALL_TOKENS
 
 
-def test_a_later_export_adds_only_its_further_spending(secured, tmp_path):
-    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+def export_after(calls: int, cluster):
+    expected = counted(cluster) + calls
+    for _ in range(calls):
+        call(cluster[0], "POST", "/v1/chat/completions", {"model": "m", "messages": HELLO, "max_tokens": 9})
+    eventually(lambda: counted(cluster), expected, "the calls are settled")
+    # The response to a write shows that the earlier ones are on the disk.
+    call(cluster[0], "PUT", BUDGET, TERMS)
+    return export(cluster, cluster.key_file.with_name(secret()), "--only", "budget")
 
-    def export_after(calls: int, cluster):
-        expected = counted(cluster) + calls
-        for _ in range(calls):
-            call(cluster[0], "POST", "/v1/chat/completions", {"model": "m", "messages": HELLO, "max_tokens": 9})
-        eventually(lambda: counted(cluster), expected, "the calls are settled")
-        # The response to a write shows that the earlier ones are on the disk.
-        call(cluster[0], "PUT", BUDGET, TERMS)
-        return export(cluster, tmp_path / secret(), "--only", "budget")
 
-    def imported(cluster, file, *flags: str) -> tuple[int, float]:
-        return load(cluster, file, *flags)["imported"], counted(cluster)
+def imported(cluster, file, *flags: str) -> tuple[int, float]:
+    return load(cluster, file, *flags)["imported"], counted(cluster)
 
+
+@contextlib.contextmanager
+def with_gateways(*clusters):
     with contextlib.ExitStack() as stack:
         stack.callback((provider := Provider()).stop)
-        for cluster in old, new:
-            (directory := tmp_path / secret()).mkdir()
+        for cluster in clusters:
+            (directory := cluster.key_file.with_name(secret())).mkdir()
             stack.callback(Gateway(directory, [cluster[0]], {"providers": {"p": {"url": provider.url}}}, HYPHA_TOKEN=cluster.operator.token).stop)
+        yield
+
+
+def test_an_export_adds_the_spending_since_a_backup_to_that_since_its_restore(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    call(node, "PUT", BUDGET, TERMS)
+    with with_gateways(cluster):
+        before = export_after(1, cluster)
+        succeeded(data_command("backup", node.data, tmp_path / "backup"))
+        after = export_after(2, cluster)
+    node.kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, tmp_path / "backup", node.data))
+    cluster.restart()
+    with with_gateways(cluster):
+        export_after(4, cluster)
+    assert [imported(cluster, file) for file in (before, after, after)] == [(0, 5), (1, 7), (0, 7)]
+
+
+def test_a_later_export_adds_only_its_further_spending(secured):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    with with_gateways(old, new):
         call(old[0], "PUT", BUDGET, TERMS)
         unused, first, second = (export_after(calls, old) for calls in (0, 2, 3))
         assert imported(new, unused) == (1, 0)
