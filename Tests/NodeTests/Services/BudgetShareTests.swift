@@ -15,6 +15,19 @@ struct BudgetShareTests {
         var seen: [Int]
     }
 
+    @Test("A peer that repeats its request gets no second gift until it has used the first")
+    func repeatedRequest() {
+        let (me, peer) = (ReplicaID(1), ReplicaID(2))
+        var stakes: Stakes = [me: .init(parts: Shares.whole)]
+        func isSupplied() -> Bool { Shares(stakes, amount: 1_000).isSupplied(peer, needing: 100, by: me) }
+        #expect(!isSupplied())
+        let parts = Shares(stakes, amount: 1_000).gift(from: me, wanted: 100)
+        stakes = [me: .init(parts: Shares.whole - parts), peer: .init(parts: parts)]
+        #expect(isSupplied())
+        stakes[peer]?.spent = 500
+        #expect(!isSupplied())
+    }
+
     @Test("Nodes with stale views together spend at most the highest amount", arguments: 1...200 as ClosedRange<UInt64>)
     func safety(seed: UInt64) {
         var random = SeededRandom(seed: seed)

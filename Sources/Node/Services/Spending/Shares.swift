@@ -87,6 +87,12 @@ package struct Shares: Equatable, Sendable {
         return needed + (unused - needed) / 2
     }
 
+    /// Whether a peer that needs `total` units already holds them, and as much as `node`. It then asks only because
+    /// it has not received an earlier gift yet, and each repetition would halve the share of `node` again.
+    package func isSupplied(_ peer: ReplicaID, needing total: UInt64, by node: ReplicaID) -> Bool {
+        free(at: peer) >= max(total, free(at: node))
+    }
+
     private func unusedParts(at node: ReplicaID) -> Int64 {
         stakes[node].map { max(0, $0.parts - parts(worth: $0.spent)) } ?? 0
     }

@@ -361,8 +361,9 @@ package struct Spending: Service {
             let amount = allowance.budget.limit(request.unit)
         else { return }
         var ledger = try ledger(of: allowance, tx)
-        let parts = ledger.shares(request.unit, amount: amount).gift(from: tx.cluster.me, wanted: request.amount)
-        guard parts > 0 else { return }
+        let shares = ledger.shares(request.unit, amount: amount)
+        let parts = shares.gift(from: tx.cluster.me, wanted: request.amount)
+        guard parts > 0, !shares.isSupplied(peer, needing: request.total, by: tx.cluster.me) else { return }
         ledger.give(parts: parts, request.unit, to: peer)
         try ledger.write(&entries, &tx)
         counters.transfers += 1
