@@ -120,7 +120,11 @@ struct EarlierCounts: JSONRecord {
             guard !fields.isEmpty else { continue }
             tx.meter.charge(steps: fields.parseSteps)
             for field in fields { next.counts.append(try SpendCount.jsonType.read(stored: field.value, at: name)) }
-            try tx.put(name, [.expireDocument(written: next.through)])
+            // Each field expires at its own stamp, because a clone of a member may have counts that no other node knows.
+            let expiries = fields.map { DocumentMap.Change.expire(field: $0.name, written: $0.stamp) }
+            for start in stride(from: 0, to: expiries.count, by: DocumentMap.maximumChanges) {
+                try tx.put(name, Array(expiries[start...].prefix(DocumentMap.maximumChanges)))
+            }
         }
         next.counts = next.combined(ofPayers: false) + next.combined(ofPayers: true)
         let replaced = tx.documents.fields(of: document).map {
