@@ -76,8 +76,14 @@ extension Cluster {
     /// Whether this node has the member table of a peer that was not joining.
     package var hasTableOfMember: Bool { !hellosOfMembers.isEmpty }
 
-    /// Whether this node also has all entries that such a peer had when its link opened.
-    package var hasMergedWithMember: Bool { hellosOfMembers.contains { log.hasRead($0.vector) } }
+    /// Whether this node also has all entries that such a peer had when its link opened. A recovering peer does not count.
+    package var hasMergedWithMember: Bool { hellosOfMembers.contains { !$0.isRecovering && log.hasRead($0.vector) } }
+
+    /// Returns the links that the caller must close, because a joining peer needs a new hello with the complete vector.
+    package mutating func endRecovery() -> [LinkID] {
+        isRecovering = false
+        return mesh.linkIDs.filter { mesh.peer(on: $0).flatMap { membership.member($0) }?.admission.hasState != true }
+    }
 
     /// Whether a linked peer already had the cluster's state when its link opened.
     package var isLinkedToMember: Bool { replication.links.contains { $0.hello.member.admission.hasState } }

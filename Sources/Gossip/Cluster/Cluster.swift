@@ -174,6 +174,8 @@ package struct Cluster: Sendable {
     var tableSenders: Set<ReplicaID> = []
     /// The members that this node met while the cluster had no voter yet. They may found the cluster together.
     var cofounders: Set<ReplicaID> = []
+    /// See `Hello.isRecovering`. The caller sets it at the start, and later calls `endRecovery`.
+    package var isRecovering = false
     /// The nodes that an operator has removed from the roster. The caller replicates them.
     package var removed: Set<ReplicaID> = [] {
         didSet { if removed != oldValue { memberChanges += 1 } }
@@ -394,7 +396,7 @@ package struct Cluster: Sendable {
         Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
             clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
-            members: mesh.isFull ? replication.links.count + 1 : membership.presentCount)
+            members: mesh.isFull ? replication.links.count + 1 : membership.presentCount, isRecovering: isRecovering)
     }
 
     // MARK: - Frames

@@ -147,6 +147,8 @@ package struct Hello: Sendable {
     package var hashes: [UInt64] = []
     /// Whether `vector` covers entries that the sender has skipped. A `skipped` frame then follows.
     var hasSkipped = false
+    /// Whether the sender's disk has lost entries, so that `vector` may describe only a part of its state.
+    var isRecovering = false
     /// The sender's `ReplicatedLog.evicted`. It is encoded, and announced by a flag, only if it is not empty.
     var evicted = VersionVector()
 
@@ -167,7 +169,8 @@ package struct Hello: Sendable {
         out.append(littleEndian: cookie)
         let skippedFlag: UInt8 = hasSkipped ? 4 : 0
         let evictedFlag: UInt8 = evicted.entries.isEmpty ? 0 : 8
-        let contents: UInt8 = skippedFlag | evictedFlag | (member.statesVersion ? 16 : 0)
+        let recoveringFlag: UInt8 = isRecovering ? 32 : 0
+        let contents: UInt8 = skippedFlag | evictedFlag | recoveringFlag | (member.statesVersion ? 16 : 0)
         out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | contents)
         out.append(member.admission.byte)
         out.append(text: member.name)
@@ -214,6 +217,7 @@ package struct Hello: Sendable {
             protocols: protocols)
         (member.admission, member.isImpaired) = (admission, flags & 2 != 0)
         hasSkipped = flags & 4 != 0
+        isRecovering = flags & 32 != 0
         clockMs = try cursor.u64(bytes)
         lastTime = try cursor.u64(bytes)
         startedMs = try cursor.u64(bytes)
@@ -238,6 +242,7 @@ package struct Hello: Sendable {
         lastTime = greeting.lastTime
         startedMs = greeting.startedMs
         members = greeting.members
+        isRecovering = greeting.isRecovering
         head = log.head(of: log.mine)
         vector = log.vector
         hasSkipped = !log.skipped.entries.isEmpty

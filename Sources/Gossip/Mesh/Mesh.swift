@@ -42,6 +42,8 @@ package struct Mesh: Sendable {
         package var startedMs: UInt64
         /// The number of members that exchange entries with this node, itself included.
         package var members: Int
+        /// See `Hello.isRecovering`.
+        package var isRecovering = false
     }
 
     /// The state of a connection. This node sends its own hello when the connection opens.

@@ -152,6 +152,7 @@ extension Engine {
 
     /// Notifies the cluster when this node's admission or health has changed.
     mutating func announceStatus(_ reaction: inout Reaction) {
+        announceRecovery(&reaction)
         vetoRemovals(&reaction)
         lag.check(cluster, settings.profile, now: reaction.now)
         diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)

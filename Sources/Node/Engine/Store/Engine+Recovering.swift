@@ -43,6 +43,12 @@ extension Engine {
         return now >= recovering.until || isLinked && cluster.isLinkedToAll
     }
 
+    /// Lets joining peers take this node's state, once it has applied its blocked entries.
+    mutating func announceRecovery(_ reaction: inout Reaction) {
+        guard cluster.isRecovering, recovering == nil, transfers.merge == nil else { return }
+        for link in cluster.endRecovery() { close(link, &reaction) }
+    }
+
     /// Ends the wait when no peer can supply anything more.
     mutating func advanceRecovery(_ reaction: inout Reaction) {
         guard transfers.merge == nil, transfers.incoming == nil, !cluster.replication.isRepairing,

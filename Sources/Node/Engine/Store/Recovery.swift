@@ -547,6 +547,7 @@ struct Recovery: ~Copyable {
             let delays = opening.acceptsLoss || isAlone ? 0 : Engine.recoveryRepairDelays
             var ends = VersionVector(blocked.reduce(into: [:]) { $0[$1.log] = max($0[$1.log] ?? 0, $1.sequence) })
             for merge in postponed { ends.merge(merge.heads.included) }
+            engine.cluster.isRecovering = true
             engine.recovering = Recovering(
                 blocked: blockedParts(), ends: ends, needsPeer: needsPeer,
                 until: now.advanced(milliseconds: engine.settings.profile.repairDelayMs * delays),
