@@ -50,12 +50,16 @@ extension Engine {
     private mutating func foundCluster(_ reaction: inout Reaction) -> ClusterID {
         let id = ClusterID(origin: rng.next())
         let met = cluster.mesh.linkedPeers.compactMap { cluster.membership.member($0)?.gossip }
-        let newest = cluster.roster.members.filter(\.isPresent).map(\.protocols.upperBound).min()
+        let newest = newestCommonVersion
         enter(id, as: .voter, calling: met, &reaction)
-        if let newest { adopt(ClusterVersion(active: newest), &reaction) }
+        if let newest { adopt(newest, &reaction) }
         createKeysetIfNeeded(isFounding: true, &reaction)
         reaction.log(.info, "founded the cluster \(id)")
         return id
+    }
+
+    private var newestCommonVersion: ClusterVersion? {
+        cluster.roster.members.filter(\.isPresent).map(\.protocols.upperBound).min().map { ClusterVersion(active: $0) }
     }
 
     /// Takes the id of the cluster that has a node at this address.
@@ -149,7 +153,13 @@ extension Engine {
             if isOverdue, !cluster.isLinkedToMember, !exchange(&joining.hasWarned, with: true) {
                 reaction.log(.warning, joiningProblem.reason)
             }
-            return !isReadyToFound(at: now) ? .joining : cluster.isChosenFounder ? .voter : .founding
+            guard isReadyToFound(at: now) else { return .joining }
+            guard cluster.isChosenFounder else { return .founding }
+            // The first founder may have been lost before this node learned the cluster's version.
+            if settings.hosts == nil, cluster.log.everKnown.entries.isEmpty, let newest = newestCommonVersion {
+                adopt(newest, &reaction)
+            }
+            return .voter
         case .copying(let percent):
             if let until = joining.linksUntil, now >= until || cluster.hasMetAlive { joining.linksUntil = nil }
             guard hasAllData else { return .copying(percent: max(percent, copiedPercent)) }
