@@ -37,6 +37,8 @@ struct Slots: Sendable {
     static let count = 60
     static let key: Name = "all"
     private static let founders = Stored(.budgetSlots, "founders", .list(of: .replica, count: 1...Int.max))
+    /// The value for `founders`, before a majority has stored it.
+    private static let proposal = Stored(.budgetSlots, "proposal", .list(of: .replica, count: 1...Int.max))
     private static let releasedNodes = Stored(.budgetSlots, "released", JSONType<[ReplicaID]>.list(of: .replica))
     private static let moved = Table(.budgetSlots, "slot", Slot.jsonType)
     /// How long a node keeps a slot that it was handed. The previous owner may still look present while it stops.
@@ -64,12 +66,18 @@ struct Slots: Sendable {
     /// Deals the slots over the roster unless that has been done. Returns whether they exist now.
     ///
     /// Two nodes that deal over different rosters give out more than the whole. For example, a new node that has not met
-    /// its cluster would take all slots. So only a node that is up to date with a majority deals.
+    /// its cluster would take all slots. So only a node that is up to date with a majority deals. It may have been cut off
+    /// without knowing, so it first waits until a majority has stored the roster, which a later dealer then uses too.
     @discardableResult
     static func createIfMissing(_ tx: inout Transaction) throws(NodeError) -> Bool {
         guard try founders.value(of: key, tx) == nil else { return true }
         guard tx.cluster.isCaughtUpWithMajority else { return false }
-        try tx.set(founders, in: key, to: tx.cluster.availability.roster.union([tx.cluster.me]).sorted())
+        let proposed = try proposal.value(of: key, tx)
+        let roster = proposed ?? tx.cluster.availability.roster.union([tx.cluster.me]).sorted()
+        if proposed == nil { try tx.set(proposal, in: key, to: roster) }
+        guard tx.cluster.leasedMajority().isHere, tx.cluster.isStoredByMajority(proposal.name, of: .budgetSlots, key)
+        else { return false }
+        try tx.set(founders, in: key, to: roster)
         return true
     }
 

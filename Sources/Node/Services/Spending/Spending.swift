@@ -393,6 +393,7 @@ package struct Spending: Service {
             case .frame(SharesWanted.frame, let peer, let bytes):
                 try give(SharesWanted.jsonType.read(stored: bytes, at: "a peer's request for shares"), to: peer, &tx)
             case .membersChanged: checkedVersions = [:]
+            case .stored(.budgetSlots, let key): slotChecks.recheck(key)
             default: break
             }
         } catch {
@@ -416,6 +417,9 @@ package struct Spending: Service {
     }
 
     private mutating func checkSlots(_ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        if tx.documents.exists(DocumentKind.budgetSlots.name(Slots.key)), try !Slots.createIfMissing(&tx) {
+            return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
+        }
         let slots = try Slots(tx)
         if slots.areFromBackup(tx) { try slots.release(&tx) }
         if slots.released != checkedRelease {
