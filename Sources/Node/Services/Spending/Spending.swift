@@ -393,7 +393,6 @@ package struct Spending: Service {
             case .frame(SharesWanted.frame, let peer, let bytes):
                 try give(SharesWanted.jsonType.read(stored: bytes, at: "a peer's request for shares"), to: peer, &tx)
             case .membersChanged: checkedVersions = [:]
-            case .stored(.budgetSlots, let key): slotChecks.recheck(key)
             default: break
             }
         } catch {
