@@ -41,7 +41,7 @@ struct Slots: Sendable {
     private static let proposal = Stored(.budgetSlots, "proposal", .list(of: .replica, count: 1...Int.max))
     private static let releasedNodes = Stored(.budgetSlots, "released", JSONType<[ReplicaID]>.list(of: .replica))
     private static let moved = Table(.budgetSlots, "slot", Slot.jsonType)
-    /// How long a node keeps a slot that it was handed. The previous owner may still look present while it stops.
+    /// How long nodes keep all their slots after a handover. The previous owner may still look present while it stops.
     private static let restMs: UInt64 = 5_000
     /// The time after which all connected members know a new one.
     private static let gossipMs: UInt64 = 60_000
@@ -105,6 +105,10 @@ struct Slots: Sendable {
         let owners = Set(all.map(\.owner))
         let gone = tx.inherited(
             from: owners.sorted(), notNew: tx.cluster.stampMs > changedMs + Self.gossipMs ? owners : released)
+        let isResting = all.enumerated().contains { [stampMs = tx.cluster.stampMs] index, slot in
+            let mayBeHandedOver = slot.owner == me || slot.owner != roster[index % roster.count]
+            return mayBeHandedOver && stampMs < slot.movedMs + Self.restMs
+        }
         var changes: [DocumentMap.Change] = []
         for index in misplaced where isMisplaced(index) {
             var slot = all[index]
@@ -114,9 +118,7 @@ struct Slots: Sendable {
                     slot.validFromMs = tx.cluster.stampMs
                     slot.lostBy = slot.owner
                 }
-            } else if slot.owner != me || !availability.available.contains(target)
-                || tx.cluster.stampMs < slot.movedMs + Self.restMs
-            {
+            } else if slot.owner != me || !availability.available.contains(target) || isResting {
                 continue
             }
             slot.owner = target
