@@ -422,7 +422,8 @@ package struct Spending: Service {
         let slots = try Slots(tx)
         if slots.areFromBackup(tx) { try slots.release(&tx) }
         if slots.released != checkedRelease {
-            checkedRelease = slots.released
+            // `apply` reports this node's own change of the slots only after the ledgers have had their turn.
+            (checkedRelease, checkedVersions) = (slots.released, [:])
             for key in tx.keys(of: .ledger).sorted() { ledgers.recheck(key) }
         }
         return NextCheck(atMs: try slots.rebalance(&tx) ? tx.nowMs + 1_000 : nil, isLive: true)
