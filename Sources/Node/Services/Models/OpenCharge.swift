@@ -62,17 +62,21 @@ extension Models {
         try tx.put(name, [OpenCharge.report.set(report)])
     }
 
+    private static func isHeir(of node: ReplicaID, _ tx: borrowing Transaction) -> Bool {
+        if let found = tx.cluster.succession(of: [node], in: DocumentKind.modelCharge.rawValue, needsRemoval: false) {
+            return found.heir == tx.cluster.me && !found.gone.isEmpty
+        }
+        // A damaged disk can keep a charge and lose its whole log, which then never ends.
+        return !tx.cluster.availability.roster.contains(node) && !tx.inherited(from: [node], notNew: [node]).isEmpty
+    }
+
     /// Settles a charge that no attempt will: one that this node has given up, or one of a node that has left.
     mutating func checkCharge(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         let dueMs = min(reportDeadlinesMs.removeValue(forKey: id) ?? .max, tx.nowMs + OpenCharge.patienceMs)
         guard !ownCharges.contains(id), let charge = try OpenCharge.stored.value(of: id, tx) else { return .onChange }
-        if charge.node != tx.cluster.me {
-            let succession = tx.cluster.succession(
-                of: [charge.node], in: DocumentKind.modelCharge.rawValue, needsRemoval: false)
-            guard succession?.heir == tx.cluster.me, succession?.gone.isEmpty == false else {
-                let isMember = tx.cluster.availability.roster.contains(charge.node)
-                return NextCheck(atMs: tx.nowMs + (isMember ? 10_000 : 1_000), isLive: true)
-            }
+        guard charge.node == tx.cluster.me || Self.isHeir(of: charge.node, tx) else {
+            let isMember = tx.cluster.availability.roster.contains(charge.node)
+            return NextCheck(atMs: tx.nowMs + (isMember ? 10_000 : 1_000), isLive: true)
         }
         reportDeadlinesMs[id] = dueMs
         let report = try OpenCharge.report.value(of: id, tx)

@@ -167,7 +167,7 @@ extension Transaction {
     /// The nodes among `holders` that have left the roster, if this node is their heir for budgets.
     ///
     /// - Parameter notNew: Nodes that cannot be new members of which this node has yet to learn.
-    func inherited(from holders: [ReplicaID], notNew: Set<ReplicaID>) -> [ReplicaID] {
+    package func inherited(from holders: [ReplicaID], notNew: Set<ReplicaID>) -> [ReplicaID] {
         // No peer can have further writes of theirs, so the only member need not wait for the end of their logs.
         if isSoleVoter { return holders.filter { $0 != cluster.me } }
         let roster = cluster.availability.roster
