@@ -2,6 +2,8 @@
 
 import contextlib
 
+import pytest
+
 from support.callers import secret
 from support.commands import succeeded
 from support.durable import data_command
@@ -43,19 +45,32 @@ def with_gateways(*clusters):
         yield
 
 
-def test_an_export_adds_the_spending_since_a_backup_to_that_since_its_restore(secured, tmp_path):
+@pytest.mark.parametrize("recovery", ["never", "before the backup", "after the backup"])
+def test_an_export_adds_the_spending_since_a_backup_to_that_since_its_restore(secured, tmp_path, recovery):
+    """`recovery` is when the budget was deleted and imported, which makes its spending so far an imported amount."""
     [node] = cluster = secured(durable=True, anonymous="operator")
+
+    def delete_and_import(file):
+        call(node, "DELETE", BUDGET)
+        assert load(cluster, file)["imported"] == 1
+
     call(node, "PUT", BUDGET, TERMS)
     with with_gateways(cluster):
         before = export_after(1, cluster)
+        if recovery == "before the backup":
+            delete_and_import(before)
         succeeded(data_command("backup", node.data, tmp_path / "backup"))
         after = export_after(2, cluster)
+        if recovery == "after the backup":
+            delete_and_import(after)
+            after = export_after(0, cluster)
     node.kill()
     succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, tmp_path / "backup", node.data))
     cluster.restart()
     with with_gateways(cluster):
         export_after(4, cluster)
-    assert [imported(cluster, file) for file in (before, after, after)] == [(0, 5), (1, 7), (0, 7)]
+    flags = [] if recovery == "never" else ["--overwrite"]
+    assert [imported(cluster, file, *flags) for file in (before, after, after)] == [(0, 5), (1, 7), (0, 7)]
 
 
 def test_a_later_export_adds_only_its_further_spending(secured):

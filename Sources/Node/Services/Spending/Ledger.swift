@@ -71,11 +71,14 @@ struct Ledger: Sendable {
         /// The slots that this log has claimed, as a bit set.
         var slots: UInt64 = 0
         var changes: [Change] = []
+        /// When this log first wrote to the ledger, on the hybrid logical clock; 0 if that is unknown.
+        var sinceMs: UInt64 = 0
 
         private static let bits = JSONType<String>.text.converting(
             read: { UInt64($0, radix: 16) ?? .max }, write: { (value: UInt64) in String(value, radix: 16) })
         static let fields: [JSONField<Self>] = [
             .required("node", \.node, .replica), .field("slots", \.slots, bits), .field("changes", \.changes, .record),
+            .field("since", \.sinceMs, .count).omitting(json: "0"),
         ]
 
         mutating func add(_ change: Change) {
@@ -112,6 +115,7 @@ struct Ledger: Sendable {
     ) throws(NodeError) {
         let me = tx.cluster.me
         (self.key, document, own) = (key, DocumentKind.ledger.name(key), Entry(node: me))
+        own.sinceMs = tx.cluster.stampMs
         ownField = "\(Self.entries.prefix)\(me)/\(tx.cluster.myLog)"
         var claims: [ReplicaID: UInt64] = [:]
         let fields = tx.documents.fields(of: document, prefix: Self.entries.prefix)
@@ -154,11 +158,10 @@ struct Ledger: Sendable {
     {
         let (theirs, ours) = (export.stored, tx.documents.fields(of: export.name))
         tx.meter.charge(steps: ours.parseSteps)
-        let (total, own) = try (spent(in: theirs), spent(in: ours.filter { $0.name != imported.name }))
         let recent = tx.documents.created(export.name).map { created in theirs.filter { $0.stamp >= created } } ?? []
         if theirs.allSatisfy({ applied.covers($0.stamp) }), !recent.isEmpty { return nil }
-        let returned = try spent(in: recent.filter { $0.name == imported.name })
-        let foreign = try total - (overlap(of: theirs, and: ours) + returned).limited(to: own)
+        let lastImport = recent.first { $0.name == imported.name }
+        let foreign = try spent(in: theirs) - overlap(of: theirs, lastImport, and: ours)
         let missing = try foreign - spent(in: ours.filter { $0.name == imported.name })
         guard missing != Charge() else { return nil }
         // Earlier amounts stay with their nodes, whose stakes may have moved since.
@@ -169,13 +172,26 @@ struct Ledger: Sendable {
         return imported.set(entry)
     }
 
-    /// An upper bound for the spending that two ledgers have from the same logs.
-    private static func overlap(of a: [DocumentMap.Field], and b: [DocumentMap.Field]) throws(NodeError) -> Charge {
+    /// An upper bound for our own spending in their ledger. They have it from the same logs as we do, or from their last
+    /// import, which cannot include the logs that began to spend later.
+    private static func overlap(
+        of theirs: [DocumentMap.Field], _ lastImport: DocumentMap.Field?, and ours: [DocumentMap.Field]
+    ) throws(NodeError) -> Charge {
         let isOfLog = { (field: DocumentMap.Field) in
             field.name.hasPrefix(entries.prefix) && field.name != imported.name
         }
-        let (a, b) = (a.filter(isOfLog), b.filter(isOfLog))
-        return try spent(in: Subtotals.shared(a, with: b)).limited(to: spent(in: Subtotals.shared(b, with: a)))
+        let (theirLogs, ourLogs) = (theirs.filter(isOfLog), ours.filter(isOfLog))
+        let shared = Subtotals.shared(ourLogs, with: theirLogs)
+        var overlap = try spent(in: Subtotals.shared(theirLogs, with: ourLogs)).limited(to: spent(in: shared))
+        var known = Set(shared.map(\.name))
+        if let lastImport {
+            overlap = try overlap + spent(in: [lastImport])
+            let earlier = try entries.entries(in: ourLogs).filter { $0.value.sinceMs <= lastImport.stamp.milliseconds }
+            known.formUnion(earlier.map(\.field.name))
+        }
+        let refunds = ours.filter { $0.name.hasPrefix(Self.refunds.prefix) }
+        return try overlap.limited(to: spent(in: ourLogs.filter { known.contains($0.name) }))
+            .limited(to: spent(in: ourLogs + refunds))
     }
 
     private static func spent(in fields: [DocumentMap.Field]) throws(NodeError) -> Charge {
