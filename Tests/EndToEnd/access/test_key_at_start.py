@@ -11,6 +11,12 @@ from support.stored_keys import ACME, expect_messages, give, keyed, message, new
 from support.world import call
 
 
+def test_a_key_in_a_comment_of_the_key_file_is_ignored(tmp_path):
+    key, file = new_key().strip(), tmp_path / "key"
+    file.write_text(f"# before the rotation: {new_key().strip()}\n{key}\n")
+    assert succeeded(hypha("key", "show", "--key-file", str(file))).strip() == key
+
+
 def test_a_wrong_key_leaves_no_trace_and_an_accepted_one_is_stored(make_cluster):
     cluster, key = keyed(make_cluster, 3)
     a, b, c = cluster

@@ -272,6 +272,34 @@ def test_two_revocations_are_reported_and_one_restart_reunites_the_cluster(sites
 
 
 @pytest.mark.soak
+def test_a_revocation_that_reached_only_its_own_node_is_repeated_at_another(sites):
+    site = sites(3).start()
+    a, b, c = site
+    stored, leaked = [site.store()], site.key
+    site.wait_until_readable(b, stored)
+
+    def revoke(node, *flags: str) -> str:
+        command = "key", "rotate", "--revoke", "--json", *flags, "--data", str(node.data), "--node", node.url
+        return json.loads(poll(lambda: succeeded(hypha(*command)), 30, "the revocation", every=0.5))["key"]
+
+    # This leaves the same state as a crash between storing the new key and sending it.
+    b.end()
+    c.end()
+    revoke(a, "--force")
+    a.end()
+    b.start()
+    c.start()
+    site.hand_out(revoke(b))
+    a.start()
+    site.wait_ready()
+    stored.append(site.store())
+    token = succeeded(hypha("key", "show", "--token", HYPHA_KEY=leaked)).strip()
+    for node in site:
+        site.wait_until_readable(node, stored)
+        assert node.get("/api/cluster/keys", headers={"Authorization": f"Bearer {token}"}).status_code == 401
+
+
+@pytest.mark.soak
 def test_an_eviction_is_repeated_if_a_concurrent_revocation_has_reached_the_evicted_machine(sites):
     site = sites(3).start()
     a, b, stolen = site
