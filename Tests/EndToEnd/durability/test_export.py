@@ -474,6 +474,67 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     assert load(live, chat, "--overwrite")["omitted"] == 4 and call(node, "GET", "/api/chats/room/messages") == []
 
 
+@pytest.mark.parametrize("place", ["memory", pytest.param("archive", marks=pytest.mark.soak)])
+def test_chats_that_have_had_the_same_id_never_get_each_others_messages(secured, tmp_path, place):
+    [node] = cluster = secured(durable=True, flags=SMALL_LOG, anonymous="operator")
+    for agent in "ada", "bob":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    files = {}
+
+    def say(content: str):
+        return call(node, "POST", "/api/chats/plans/messages", {"content": content}, "ada")
+
+    def shown() -> list[str]:
+        contents = [message["content"] for message in call(node, "GET", "/api/chats/plans/messages", agent="bob")]
+        assert call(node, "GET", "/api/agents/bob/unread")["unread"] == len(contents)
+        assert call(node, "GET", "/api/chats/plans/messages")[-1]["timestamp"] >= call(node, "GET", "/api/chats/plans")["last_activity_at"]
+        return contents
+
+    def archive():
+        call(node, "POST", "/api/chats", {"id": "filler"}, "ada")
+        for _ in range(40):
+            call(node, "POST", "/api/chats/filler/messages", {"content": "x" * 30_000}, "ada")
+        publish(node, "filler", 1_200)
+        poll(lambda: segments(node.data), 20, "the events reach the archive")
+
+    for name in "first", "second":
+        call(node, "POST", "/api/chats", {"id": "plans", "participants": ["bob"]}, "ada")
+        exported = say(name)
+        files[name] = export(cluster, tmp_path / name, "--only", "chat/plans")
+        say(f"{name}, after the export")
+        call(node, "DELETE", "/api/chats/plans")
+    if place == "archive":
+        archive()
+
+    load(cluster, files["first"])
+    assert shown() == ["first", "first, after the export"]
+    assert node.post(f"/api/chats/plans/messages/{exported['id']}/read", {"agent_id": "bob"}).status_code == 404
+    say("first, after the import")
+    call(node, "DELETE", "/api/chats/plans")
+    load(cluster, files["second"])
+    assert shown() == ["second", "second, after the export"]
+    cluster.restart()
+    assert shown() == ["second", "second, after the export"]
+
+    # The later file has the messages of both chats, and the cluster's chat gets only its own.
+    call(node, "DELETE", "/api/chats/plans")
+    call(node, "POST", "/api/purges", {"topic": "hypha.chats.plans"})
+    load(cluster, files["first"])
+    load(cluster, files["second"], "--overwrite")
+    assert shown() == ["first", "first, after the export"]
+
+
+def test_an_agent_that_has_registered_again_rejoins_its_chats(live, tmp_path):
+    node = live[0]
+    open_chat(node, "hall", "dee", "eli", "fay")
+    before, file = read_chat(node, "hall", "eli"), export(live, tmp_path / "agent", "--only", "agent/eli")
+    for motto, flags in ("eli", []), ("changed", ["--overwrite"]):
+        call(node, "DELETE", "/api/agents/eli")
+        call(node, "PUT", "/api/agents/eli", {"public_profile": {"motto": motto}})
+        assert [load(live, file, *flags)["imported"] for _ in range(2)] == [1, 0]
+        assert read_chat(live[1], "hall", "eli")[:3] == before[:3]
+
+
 def test_a_deleted_workflow_and_schedule_come_back_with_their_owner(live, tmp_path):
     node, owner, stranger = live[0], live.client("olga"), live.client("mallory")
     owner.ok("PUT", "/api/workflows/tick", {"steps": [{"id": "rest", "wait": {"for_ms": 1}}]})

@@ -17,15 +17,24 @@ extension Agents {
             for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
             }
-            let isSame = agent.isStored(tx, ignoring: times.contains)
-            return options.decide(exists: tx.documents.exists(agent.name), isSame: isSame) { tx in
-                try agent.replace(&tx)
-                for field in document.contents {
-                    guard let chat = field.name.dropping(prefix: chatPrefix) else { continue }
+            var left: [(chat: Name, role: ExportedDocument.Field)] = []
+            for field in document.contents {
+                guard let chat = field.name.dropping(prefix: chatPrefix).map({ Name($0) }) else { continue }
+                if try Chats.hasRetired(agent.key, from: chat, tx) { left.append((chat, field)) }
+            }
+            let rejoin: ImportDecision.Write = { tx in
+                for (chat, role) in left {
                     try tx.with(Chats.self) {
-                        try $0.reinstate(agent.key, in: Name(chat), role: field.value, sinceMs: field.wallMs, &$1)
+                        try $0.reinstate(agent.key, in: chat, role: role.value, sinceMs: role.wallMs, &$1)
                     }
                 }
+            }
+            let (exists, isSame) = (tx.documents.exists(agent.name), agent.isStored(tx, ignoring: times.contains))
+            // The agent's program may have registered it again since it retired.
+            if exists, isSame, !left.isEmpty { return .write(rejoin) }
+            return options.decide(exists: exists, isSame: isSame) { tx in
+                try agent.replace(&tx)
+                try rejoin(&tx)
             }
         }.with {
             $0.selectedWith = { DocumentKind.prompt.name($0) }

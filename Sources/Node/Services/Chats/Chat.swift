@@ -13,7 +13,8 @@ extension DocumentKind {
 /// The in-memory state of one chat: the contents of its documents, and its message timeline.
 ///
 /// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the hybrid clock time at which that
-/// node created the chat. The earliest wins. Older messages belong to a deleted chat with the same id.
+/// node created the chat. The earliest wins. Older messages belong to a deleted chat with the same id, and so
+/// may later ones (`ChatGenerations`).
 struct Chat: Sendable {
     enum Field {
         static let members = Table(.chat, "member", Participant.Membership.jsonType)
@@ -43,6 +44,7 @@ struct Chat: Sendable {
     /// When the chat was created, on the hybrid logical clock (`HybridTimestamp.time`).
     private(set) var createdAt: UInt64 = 0
     private(set) var createdMs: UInt64 = 0
+    private(set) var generations = ChatGenerations()
 
     private(set) var participants = ByteMap<Participant>()
     private(set) var owner: Int?
@@ -126,12 +128,20 @@ struct Chat: Sendable {
         let sender = Int(entry.sender)
         participants.values[sender].firstMessage = min(self[sender].firstMessage, entry.time)
         timeline.insert(entry, log)
-        let participants = participants.values
-        timeline.sumFull(log) { participants[$0].wasOut(at: $1) }
+        timeline.sumFull(log, isHidden)
+    }
+
+    /// Whether a message counts as unread for no member. It captures no more than it needs, so the timeline can change.
+    private var isHidden: (ChatTimeline.Entry) -> Bool {
+        { [participants = participants.values, generations] entry in
+            participants[Int(entry.sender)].wasOut(at: entry.time) || generations.isForeign(entry)
+        }
     }
 
     /// Whether a message belongs to this chat and not to a deleted chat with the same id.
-    func includes(_ entry: ChatTimeline.Entry) -> Bool { exists && entry.time >= createdAt }
+    func includes(_ entry: ChatTimeline.Entry) -> Bool {
+        exists && entry.time >= createdAt && !generations.isForeign(entry)
+    }
 
     /// Whether the sender was outside the chat when the message was sent, for example because another node had removed
     /// it.
@@ -142,7 +152,8 @@ struct Chat: Sendable {
         var count = 0
         let removedAt = self[participant].changed.time
         timeline.descending(from: nil) { entry in
-            if entry.sender == UInt32(participant), entry.time > removedAt, !entry.isCopy { count += 1 }
+            let isOwn = entry.sender == UInt32(participant) && !entry.isCopy && !generations.isForeign(entry)
+            if isOwn, entry.time > removedAt { count += 1 }
             return entry.time > removedAt
         }
         return count
@@ -160,8 +171,7 @@ struct Chat: Sendable {
     /// The number of a member's unread messages in memory. Call `readReceipts` first.
     mutating func unread(_ participant: Int, _ log: borrowing LogReader) -> Int {
         guard exists, self[participant].isMember else { return 0 }
-        let (participants, mark) = (participants.values, readMark(of: participant))
-        return timeline.unread(by: participant, after: mark, log) { participants[$0].wasOut(at: $1) }
+        return timeline.unread(by: participant, after: readMark(of: participant), log, isHidden)
     }
 
     /// The hybrid time after which messages are unread for a member.
@@ -204,6 +214,8 @@ struct Chat: Sendable {
         (type, join) = (setting(Field.type) ?? .group, setting(Field.join) ?? .invite)
         (creator, topic, processor) = (setting(Field.creator) ?? "", setting(Field.topic), setting(Field.processor))
         (createdAt, createdMs) = (isUpdate ? createdAt : .max, setting(Field.createdMs) ?? 0)
+        var generations = ChatGenerations(
+            own: isUpdate ? self.generations.own : [], since: tx.documents.created(document)?.time ?? 0)
         for number in isListed.indices { participants.values[number].role = nil }
         func isKnown(_ field: RawSpan, _ stamp: HybridTimestamp) -> Bool {
             guard isUpdate, let agent = field.range(after: Field.members.prefix) else { return false }
@@ -221,10 +233,12 @@ struct Chat: Sendable {
                 guard let number = number(of: field.extracting(agent)) else { return }
                 participants.values[number].role = parse(value.array, as: .record)
                 participants.values[number].roleStamp = stamp
-            } else if field.range(after: Field.bornPrefix) != nil {
-                createdAt = min(createdAt, value.packedTime ?? .max)
+            } else if field.range(after: Field.bornPrefix) != nil, let time = value.packedTime {
+                createdAt = min(createdAt, time)
+                generations.own.insert(time)
             }
         }
+        if exchange(&self.generations, with: generations) != generations { timeline.recount(from: 0) }
         for number in changed
         where isUpdate && tx.documents.value(of: Field.roles[name(of: number)].name, in: document) == nil {
             participants.values[number].role = nil

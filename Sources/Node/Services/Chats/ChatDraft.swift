@@ -43,7 +43,7 @@ extension ChatFields {
         try respelled(bytes) { (key, value) throws(NodeError) in
             switch key {
             case "_id": return ("id", try UUID.json(forDocumentID: value))
-            case "status", "after_removal": return nil
+            case "status", "after_removal", "chat_generation": return nil
             default: throw Self.unknown(key)
             }
         }
@@ -67,6 +67,12 @@ struct ChatDraft: EventDraft {
     let isPrivate: Bool
     /// The fencing token that the sender received when it was granted the turn to speak, if the message has one.
     let token: Int?
+    var generation = ChatGenerations.unknown
+
+    /// The position of the stored message that this one repeats, if any.
+    func original(_ bytes: RawSpan, _ tx: borrowing Transaction) -> Int? {
+        key(bytes).flatMap { tx.events.original(of: $0) }
+    }
 
     /// Whether the stored event `json` is a chat message with the same chat and sender as this draft.
     func isCopy(of json: RawSpan) -> Bool {
@@ -121,6 +127,7 @@ struct ChatDraft: EventDraft {
         let contentStart = out.count + 1
         out.append(UInt8(ascii: "\""))
         let chatRange = out.append(member: "chat_id", canonical: chat)
+        ChatGenerations.write(generation, into: &out)
         let fromRange = out.append(member: "from", canonical: sender.canonical)
         let toRange = to.map { out.append(member: "to", text: $0, bytes) } ?? 0..<0
         let typeRange =
@@ -166,12 +173,16 @@ struct NewChatMessage: JSONRecord {
 /// The response schema of a chat message, for the API reference only. Responses copy the stored JSON from the log.
 struct ChatMessage: JSONView {
     private let id: UUID, chat: Name, from: Name, to: Name, type: String, content: JSONValue, isPrivate: Bool
-    private let context: JSONValue?, metadata: JSONValue?, token: Int?
+    private let context: JSONValue?, metadata: JSONValue?, token: Int?, generation: String?
     private let accepted: AcceptedFields, status: ChatProgress.Status, isAfterRemoval: Bool
 
     static let schemaName: String? = "ChatMessage"
     static let fields: [JSONField<Self>] = [
-        .computed("id", \.id, .uuid), .computed("chat_id", \.chat, .anyName), .computed("from", \.from, .anyName),
+        .computed("id", \.id, .uuid), .computed("chat_id", \.chat, .anyName),
+        .computed(
+            "chat_generation", \.generation, .optional(.text), "Differs from that of deleted chats with the same id."
+        ).omittingNull,
+        .computed("from", \.from, .anyName),
         .computed("to", \.to, .anyName).omitting(json: "\"\""), .computed("message_type", \.type, .text),
         .computed("content", \.content, .json), .computed("is_private", \.isPrivate, .bool),
         .computed("langchain_context", \.context, .optional(.json)),

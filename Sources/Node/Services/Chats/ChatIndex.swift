@@ -101,7 +101,8 @@ struct ChatIndex: Sendable {
         let names = tx.events.read(at: position, for: .node) { json in
             (
                 chat: Self.name(json, view.address), sender: Self.name(json, view.agent),
-                receiver: view.receiver.isEmpty ? nil : Self.name(json, view.receiver)
+                receiver: view.receiver.isEmpty ? nil : Self.name(json, view.receiver),
+                generation: ChatGenerations.read(json, view)
             )
         }
         guard let names else { return false }
@@ -116,8 +117,8 @@ struct ChatIndex: Sendable {
             return false
         }
         let entry = ChatTimeline.Entry(
-            position: position, time: tx.events.stamp(at: position).time, sender: sender, receiver: receiver,
-            isPrivate: view.isPrivate, isCopy: isCopy)
+            position: position, time: tx.events.stamp(at: position).time, generation: names.generation, sender: sender,
+            receiver: receiver, isPrivate: view.isPrivate, isCopy: isCopy)
         let before = all.values[chat].timeline.count
         all.values[chat].file(entry, tx.events)
         messageCount += all.values[chat].timeline.count - before
@@ -134,8 +135,8 @@ struct ChatIndex: Sendable {
         let receiver = view.receiver.isEmpty ? nil : number(at: view.receiver)
         guard let sender = number(at: view.agent), receiver != nil || view.receiver.isEmpty else { return nil }
         return ChatTimeline.Entry(
-            position: -1, time: event.time, sender: sender, receiver: receiver, isPrivate: view.isPrivate, isCopy: false
-        )
+            position: -1, time: event.time, generation: ChatGenerations.read(json.span.bytes, view), sender: sender,
+            receiver: receiver, isPrivate: view.isPrivate, isCopy: false)
     }
 
     /// The chat and the entry of an archived message; nil for any other event.

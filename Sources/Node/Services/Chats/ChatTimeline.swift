@@ -5,7 +5,7 @@ import Engine
 /// messages.
 ///
 /// Nearly all messages arrive in order and are appended; a late one is inserted into a chunk of at most 1,024. Unread
-/// counts use one summary per chunk, which is rebuilt after the chunk changes. A message takes 24 bytes, and up to 12
+/// counts use one summary per chunk, which is rebuilt after the chunk changes. A message takes 32 bytes, and up to 12
 /// more in a summary if all senders and receivers of its chunk differ.
 struct ChatTimeline: Sendable {
     struct Entry: BitwiseCopyable, Sendable {
@@ -13,15 +13,20 @@ struct ChatTimeline: Sendable {
         /// The time part of the message's hybrid timestamp. The other part, the replica id, is looked up in the log
         /// when needed to break a tie.
         let time: UInt64
+        /// See `ChatGenerations`.
+        let generation: UInt64
         /// The sender's number among the chat's participants.
         let sender: UInt32
         private var packed: UInt32
 
         private static let nobody: UInt32 = 1 << 30 - 1
 
-        init(position: Int, time: UInt64, sender: Int, receiver: Int?, isPrivate: Bool, isCopy: Bool) {
+        init(
+            position: Int, time: UInt64, generation: UInt64, sender: Int, receiver: Int?, isPrivate: Bool, isCopy: Bool
+        ) {
             self.position = position
             self.time = time
+            self.generation = generation
             self.sender = UInt32(sender)
             packed = (receiver.map { UInt32($0) } ?? Self.nobody) | (isPrivate ? 1 << 30 : 0) | (isCopy ? 1 << 31 : 0)
         }
@@ -89,10 +94,10 @@ struct ChatTimeline: Sendable {
 
     /// Caches the message counts of the previous chunk when a new chunk begins, so that the first unread count after
     /// many messages is cheap.
-    mutating func sumFull(_ log: borrowing LogReader, _ wasOut: (_ sender: Int, UInt64) -> Bool) {
+    mutating func sumFull(_ log: borrowing LogReader, _ isHidden: (Entry) -> Bool) {
         let full = chunks.count - 2
         guard full >= 0, chunks[full + 1].entries.count == 1, chunks[full].summary == nil else { return }
-        chunks[full].summary = Self.sum(chunks[full].entries, log, wasOut)
+        chunks[full].summary = Self.sum(chunks[full].entries, log, isHidden)
     }
 
     private static func isBefore(_ a: Entry, _ b: Entry, _ log: borrowing LogReader) -> Bool {
@@ -173,24 +178,23 @@ struct ChatTimeline: Sendable {
     }
 
     /// Counts a participant's unread messages after the hybrid clock time `mark`. Excludes its own messages, private
-    /// messages to others, and messages for which `wasOut` reports that the sender was not a member.
+    /// messages to others, and hidden messages.
     mutating func unread(
-        by participant: Int, after mark: UInt64, _ log: borrowing LogReader,
-        _ wasOut: (_ sender: Int, UInt64) -> Bool
+        by participant: Int, after mark: UInt64, _ log: borrowing LogReader, _ isHidden: (Entry) -> Bool
     ) -> Int {
         var unread = 0
         let reader = UInt32(participant)
         for chunk in firstChunk(reaching: mark == .max ? mark : mark + 1)..<chunks.count {
             if chunks[chunk].entries[0].time > mark {
                 let known = chunks[chunk].summary.flatMap { $0.removals == log.removalCount(of: .chat) ? $0 : nil }
-                let sum = known ?? Self.sum(chunks[chunk].entries, log, wasOut)
+                let sum = known ?? Self.sum(chunks[chunk].entries, log, isHidden)
                 chunks[chunk].summary = sum
                 unread += sum.shared - Self.share(of: reader, in: sum.own) + Self.share(of: reader, in: sum.direct)
             } else {
                 for entry in chunks[chunk].entries
                 where entry.time > mark && !entry.isCopy && entry.sender != reader
                     && (!entry.isPrivate || entry.receiver == participant) && log.holds(entry.position)
-                    && !wasOut(Int(entry.sender), entry.time)
+                    && !isHidden(entry)
                 { unread += 1 }
             }
         }
@@ -198,13 +202,12 @@ struct ChatTimeline: Sendable {
     }
 
     private static func sum(
-        _ entries: ContiguousArray<Entry>, _ log: borrowing LogReader, _ wasOut: (Int, UInt64) -> Bool
+        _ entries: ContiguousArray<Entry>, _ log: borrowing LogReader, _ isHidden: (Entry) -> Bool
     ) -> Summary {
         var summary = Summary(removals: log.removalCount(of: .chat))
         var own: [UInt32] = []
         var direct: [UInt32] = []
-        for entry in entries where !entry.isCopy && log.holds(entry.position) && !wasOut(Int(entry.sender), entry.time)
-        {
+        for entry in entries where !entry.isCopy && log.holds(entry.position) && !isHidden(entry) {
             if !entry.isPrivate {
                 summary.shared += 1
                 own.append(entry.sender)

@@ -98,7 +98,7 @@ extension Chats {
         let chat = index[number]
         var lastActivityMs = chat.createdMs
         chat.timeline.descending(from: nil) { entry in
-            guard chat.includes(entry) else { return false }
+            guard chat.includes(entry) else { return entry.time >= chat.createdAt }
             let counts = !entry.isCopy && tx.events.holds(entry.position) && !chat.isAfterRemoval(entry)
             if counts {
                 lastActivityMs = max(lastActivityMs, tx.documents.leads.wallMs(atStampMs: entry.time >> 16))

@@ -151,13 +151,18 @@ extension Chats {
         return found
     }
 
+    /// Whether an agent has left a chat by retiring, and has not returned.
+    package static func hasRetired(_ agent: Name, from id: Name, _ tx: borrowing Transaction) throws -> Bool {
+        try Chat.Field.members[agent].value(of: id, tx)?.absence == .retired
+    }
+
     /// Returns an imported agent to a chat that it has left by retiring. A new owner keeps that role.
     /// The time of joining is the original one, because earlier messages count as read.
     package mutating func reinstate(_ agent: Name, in id: Name, role: [UInt8], sinceMs: UInt64, _ tx: inout Transaction)
         throws
     {
         refresh(tx)
-        guard let chat = index.chat(id), index[chat].membership(of: agent)?.absence == .retired else { return }
+        guard let chat = index.chat(id) else { return }
         let role = try ChatRole.jsonType.read(stored: role, at: "the role in chat \(id.shown)")
         _ = try bring(
             agent, into: chat, role: role == .owner && index[chat].owner != nil ? .admin : role, by: nil,
@@ -196,9 +201,10 @@ extension Chats {
 
     private mutating func omission(of event: ExportedEvent, _ tx: borrowing Transaction) -> String? {
         refresh(tx)
-        guard let chat = index.chat(event.address), index[chat].createdAt <= event.stamp.time else {
-            return "its chat was deleted, or has not been imported"
-        }
+        let json = event.json
+        guard let chat = index.chat(event.address), index[chat].createdAt <= event.stamp.time,
+            index[chat].generations.includes(ChatGenerations.read(json.span.bytes, event.view))
+        else { return "its chat was deleted, or has not been imported" }
         let sender = index[chat].participant(event.name(event.view.agent))
         return sender.map { index[chat][$0].wasOut(at: event.stamp.time) } == false ? nil : "its sender was no member"
     }
@@ -266,7 +272,7 @@ extension Chats {
 extension Chat {
     fileprivate func isUnread(_ entry: ChatTimeline.Entry, by reader: Int) -> Bool {
         entry.time > readMark(of: reader) && !entry.isCopy && entry.sender != UInt32(reader)
-            && (!entry.isPrivate || entry.receiver == reader) && !isAfterRemoval(entry)
+            && (!entry.isPrivate || entry.receiver == reader) && includes(entry) && !isAfterRemoval(entry)
     }
 }
 

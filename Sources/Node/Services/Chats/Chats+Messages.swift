@@ -63,24 +63,37 @@ extension Chats {
         if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
         let draft = try ChatDraft(bytes, chat: id, tx)
         let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
-        guard let known = draft.key(bytes).flatMap({ tx.events.original(of: $0) }) else {
+        guard let known = draft.original(bytes, tx) else {
             try checkMaySend(draft, id, bytes, tx)
-            guard let processor else { return try store(draft, bytes, &tx) }
+            guard let processor else { return try store(draft, in: id, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
         }
         // A message with this id is already stored, so this is a retry. Skip `checkMaySend`, so that it succeeds even
         // if the chat has changed since the first request.
         guard processor != nil,
             let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
-        else { return try store(draft, bytes, &tx) }
+        else { return try store(draft, in: id, bytes, &tx) }
         // The processor may have changed the message, so returning the stored version requires read access.
         try tx.check(.read, .chat, id)
         return .ok(Encoded(stored: stored))
     }
 
-    func store(_ draft: ChatDraft, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+    func store(_ draft: ChatDraft, in id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+        var draft = draft
+        // A retry must have the same content as the original.
+        if let known = draft.original(bytes, tx), let generation = Self.generation(at: known, tx) {
+            draft.generation = generation
+        } else if let chat = index.chat(id), let me = tx.cluster.member(tx.cluster.me),
+            me.version.active >= ChatGenerations.firstVersion
+        {
+            draft.generation = index[chat].createdAt
+        }
         let (status, json) = try tx.posting.post(draft, bytes)
         return .with(Reply(status: status), Encoded(stored: json))
+    }
+
+    private static func generation(at position: Int, _ tx: borrowing Transaction) -> UInt64? {
+        tx.events.read(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) } }
     }
 
     func checkMaySend(
@@ -292,7 +305,8 @@ extension Chats {
         }
         for event in page.events {
             guard let (chat, entry) = index.find(event), let reader = readers[chat], entry.sender != UInt32(reader),
-                !entry.isPrivate || entry.receiver == reader, !index[chat].isAfterRemoval(entry)
+                !entry.isPrivate || entry.receiver == reader, index[chat].includes(entry),
+                !index[chat].isAfterRemoval(entry)
             else { continue }
             counts[chat, default: UnreadCount()].messages += 1
         }

@@ -114,7 +114,7 @@ extension Chats {
         // processor had the message.
         refresh(tx)
         try checkMaySend(draft, message.chat, body.span.bytes, tx)
-        return try store(draft, body.span.bytes, &tx)
+        return try store(draft, in: message.chat, body.span.bytes, &tx)
     }
 
     /// The `data` of the processor's latest reply.

@@ -1,0 +1,44 @@
+import CRDT
+import Engine
+import JSON
+
+/// Tells the messages of an imported chat from those of other chats with the same id.
+///
+/// Deleting a chat leaves its messages in the log, and a new chat hides those from before its creation. An imported chat
+/// keeps its original time of creation, however, and other chats may have used the id between that time and the import.
+/// So each message names its chat's *generation*, which is the chat's time of creation on the hybrid logical clock.
+struct ChatGenerations: Equatable, Sendable {
+    /// The first cluster version in which messages have a generation.
+    static let firstVersion: UInt8 = 11
+    /// Stands for the missing generation of an older message, which is assigned to a chat by its time alone.
+    static let unknown: UInt64 = 0
+
+    private static let opening = Array(#"","chat_generation":""#.utf8), digits = 16
+
+    /// The generations of this chat. It has several if it was created on both sides of a partition.
+    var own: Set<UInt64> = []
+    /// When this cluster created or imported the chat, on the hybrid logical clock.
+    var since: UInt64 = 0
+
+    func includes(_ generation: UInt64) -> Bool { generation == Self.unknown || own.contains(generation) }
+
+    /// Whether a message was sent to another chat before this one was imported.
+    func isForeign(_ entry: ChatTimeline.Entry) -> Bool { entry.time < since && !includes(entry.generation) }
+
+    /// Writes the field of a message. It must follow `chat_id`, where `read` finds it without parsing.
+    static func write(_ generation: UInt64, into out: inout [UInt8]) {
+        guard generation != unknown else { return }
+        out += opening.dropFirst()
+        out.append(hex: generation, digits: digits)
+        out.append(UInt8(ascii: "\""))
+    }
+
+    /// The generation of a stored message.
+    static func read(_ json: RawSpan, _ view: EventView) -> UInt64 {
+        let start = view.address.upperBound + opening.count
+        guard start + digits <= json.byteCount, json.extracting(view.address.upperBound..<start).isEqual(to: opening)
+        else { return unknown }
+        let text = json.extracting(start..<start + digits).array
+        return UInt64(String(decoding: text, as: UTF8.self), radix: 16) ?? unknown
+    }
+}
