@@ -73,6 +73,17 @@ def test_an_export_adds_the_spending_since_a_backup_to_that_since_its_restore(se
     assert [imported(cluster, file, *flags) for file in (before, after, after)] == [(0, 5), (1, 7), (0, 7)]
 
 
+def test_a_later_export_adds_to_the_spending_since_a_deleted_budget_was_imported(secured):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    call(node, "PUT", BUDGET, TERMS)
+    with with_gateways(cluster):
+        first, second = (export_after(calls, cluster) for calls in (1, 2))
+        call(node, "DELETE", BUDGET)
+        assert imported(cluster, first) == (1, 1)
+        export_after(4, cluster)
+    assert [imported(cluster, file, "--overwrite") for file in (second, second, first)] == [(1, 7), (0, 7), (0, 7)]
+
+
 def test_a_later_export_adds_only_its_further_spending(secured):
     old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
     with with_gateways(old, new):

@@ -180,14 +180,19 @@ struct Ledger: Sendable {
         let isOfLog = { (field: DocumentMap.Field) in
             field.name.hasPrefix(entries.prefix) && field.name != imported.name
         }
-        let (theirLogs, ourLogs) = (theirs.filter(isOfLog), ours.filter(isOfLog))
+        let ourLogs = ours.filter(isOfLog)
+        let began = Dictionary(try entries.entries(in: ourLogs).map { ($0.field.name, $0.value.sinceMs) }) { a, _ in a }
+        // After a budget's deletion, a log begins a new entry under the same name.
+        let theirLogs = try entries.entries(in: theirs.filter(isOfLog)).filter { entry in
+            let (theirMs, ourMs) = (entry.value.sinceMs, began[entry.field.name] ?? 0)
+            return theirMs == ourMs || theirMs == 0 || ourMs == 0
+        }.map(\.field)
         let shared = Subtotals.shared(ourLogs, with: theirLogs)
         var overlap = try spent(in: Subtotals.shared(theirLogs, with: ourLogs)).limited(to: spent(in: shared))
         var known = Set(shared.map(\.name))
         if let lastImport {
             overlap = try overlap + spent(in: [lastImport])
-            let earlier = try entries.entries(in: ourLogs).filter { $0.value.sinceMs <= lastImport.stamp.milliseconds }
-            known.formUnion(earlier.map(\.field.name))
+            known.formUnion(began.filter { $0.value <= lastImport.stamp.milliseconds }.keys)
         }
         let refunds = ours.filter { $0.name.hasPrefix(Self.refunds.prefix) }
         return try overlap.limited(to: spent(in: ourLogs.filter { known.contains($0.name) }))
