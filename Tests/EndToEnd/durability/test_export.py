@@ -521,7 +521,66 @@ def test_chats_that_have_had_the_same_id_never_get_each_others_messages(secured,
     call(node, "POST", "/api/purges", {"topic": "hypha.chats.plans"})
     load(cluster, files["first"])
     load(cluster, files["second"], "--overwrite")
-    assert shown() == ["first", "first, after the export"]
+    assert [message["content"] for message in call(node, "GET", "/api/chats/plans/messages")] == ["first", "first, after the export"]
+
+
+def test_votes_and_exported_memberships_do_not_apply_to_another_chat_with_the_same_id(live, tmp_path):
+    node, files = live[0], {}
+
+    def visible() -> list[str]:
+        listed = [vote["id"] for vote in call(node, "GET", "/api/votes?chat_id=den", agent="hal")]
+        for vote in files:
+            ballot = node.post(f"/api/votes/{vote}/ballots", {"agent_id": "hal", "option": "a"})
+            assert ballot.status_code == (200 if vote in listed else 403), ballot.text
+        return listed
+
+    for name in "first", "second":
+        open_chat(node, "den", "gil", "hal", "ida")
+        call(node, "POST", "/api/votes", {"id": name, "chat_id": "den", "question": "?", "options": ["a", "b"]}, "gil")
+        files[name] = export(live, tmp_path / name, "--only", "chat/den", "--only", "agent/hal")
+        assert visible() == [name]
+        call(node, "DELETE", "/api/chats/den")
+    load(live, files["first"])
+    assert visible() == ["first"]
+
+    call(node, "DELETE", "/api/agents/hal")
+    load(live, files["second"])
+    assert exists(node, "/api/agents/hal") and call(node, "GET", "/api/chats/den")["participants"] == ["gil"]
+
+
+def test_other_work_with_the_same_id_is_named(secured, tmp_path):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    for cluster, text in (old, "first"), (new, "second"):
+        call(cluster[0], "PUT", "/api/agents/ada", {})
+        call(cluster[0], "PUT", "/api/workflows/ask", APPROVAL)
+        start(cluster[0], "ask", "monday", input={"text": text})
+        call(cluster[0], "POST", "/api/tasks", {"id": "monday", "description": text}, "ada")
+        call(cluster[0], "POST", "/api/votes", {"id": "monday", "question": text, "options": ["a", "b"]}, "ada")
+    file = export(old, tmp_path / "file", "--only", "execution", "--only", "task/monday", "--only", "vote")
+    report = load(new, file)["report"]
+    assert all(f"another {kind} has this id" in report for kind in ("execution", "task", "vote")), report
+    assert "has this id" not in load(old, file)["report"]
+
+
+def test_a_consumer_that_was_created_again_is_named_until_it_has_its_backlog(live, tmp_path):
+    node, name, file = live[0], "again", tmp_path / "file"
+    create_group(node, name, name)
+    pending = publish(node, name, 2)
+    send(node, name, "waiting")
+    export(live, file, "--only", f"group/{name}", "--only", f"mailbox/{name}", "--topic", name)
+
+    def delete():
+        for path in f"/api/groups/{name}", f"/api/bus/mailbox/{name}":
+            call(node, "DELETE", path)
+
+    delete()
+    create_group(node, name, name)
+    assert take(node, name) == []
+    result = load(live, file, "--redeliver")
+    assert result["omitted"] == 2 and "without its backlog" in result["report"]
+    delete()
+    assert [load(live, file, "--redeliver")["omitted"] for _ in range(2)] == [0, 0]
+    assert consume(live[1], name, name, 2) == pending and take(live[1], name) == ["waiting"]
 
 
 def test_an_agent_that_has_registered_again_rejoins_its_chats(live, tmp_path):

@@ -83,6 +83,14 @@ package enum ImportDecision {
     package static func work(hasEnded: Bool, _ write: @escaping Write) -> Self {
         hasEnded ? .write(write) : .writeOnce(else: "it has ended since the export, and would run again", write)
     }
+
+    /// For a task, an execution or a vote whose id is in use. Throws like `MovedDetails.fields`.
+    package static func existingWork(_ document: ExportedDocument, _ tx: borrowing Transaction) throws -> Self {
+        let created = tx.documents.created(document.name)
+        if document.contents.contains(where: { $0.stamp == created }) { return .present }
+        return document.sharesValue(with: try tx.details(of: document.name), prefix: "terms")
+            ? .present : .omitted(reason: "another \(document.kind.rawValue) has this id, and is never overwritten")
+    }
 }
 
 package struct ImportOptions: JSONRecord {
@@ -109,6 +117,21 @@ package struct ImportOptions: JSONRecord {
         guard exists else { return .write(write) }
         if isSame() { return .present }
         return overwrites ? .write(write) : .omitted(reason: "the cluster has another version; --overwrite replaces it")
+    }
+
+    /// The decision for a queue group or a mailbox that exists. If its client has created it again since the export, it
+    /// lacks the backlog that `redelivers` requests. `start` is the prefix of the fields that say where a backlog begins.
+    package func decide(existingConsumer document: ExportedDocument, start: String, _ tx: borrowing Transaction)
+        -> ImportDecision
+    {
+        guard redelivers, isFromThisCluster(document), let created = tx.documents.created(document.name),
+            document.contents.allSatisfy({ $0.stamp < created }),
+            !document.sharesValue(with: tx.documents.fields(of: document.name, prefix: start), prefix: start)
+        else { return .present }
+        return .omitted(
+            reason:
+                "it was created again since the export, without its backlog; stop its clients, delete it, and import "
+                + "it again")
     }
 
     /// The usual decision for a document or an entry that needs no conversion.

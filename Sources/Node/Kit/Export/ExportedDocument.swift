@@ -108,6 +108,12 @@ package struct ExportedDocument: JSONRecord {
             && (entry != nil || tx.documents.fields(of: name).count { !isIgnored($0.name) } == compared.count)
     }
 
+    /// Whether one of its fields with this prefix has the same value as one of these.
+    func sharesValue(with fields: [DocumentMap.Field], prefix: String) -> Bool {
+        let values = Set(fields.filter { $0.name.hasPrefix(prefix) }.map(\.value))
+        return contents.contains { $0.name.hasPrefix(prefix) && values.contains($0.value) }
+    }
+
     /// Writes the fields, and creates the document if necessary.
     ///
     /// The stamps must be new, because the old ones precede the deletion that is being undone. Services compare the stamps

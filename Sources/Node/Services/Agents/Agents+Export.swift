@@ -8,19 +8,26 @@ import Tasks
 extension Agents {
     /// An exported agent has a field with its role for each of its chats, because retiring ends those memberships.
     private static let chatPrefix = "chat/"
+    /// For each of those chats: its `ChatCreation`. The exports of release 0.2.0 lack it.
+    private static let creations = Table(.agent, "chat-creation", ChatCreation.jsonType)
 
     package static let exports: [ExportRule] = [
         .entries(.capability),
         ExportRule(.agent) { document, options, tx in
-            let agent = document.filter { !$0.name.hasPrefix(chatPrefix) }
+            let agent = document.filter { !$0.name.hasPrefix(chatPrefix) && !$0.name.hasPrefix(creations.prefix) }
             let times = [AgentField.registered, .heartbeat, .lastSeen, .updated].map { $0.name() }
             for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
             }
+            let reused = Set(
+                try creations.entries(in: document.stored).filter { !$0.value.isOf($0.key, in: tx.documents) }.map(
+                    \.key))
             var left: [(chat: Name, role: ExportedDocument.Field)] = []
             for field in document.contents {
                 guard let chat = field.name.dropping(prefix: chatPrefix).map({ Name($0) }) else { continue }
-                if try Chats.hasRetired(agent.key, from: chat, tx) { left.append((chat, field)) }
+                if !reused.contains(chat), try Chats.hasRetired(agent.key, from: chat, tx) {
+                    left.append((chat, field))
+                }
             }
             let rejoin: ImportDecision.Write = { tx in
                 for (chat, role) in left {
@@ -42,9 +49,12 @@ extension Agents {
                 let roles = Chats.roles(in: documents)
                 return { agent in
                     var agent = agent
-                    for (chat, role) in roles[agent.key] ?? [] {
+                    for (chat, creation, role) in roles[agent.key] ?? [] {
                         var field = ExportedDocument.Field(role)
                         field.name = chatPrefix + chat.text
+                        agent.contents.append(field)
+                        guard let creation else { continue }
+                        (field.name, field.value) = (creations[chat].name, creation.encoded())
                         agent.contents.append(field)
                     }
                     return [agent]

@@ -134,18 +134,22 @@ extension Chats {
 
     // MARK: - Agents
 
-    /// By agent: its chats, with the fields that store its roles. The time of each is that of joining.
-    package static func roles(in documents: DocumentMap) -> [Name: [(chat: Name, role: DocumentMap.Field)]] {
-        var found: [Name: [(chat: Name, role: DocumentMap.Field)]] = [:]
+    /// An agent's chat, with the field that stores its role. The field's time is that of joining.
+    package typealias ExportedRole = (chat: Name, creation: ChatCreation?, role: DocumentMap.Field)
+
+    /// The chats of each agent.
+    package static func roles(in documents: DocumentMap) -> [Name: [ExportedRole]] {
+        var found: [Name: [ExportedRole]] = [:]
         let prefix = Chat.Field.roles.prefix
         for chat in documents.names(prefix: DocumentKind.chat.prefix).map({ Name(bytes: $0) }) {
+            let creation = ChatCreation(of: chat, in: documents)
             for field in documents.fields(of: DocumentKind.chat.name(chat), prefix: prefix) {
                 let agent = Name(field.name.dropping(bytes: prefix.utf8.count))
                 let membership = documents.value(of: Chat.Field.members[agent].name, in: DocumentKind.chat.name(chat))
                 let sinceMs = membership.flatMap { try? Participant.Membership(json: JSONValue($0)).sinceMs }
                 let role = DocumentMap.Field(
                     name: field.name, value: field.value, stamp: field.stamp, wallMs: sinceMs ?? field.wallMs)
-                found[agent, default: []].append((chat, role))
+                found[agent, default: []].append((chat, creation, role))
             }
         }
         return found

@@ -8,7 +8,9 @@ extension Mailboxes {
     /// exist, so there `redeliver` restores its receipts instead.
     package static let exports = [
         ExportRule(.mailbox) { document, options, tx in
-            guard !tx.documents.exists(document.name) else { return .present }
+            guard !tx.documents.exists(document.name) else {
+                return options.decide(existingConsumer: document, start: Mailbox.openedPrefix, tx)
+            }
             if options.redelivers, options.isFromThisCluster(document) { return .write { try document.write(&$0) } }
             let marks = document.filter { !$0.name.contains("/") && $0.name != Mailbox.coordinatorField }
             return .write { tx in

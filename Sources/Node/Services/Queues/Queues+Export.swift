@@ -24,7 +24,8 @@ extension Queues {
         }
         if let known = try storedOptions.value(of: document.key, tx) {
             return known.json == wanted.json
-                ? .present : .omitted(reason: "the group exists with other options; delete it first")
+                ? options.decide(existingConsumer: document, start: "since/", tx)
+                : .omitted(reason: "the group exists with other options; delete it first")
         }
         var group = document.filter { [storedOptions.name, sponsor.name].contains($0.name) }
         guard options.redelivers, options.isFromThisCluster(document) else {

@@ -7,7 +7,7 @@ import Kit
 extension Tasks {
     package static let exports: [ExportRule] = [
         ExportRule(.task) { document, _, tx in
-            guard !tx.documents.exists(document.name) else { return .present }
+            guard !tx.documents.exists(document.name) else { return try .existingWork(document, tx) }
             let fields = document.stored
             guard let created = fields.map(\.stamp).min(), let state = try TaskState(fields, created: created),
                 state.id == document.key, !state.id.isOfferedTask

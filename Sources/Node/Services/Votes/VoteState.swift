@@ -1,4 +1,5 @@
 import CRDT
+import Chats
 import Engine
 import JSON
 import Kit
@@ -56,6 +57,8 @@ struct VoteResult: JSONRecord {
 /// The document `vote/<id>`. The result does not depend on the order in which a node receives the fields.
 struct VoteState: JSONView {
     static let termsField = Stored(.vote, "terms", VoteTerms.jsonType)
+    /// Missing outside a chat, and in the votes of release 0.2.0.
+    static let chatField = Stored(.vote, "chat", ChatCreation.jsonType)
     /// The agent or node that has cancelled the vote.
     static let cancelledField = Stored(.vote, "cancelled", .anyName)
     /// The counts that were published last, in the order of the options.
@@ -76,6 +79,7 @@ struct VoteState: JSONView {
     enum Status: String, CaseIterable, Sendable { case open, decided, undecided, cancelled }
 
     let terms: VoteTerms
+    let chatCreation: ChatCreation?
     let created: HybridTimestamp
     private let createdMs: UInt64
     /// Sorted by agent.
@@ -84,7 +88,8 @@ struct VoteState: JSONView {
     private var cancelledMs: UInt64?
     private(set) var published: [Int]?
 
-    init(_ terms: VoteTerms, created: HybridTimestamp, _ leads: Leads) {
+    init(_ terms: VoteTerms, in chatCreation: ChatCreation?, created: HybridTimestamp, _ leads: Leads) {
+        self.chatCreation = chatCreation
         (self.terms, self.created, createdMs) = (terms, created, leads.wallMs(of: created))
     }
 
@@ -94,7 +99,7 @@ struct VoteState: JSONView {
         guard let created = documents.created(name), let terms = try Self.termsField.value(in: fields) else {
             return nil
         }
-        self.init(terms, created: created, documents.leads)
+        self.init(terms, in: try Self.chatField.value(in: fields), created: created, documents.leads)
         cancelledMs = fields.first { $0.name == Self.cancelledField.name }?.wallMs
         published = try Self.publishedField.value(in: fields)
         // Ignore ballots for unknown options. Both sides of a partition may have opened a vote with this id and

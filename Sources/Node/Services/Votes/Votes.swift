@@ -28,7 +28,7 @@ package struct Votes: Service {
     private struct Entry: DocumentEntry {
         let created: HybridTimestamp
         let status: VoteState.Status
-        let chat: Name?
+        let chat: Name?, chatCreation: ChatCreation?
     }
 
     private var documents = ReconcileQueue(.vote, maximumHeld: Votes.maximum / 2)
@@ -38,8 +38,9 @@ package struct Votes: Service {
 
     package static let exports: [ExportRule] = [
         ExportRule(.vote) { document, _, tx in
-            guard !tx.documents.exists(document.name) else { return .present }
+            guard !tx.documents.exists(document.name) else { return try .existingWork(document, tx) }
             _ = try VoteState.termsField.value(in: document.stored)
+            _ = try VoteState.chatField.value(in: document.stored)
             _ = try VoteState.publishedField.value(in: document.stored)
             _ = try VoteState.resultTable.entries(in: document.stored)
             let endings = [VoteState.publishedField.name, VoteState.cancelledField.name]
@@ -57,7 +58,8 @@ package struct Votes: Service {
 
     func list(_ query: VoteQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Encoded<VoteState>]> {
         try query.page.response(of: all, tx.meter) { _, entry in
-            (query.chat == nil || query.chat == entry.chat) && (try? Self.check(.read, entry.chat, tx)) != nil
+            (query.chat == nil || query.chat == entry.chat)
+                && (try? Self.check(.read, entry.chat, entry.chatCreation, tx)) != nil
         } element: {
             try VoteState($0, tx.documents)?.rendered(tx.meter)
         }
@@ -71,7 +73,7 @@ package struct Votes: Service {
 
     static func cancel(_ path: VotePath, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
         let (id, state) = (path.id, try state(of: path.id, tx))
-        try check(.write, state.terms.motion.chat, tx)
+        try check(.write, state, tx)
         guard tx.caller.participant ?? state.terms.by == state.terms.by else {
             throw .forbidden("vote \(id.shown) was opened by \(state.terms.by.shown); only that agent may cancel it")
         }
@@ -86,10 +88,16 @@ package struct Votes: Service {
     }
 
     /// Refuses a caller who may not see or hold votes in a chat, or in the cluster if `chat` is nil.
-    private static func check(_ verb: Grant.Verb, _ chat: Name?, _ tx: borrowing Transaction) throws(NodeError) {
+    private static func check(
+        _ verb: Grant.Verb, _ chat: Name?, _ creation: ChatCreation?, _ tx: borrowing Transaction
+    ) throws(NodeError) {
         guard let chat else { return try tx.check(verb, .cluster, "votes") }
         try tx.check(verb, .chat, chat)
-        if let agent = tx.caller.participant { try checkIsMember(agent, of: chat, tx) }
+        if let agent = tx.caller.participant { try checkIsMember(agent, of: chat, creation, tx) }
+    }
+
+    private static func check(_ verb: Grant.Verb, _ vote: VoteState, _ tx: borrowing Transaction) throws(NodeError) {
+        try check(verb, vote.terms.motion.chat, vote.chatCreation, tx)
     }
 
     private static func state(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> VoteState {
@@ -98,7 +106,7 @@ package struct Votes: Service {
                 "unknown vote \(id.shown): open it with POST /api/votes; if it was opened at another node, send the "
                     + "Hypha-Clock of that response")
         }
-        try check(.read, state.terms.motion.chat, tx)
+        try check(.read, state, tx)
         return state
     }
 
@@ -116,10 +124,10 @@ package struct Votes: Service {
                 throw .notFound("unknown chat \(chat.shown)")
             }
         }
-        try Self.check(.write, motion.chat, tx)
+        try Self.check(.write, motion.chat, nil, tx)
         if let known = try VoteState(terms.id, tx.documents) {
             let first = known.terms.motion
-            try Self.check(.read, first.chat, tx)
+            try Self.check(.read, known, tx)
             let hasSameEnd =
                 new.deadlineMs.map { $0 == known.terms.deadlineMs } ?? (closesInMs == known.terms.closesInMs)
             guard first == motion, known.terms.by == by, hasSameEnd else {
@@ -134,15 +142,22 @@ package struct Votes: Service {
                 field: "deadline_at",
                 "expected a time within a year from now; the time at this node is \(ISOTime.text(milliseconds: nowMs))")
         }
-        let stamp = try tx.create(DocumentKind.vote.name(terms.id), [VoteState.termsField.set(terms)])
-        let state = VoteState(terms, created: stamp, tx.documents.leads)
+        let creation = motion.chat.flatMap { ChatCreation(of: $0, in: tx.documents) }
+        let changes = [VoteState.termsField.set(terms)] + (creation.map { [VoteState.chatField.set($0)] } ?? [])
+        let stamp = try tx.create(DocumentKind.vote.name(terms.id), changes)
+        let state = VoteState(terms, in: creation, created: stamp, tx.documents.leads)
         try Self.publish("VoteOpened", state, &tx)
         return .created(state, stamp: stamp)
     }
 
-    private static func checkIsMember(_ agent: Name, of chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
+    private static func checkIsMember(
+        _ agent: Name, of chat: Name, _ creation: ChatCreation?, _ tx: borrowing Transaction
+    ) throws(NodeError) {
         guard Chats.isMember(agent, of: chat, tx) else {
             throw .forbidden("\(agent.shown) is not a member of chat \(chat.shown), where this vote is held")
+        }
+        guard creation?.isOf(chat, in: tx.documents) ?? true else {
+            throw .forbidden("this vote was held in a deleted chat that also had the id \(chat.shown)")
         }
     }
 
@@ -155,17 +170,17 @@ package struct Votes: Service {
     mutating func cast(_ ballot: NewBallot, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
         let (id, document) = (ballot.path.id, DocumentKind.vote.name(ballot.path.id))
         var state = if let known = cached(id, tx) { known } else { try Self.state(of: id, tx) }
-        try Self.check(.read, state.terms.motion.chat, tx)
+        try Self.check(.read, state, tx)
         let agent = try tx.agent(or: ballot.agent)
         let motion = state.terms.motion
         try tx.agents.check(agent)
-        try Self.check(.write, motion.chat, tx)
+        try Self.check(.write, state, tx)
         if !motion.voters.isEmpty {
             guard motion.voters.contains(agent) else {
                 throw .forbidden("\(agent.shown) is not among the voters of vote \(id.shown)")
             }
         } else if let chat = motion.chat {
-            try Self.checkIsMember(agent, of: chat, tx)
+            try Self.checkIsMember(agent, of: chat, state.chatCreation, tx)
         }
         guard let option = motion.options.firstIndex(of: ballot.option) else {
             let options = motion.options.prefix(20).map(\.text).joined(separator: ", ")
@@ -257,7 +272,9 @@ package struct Votes: Service {
     }
 
     private mutating func note(_ state: VoteState, _ tx: borrowing Transaction) {
-        _ = all.note(state.terms.id, Entry(created: state.created, status: state.status, chat: state.terms.motion.chat))
+        let (chat, creation) = (state.terms.motion.chat, state.chatCreation)
+        _ = all.note(
+            state.terms.id, Entry(created: state.created, status: state.status, chat: chat, chatCreation: creation))
         if state.status != .open { tx.wake(Self.end(of: state.terms.id)) }
     }
 
@@ -283,7 +300,11 @@ package struct Votes: Service {
 
     private static func haveAllVoted(_ state: VoteState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         var voters = state.terms.motion.voters
-        if voters.isEmpty, let chat = state.terms.motion.chat { voters = try Chats.members(of: chat, tx) }
+        if voters.isEmpty, let chat = state.terms.motion.chat,
+            state.chatCreation?.isOf(chat, in: tx.documents) ?? true
+        {
+            voters = try Chats.members(of: chat, tx)
+        }
         return !voters.isEmpty && state.ballots.count >= voters.count
             && Set(state.ballots.map(\.key)).isSuperset(of: voters)
     }

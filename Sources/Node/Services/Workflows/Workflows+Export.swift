@@ -92,7 +92,7 @@ extension Workflows {
     private mutating func decide(execution document: ExportedDocument, _ tx: borrowing Transaction) throws
         -> ImportDecision
     {
-        guard !tx.documents.exists(document.name) else { return .present }
+        guard !tx.documents.exists(document.name) else { return try .existingWork(document, tx) }
         let (id, fields) = (document.key, document.stored)
         var starts: [ExecutionStart] = []
         for start in try ExecutionStart.ranked(in: fields, tx.meter) {
