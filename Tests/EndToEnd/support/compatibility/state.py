@@ -56,8 +56,9 @@ def agents(script: Script):
     script.post("/api/chats/planning/speaker/request", {"priority": 7}, BOB)
     vote = script.post_with_key("/api/votes", {"question": "Lunch?", "options": ["pizza", "soup"], "voters": ["ada", "bob"]})
     script.post(f"/api/votes/{vote['id']}/ballots", {"option": "soup"}, BOB)
+    script.post("/api/votes", {"id": "in-chat", "chat_id": "planning", "question": "When?", "options": ["now", "later"]}, ADA)
     script.read("/api/capabilities", "/api/agents/ada/attention", "/api/votes", "/api/bus/peek?agent_id=bob", "/api/bus/history?agent_id=bob")
-    script.read("/api/chats", "/api/chats/planning/messages", "/api/chats/planning/speaker", "/api/agents/bob/unread", headers=BOB)
+    script.read("/api/chats", "/api/chats/planning/messages", "/api/chats/planning/speaker", "/api/agents/bob/unread", "/api/votes/in-chat", headers=BOB)
 
 
 def work(script: Script):
