@@ -94,11 +94,12 @@ def test_an_unlisted_name_is_refused_if_a_server_that_may_have_it_stays_busy(one
     with ThreadPoolExecutor() as pool:
         running = pool.submit(post, one, timeout=200)
         poll(lambda: server.active, 10, "the server is busy")
-        server.models = ["m", "pulled"]
-        refusal, named = post(one, {"model": "pulled"}, timeout=200), post(one, {"model": "paid/alias"})
+        # The shared node remembers the models of earlier tests' gateways, so this name is new.
+        server.models = ["m", "gained"]
+        refusal, named = post(one, {"model": "gained"}, timeout=200), post(one, {"model": "paid/alias"})
         released.set()
-        assert refusal.status_code == 503 and "paid/pulled" in refusal.text and named.ok and len(paid.seen) == 1
-        assert running.result().ok and post(one, {"model": "pulled"}).headers["Hypha-Route"] == "local/pulled"
+        assert refusal.status_code == 503 and "paid/gained" in refusal.text and named.ok and len(paid.seen) == 1
+        assert running.result().ok and post(one, {"model": "gained"}).headers["Hypha-Route"] == "local/gained"
 
 
 def test_the_pause_between_two_calls_is_enough_to_route_an_unlisted_name(one, gateways, providers):
