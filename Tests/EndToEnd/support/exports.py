@@ -1,11 +1,15 @@
-"""Runs `hypha data export` and `hypha data import` for a `Secured` cluster."""
+"""Runs `hypha data export` and `hypha data import` for a `Secured` cluster, and creates and reads state for them."""
 
 import json
 from pathlib import Path
 
 from support.commands import succeeded
 from support.durable import data_command
-from support.world import settle
+from support.world import call, settle
+
+APPROVAL = {"steps": [{"id": "ask", "approve": {}}]}
+# The fields of an event that an import changes.
+PLACE = "origin", "replica", "seq", "stamp"
 
 
 def export(cluster, file: Path, *flags: str) -> Path:
@@ -19,3 +23,39 @@ def load(cluster, file: Path, *flags: str, at: int = 0, status: int = 0) -> dict
     assert done.returncode == status, done.stderr
     settle(list(cluster))
     return json.loads(done.stdout) | {"report": done.stderr}
+
+
+def start(node, workflow: str, id: str, **fields):
+    call(node, "POST", f"/api/workflows/{workflow}/execute?wait_ms=0", {"id": id, **fields})
+
+
+def send(node, receiver: str, content: str):
+    call(node, "POST", "/api/bus/messages", {"sender": "ada", "receiver": receiver, "message_type": "query", "content": content})
+
+
+def take(node, agent: str) -> list[str]:
+    return [message["content"] for message in call(node, "POST", f"/api/bus/mailbox/{agent}/take")]
+
+
+def open_chat(node, id: str, owner: str, reader: str, leaver: str):
+    """The reader has read the first of three messages, whose sender has left."""
+    for agent in owner, reader, leaver:
+        call(node, "PUT", f"/api/agents/{agent}", {"public_profile": {"motto": agent}})
+    call(node, "POST", "/api/chats", {"id": id, "topic": "plans", "participants": [reader, leaver], "access_rights": {reader: "admin"}}, owner)
+    first = call(node, "POST", f"/api/chats/{id}/messages", {"content": "bye"}, leaver)
+    call(node, "DELETE", f"/api/chats/{id}/members/{leaver}", agent=leaver)
+    call(node, "POST", f"/api/chats/{id}/messages/{first['id']}/read", agent=reader)
+    call(node, "POST", f"/api/chats/{id}/messages", {"content": "hello"}, owner)
+    call(node, "POST", f"/api/chats/{id}/messages", {"content": "psst", "to": reader, "is_private": True}, owner)
+    call(node, "PATCH", f"/api/chats/{id}/speaker", {"order": "priority"}, owner)
+
+
+def without(value, *fields: str):
+    if isinstance(value, dict):
+        return {key: without(inner, *fields) for key, inner in value.items() if key not in fields}
+    return [without(inner, *fields) for inner in value] if isinstance(value, list) else value
+
+
+def read_chat(node, id: str, reader: str) -> list:
+    paths = f"/api/chats/{id}", f"/api/chats/{id}/messages", f"/api/agents/{reader}/unread", f"/api/chats/{id}/speaker"
+    return without([call(node, "GET", path, agent=reader) for path in paths], *PLACE, "status", "last_activity_at", "updated_at", "decided_by")

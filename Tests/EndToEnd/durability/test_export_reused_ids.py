@@ -1,0 +1,136 @@
+"""An import never mixes an item with another one that has had the same id (docs/reference/export.md)."""
+
+import pytest
+
+from support.callers import running
+from support.cluster import poll
+from support.exports import APPROVAL, export, load, open_chat, read_chat, send, start, take
+from support.history import SMALL_LOG, create_group, publish, segments
+from support.retention import consume
+from support.world import call, exists
+
+
+@pytest.fixture(scope="module")
+def live(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("live"), 2, durable=True, anonymous="operator") as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("place", ["memory", pytest.param("archive", marks=pytest.mark.soak)])
+def test_chats_that_have_had_the_same_id_never_get_each_others_messages(secured, tmp_path, place):
+    [node] = cluster = secured(durable=True, flags=SMALL_LOG, anonymous="operator")
+    for agent in "ada", "bob":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    files = {}
+
+    def say(content: str):
+        return call(node, "POST", "/api/chats/plans/messages", {"content": content}, "ada")
+
+    def shown() -> list[str]:
+        contents = [message["content"] for message in call(node, "GET", "/api/chats/plans/messages", agent="bob")]
+        assert call(node, "GET", "/api/agents/bob/unread")["unread"] == len(contents)
+        assert call(node, "GET", "/api/chats/plans/messages")[-1]["timestamp"] >= call(node, "GET", "/api/chats/plans")["last_activity_at"]
+        return contents
+
+    def archive():
+        call(node, "POST", "/api/chats", {"id": "filler"}, "ada")
+        for _ in range(40):
+            call(node, "POST", "/api/chats/filler/messages", {"content": "x" * 30_000}, "ada")
+        publish(node, "filler", 1_200)
+        poll(lambda: segments(node.data), 20, "the events reach the archive")
+
+    for name in "first", "second":
+        call(node, "POST", "/api/chats", {"id": "plans", "participants": ["bob"]}, "ada")
+        exported = say(name)
+        files[name] = export(cluster, tmp_path / name, "--only", "chat/plans")
+        say(f"{name}, after the export")
+        call(node, "DELETE", "/api/chats/plans")
+    if place == "archive":
+        archive()
+
+    load(cluster, files["first"])
+    assert shown() == ["first", "first, after the export"]
+    assert node.post(f"/api/chats/plans/messages/{exported['id']}/read", {"agent_id": "bob"}).status_code == 404
+    say("first, after the import")
+    call(node, "DELETE", "/api/chats/plans")
+    load(cluster, files["second"])
+    assert shown() == ["second", "second, after the export"]
+    cluster.restart()
+    assert shown() == ["second", "second, after the export"]
+
+    # The later file has the messages of both chats, and the cluster's chat gets only its own.
+    call(node, "DELETE", "/api/chats/plans")
+    call(node, "POST", "/api/purges", {"topic": "hypha.chats.plans"})
+    load(cluster, files["first"])
+    load(cluster, files["second"], "--overwrite")
+    assert [message["content"] for message in call(node, "GET", "/api/chats/plans/messages")] == ["first", "first, after the export"]
+
+
+def test_votes_and_exported_memberships_do_not_apply_to_another_chat_with_the_same_id(live, tmp_path):
+    node, files = live[0], {}
+
+    def visible() -> list[str]:
+        listed = [vote["id"] for vote in call(node, "GET", "/api/votes?chat_id=den", agent="hal")]
+        for vote in files:
+            ballot = node.post(f"/api/votes/{vote}/ballots", {"agent_id": "hal", "option": "a"})
+            assert ballot.status_code == (200 if vote in listed else 403), ballot.text
+        return listed
+
+    for name in "first", "second":
+        open_chat(node, "den", "gil", "hal", "ida")
+        call(node, "POST", "/api/votes", {"id": name, "chat_id": "den", "question": "?", "options": ["a", "b"]}, "gil")
+        files[name] = export(live, tmp_path / name, "--only", "chat/den", "--only", "agent/hal")
+        assert visible() == [name]
+        call(node, "DELETE", "/api/chats/den")
+    load(live, files["first"])
+    assert visible() == ["first"]
+
+    call(node, "DELETE", "/api/agents/hal")
+    load(live, files["second"])
+    assert exists(node, "/api/agents/hal") and call(node, "GET", "/api/chats/den")["participants"] == ["gil"]
+
+
+def test_other_work_with_the_same_id_is_named(secured, tmp_path):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    for cluster, text in (old, "first"), (new, "second"):
+        call(cluster[0], "PUT", "/api/agents/ada", {})
+        call(cluster[0], "PUT", "/api/workflows/ask", APPROVAL)
+        start(cluster[0], "ask", "monday", input={"text": text})
+        call(cluster[0], "POST", "/api/tasks", {"id": "monday", "description": text}, "ada")
+        call(cluster[0], "POST", "/api/votes", {"id": "monday", "question": text, "options": ["a", "b"]}, "ada")
+    file = export(old, tmp_path / "file", "--only", "execution", "--only", "task/monday", "--only", "vote")
+    report = load(new, file)["report"]
+    assert all(f"another {kind} has this id" in report for kind in ("execution", "task", "vote")), report
+    assert "has this id" not in load(old, file)["report"]
+
+
+def test_a_consumer_that_was_created_again_is_named_until_it_has_its_backlog(live, tmp_path):
+    node, name, file = live[0], "again", tmp_path / "file"
+    create_group(node, name, name)
+    pending = publish(node, name, 2)
+    send(node, name, "waiting")
+    export(live, file, "--only", f"group/{name}", "--only", f"mailbox/{name}", "--topic", name)
+
+    def delete():
+        for path in f"/api/groups/{name}", f"/api/bus/mailbox/{name}":
+            call(node, "DELETE", path)
+
+    delete()
+    create_group(node, name, name)
+    assert take(node, name) == []
+    result = load(live, file, "--redeliver")
+    assert result["omitted"] == 2 and "without its backlog" in result["report"]
+    delete()
+    assert [load(live, file, "--redeliver")["omitted"] for _ in range(2)] == [0, 0]
+    assert consume(live[1], name, name, 2) == pending and take(live[1], name) == ["waiting"]
+
+
+def test_an_agent_that_has_registered_again_rejoins_its_chats(live, tmp_path):
+    node = live[0]
+    open_chat(node, "hall", "dee", "eli", "fay")
+    before, file = read_chat(node, "hall", "eli"), export(live, tmp_path / "agent", "--only", "agent/eli")
+    for motto, flags in ("eli", []), ("changed", ["--overwrite"]):
+        call(node, "DELETE", "/api/agents/eli")
+        call(node, "PUT", "/api/agents/eli", {"public_profile": {"motto": motto}})
+        assert [load(live, file, *flags)["imported"] for _ in range(2)] == [1, 0]
+        assert read_chat(live[1], "hall", "eli")[:3] == before[:3]
