@@ -134,6 +134,8 @@ extension Cluster {
             nodes[of].wasCloned = true
             nodes[of].commitsCloned = min(nodes[of].commitsRequested, nodes[of].commitsSynced + 1)
             install(takeImage(of: nodes[of]), on: nodes[on])
+            // A data directory includes the file `keys`, which the simulated disk does not store.
+            nodes[on].secrets = nodes[of].secrets
             start(on)
         }
     }
