@@ -64,6 +64,42 @@ def test_chats_that_have_had_the_same_id_never_get_each_others_messages(secured,
     load(cluster, files["first"])
     load(cluster, files["second"], "--overwrite")
     assert [message["content"] for message in call(node, "GET", "/api/chats/plans/messages")] == ["first", "first, after the export"]
+    assert call(node, "GET", "/api/agents/bob/unread")["unread"] == 2
+
+
+@pytest.mark.parametrize("successor", ["none", "new", "imported"])
+def test_the_messages_of_a_deleted_chat_do_not_make_others_count_as_read(secured, tmp_path, successor):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    node = old[0]
+
+    def say(content: str):
+        call(node, "POST", "/api/chats/plans/messages", {"content": content}, "ada")
+
+    def create():
+        call(node, "POST", "/api/chats", {"id": "plans", "participants": ["bob"]}, "ada")
+
+    for agent in "ada", "bob":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    create()
+    early = export(old, tmp_path / "early")
+    if successor == "imported":
+        call(node, "DELETE", "/api/chats/plans")
+        create()
+        say("to the other chat")
+        call(node, "DELETE", "/api/chats/plans")
+        load(old, early)
+    say("unread")
+    if successor != "imported":
+        call(node, "DELETE", "/api/chats/plans")
+    if successor == "new":
+        create()
+    late = export(old, tmp_path / "late", "--topic", "hypha.chats.plans")
+
+    load(new, early)
+    for _ in range(2):
+        load(new, late)
+        assert [message["content"] for message in call(new[0], "GET", "/api/chats/plans/messages")] == ["unread"]
+        assert call(new[0], "GET", "/api/agents/bob/unread")["unread"] == 1
 
 
 def test_votes_and_exported_memberships_do_not_apply_to_another_chat_with_the_same_id(live, tmp_path):

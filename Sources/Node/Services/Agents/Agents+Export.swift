@@ -19,9 +19,8 @@ extension Agents {
             for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
             }
-            let reused = Set(
-                try creations.entries(in: document.stored).filter { !$0.value.isOf($0.key, in: tx.documents) }.map(
-                    \.key))
+            let exported = try creations.entries(in: document.stored)
+            let reused = Set(exported.filter { !$0.value.isOf($0.key, in: tx.documents) }.map(\.key))
             var left: [(chat: Name, role: ExportedDocument.Field)] = []
             for field in document.contents {
                 guard let chat = field.name.dropping(prefix: chatPrefix).map({ Name($0) }) else { continue }

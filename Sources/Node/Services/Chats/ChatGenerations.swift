@@ -10,7 +10,7 @@ import JSON
 struct ChatGenerations: Equatable, Sendable {
     /// The first cluster version in which messages have a generation.
     static let firstVersion: UInt8 = 11
-    /// Stands for the missing generation of an older message, which is assigned to a chat by its time alone.
+    /// The generation of a message from an earlier cluster version. Its time alone decides to which chat it belongs.
     static let unknown: UInt64 = 0
 
     private static let opening = Array(#"","chat_generation":""#.utf8), digits = 16

@@ -102,7 +102,7 @@ extension Chats {
             for reader in state.members where state.readMark(of: reader) >= archived.completeFrom {
                 let (mark, name) = (state.readMark(of: reader), state.name(of: reader))
                 func staysUnread(_ entry: ChatTimeline.Entry) -> Bool {
-                    state.isUnread(entry, by: reader) && events[entry.time]?.isPending(for: name, of: .chat) != false
+                    state.isUnread(entry, by: reader) && events[entry.time]?.endsReadMessages(of: name) != false
                 }
                 var end = archived.entries[chat]?.last(where: staysUnread)?.time ?? range.upperBound + 1
                 state.timeline.ascending(from: mark) { entry in
@@ -175,11 +175,14 @@ extension Chats {
 
     // MARK: - Messages
 
-    /// Returns, for each message, the members for whom it is the first unread one.
+    /// Returns, for each message, the members for whom it is the first unread one. The read marks of a deleted chat are
+    /// gone, so its messages are unread for `everyMember`.
     private static func firstUnread(in documents: DocumentMap) -> (ExportedEvent) throws -> [Name] {
-        var marks: [Name: [Name: UInt64]] = [:]
+        var generations: [Name: ChatGenerations] = [:], marks: [Name: [Name: UInt64]] = [:]
         return { event in
             guard event.view.kind == .chat, case let chat = event.address else { return [] }
+            if generations[chat] == nil { generations[chat] = ChatGenerations(of: chat, in: documents) }
+            guard generations[chat]?.includes(event) == true else { return [ExportedEvent.everyMember] }
             if marks[chat] == nil { marks[chat] = try readMarks(of: chat, documents) }
             let (sender, receiver) = (event.name(event.view.agent), event.name(event.view.receiver))
             let readers = (marks[chat] ?? [:]).filter { reader, time in
@@ -205,10 +208,9 @@ extension Chats {
 
     private mutating func omission(of event: ExportedEvent, _ tx: borrowing Transaction) -> String? {
         refresh(tx)
-        let json = event.json
-        guard let chat = index.chat(event.address), index[chat].createdAt <= event.stamp.time,
-            index[chat].generations.includes(ChatGenerations.read(json.span.bytes, event.view))
-        else { return "its chat was deleted, or has not been imported" }
+        guard let chat = index.chat(event.address), index[chat].generations.includes(event) else {
+            return "its chat was deleted, or has not been imported"
+        }
         let sender = index[chat].participant(event.name(event.view.agent))
         return sender.map { index[chat][$0].wasOut(at: event.stamp.time) } == false ? nil : "its sender was no member"
     }
@@ -259,7 +261,7 @@ extension Chats {
         _ messages: [(event: ExportedEvent, position: Int)], in chat: Int, by readers: [Int], _ tx: inout Transaction
     ) throws {
         let marks = readers.compactMap { reader in
-            let read = messages.prefix { !$0.event.isPending(for: index[chat].name(of: reader), of: .chat) }
+            let read = messages.prefix { !$0.event.endsReadMessages(of: index[chat].name(of: reader)) }
             return read.last.map { (reader, tx.events.stamp(at: $0.position).time) }
         }
         try write(marks, in: chat, &tx)
@@ -270,6 +272,31 @@ extension Chats {
             let times = Dictionary(uniqueKeysWithValues: marks[start...].prefix(Self.receiptsPerPut))
             _ = try writeReceipts(chat, times, Receipt.readPrefix, &tx)
         }
+    }
+}
+
+extension ExportedEvent {
+    /// In `pending`, this name means all members of a chat. No agent has an empty id.
+    fileprivate static let everyMember: Name = ""
+
+    /// Whether an import must keep a member's read mark before this message.
+    fileprivate func endsReadMessages(of member: Name) -> Bool {
+        isPending(for: member, of: .chat) || isPending(for: Self.everyMember, of: .chat)
+    }
+}
+
+extension ChatGenerations {
+    /// Nil if no chat has this id.
+    fileprivate init?(of chat: Name, in documents: DocumentMap) {
+        guard documents.exists(DocumentKind.chat.name(chat)) else { return nil }
+        let creations = documents.fields(of: DocumentKind.chat.name(chat), prefix: Chat.Field.bornPrefix)
+        self.init(own: Set(creations.map(\.value).compactMap { $0.span.bytes.packedTime }))
+    }
+
+    /// Whether an exported message was sent to this chat.
+    fileprivate func includes(_ message: ExportedEvent) -> Bool {
+        let json = message.json
+        return (own.min() ?? 0) <= message.stamp.time && includes(Self.read(json.span.bytes, message.view))
     }
 }
 
