@@ -17,7 +17,7 @@ from support.cluster import ROOT, hypha_binary, poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.edited_exports import PATHS, continue_work, edits, import_line, lines_of
-from support.exports import APPROVAL, PLACE, export, load, open_chat, read_chat, send, start, take, without
+from support.exports import APPROVAL, PLACE, balances, claim, complete, do_task, export, load, open_chat, outcome, read_chat, send, start, take, without
 from support.gateways import HELLO, Gateway
 from support.history import SMALL_LOG, create_group, eventually, publish, segments, stored
 from support.provider import Provider
@@ -27,29 +27,6 @@ from support.world import call, compile_preload, exists, respond, settle
 # With these flags, finished work with a large result moves to a blob at once.
 SMALL_MEMORY, LARGE = ("--documents-bytes", str(16 << 20)), "x" * 300_000
 GRANT = {"id": str(uuid.uuid4()), "amount": 100}
-
-
-def claim(node, agent: str) -> dict:
-    [task] = call(node, "POST", "/api/tasks/claim", {"agent_id": agent, "wait_ms": 10_000})
-    return task
-
-
-def complete(node, task: dict, agent: str, result=1):
-    call(node, "POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": result}, agent)
-
-
-def do_task(node, id: str, agent: str, result=1):
-    complete(node, call(node, "POST", f"/api/tasks/{id}/claim", agent=agent), agent, result)
-
-
-def outcome(node, execution: str) -> str:
-    return call(node, "GET", f"/api/executions/{execution}?wait_ms=8000")["status"]
-
-
-def balances(node, *agents: str) -> list[int]:
-    return [call(node, "GET", f"/api/accounts/{agent}")["balance"] for agent in agents]
-
-
 TIMES = "created_at", "updated_at", "createdAt", "updatedAt", "lastInteraction"
 # By path: the fields that an import changes.
 READS = {

@@ -7,11 +7,11 @@ import pytest
 from support.callers import secret
 from support.commands import succeeded
 from support.durable import data_command
-from support.exports import export, load
+from support.exports import back_up, claim, export, load, restore, start
 from support.gateways import HELLO, Gateway
 from support.history import eventually
 from support.provider import Provider
-from support.world import call
+from support.world import call, respond
 
 BUDGET, TERMS, CALL_TOKENS = "/api/budgets/cluster", {"tokens": 1_000}, 15
 
@@ -103,3 +103,55 @@ def test_a_later_export_adds_only_its_further_spending(secured):
     call(old[0], "PUT", BUDGET, TERMS)
     assert "--overwrite" in load(old, first)["report"] and counted(old) == 0
     assert [imported(old, file, "--overwrite") for file in (first, second, first)] == [(1, 2), (1, 5), (0, 5)]
+
+
+def test_the_spending_of_several_clusters_adds_up_also_through_a_deletion(secured):
+    first, second, merged = (secured(durable=True, anonymous="operator") for _ in range(3))
+    with with_gateways(first, second, merged):
+        call(first[0], "PUT", BUDGET, TERMS)
+        assert imported(second, export_after(0, first)) == (1, 0)
+        early, late, other = export_after(1, first), export_after(2, first), export_after(4, second)
+        assert imported(merged, early) == (1, 1)
+        own = export_after(8, merged)
+    call(merged[0], "DELETE", BUDGET)
+    assert [imported(merged, file, "--overwrite") for file in (own, late, other, own, early)] == [(1, 9), (1, 11), (1, 15), (0, 15), (0, 15)]
+
+
+def test_imported_spending_counts_once_when_a_backup_with_it_joins(secured, tmp_path):
+    cluster = secured(3, durable=True, anonymous="operator")
+    call(cluster[0], "PUT", BUDGET, TERMS)
+    with with_gateways(cluster):
+        export_after(1, cluster)
+        older = back_up(cluster, tmp_path / "older")
+        file = export_after(2, cluster)
+        export_after(4, cluster)
+        newer = back_up(cluster, tmp_path / "newer")
+    restore(cluster, older)
+    assert imported(cluster, file, "--overwrite") == (1, 3)
+    cluster[2].kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, newer, cluster[2].data))
+    cluster[2].start()
+    eventually(lambda: [call(node, "GET", BUDGET)["tokens_spent"] / CALL_TOKENS for node in cluster], [7] * 3, "all calls count once")
+    assert load(cluster, file, "--overwrite")["imported"] == 0
+
+
+def test_a_deleted_budget_per_execution_comes_back_with_the_spending_of_a_running_one(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    call(node, "PUT", "/api/workflows/ask", {"steps": [{"id": "think", "agent_id": "ada"}]})
+    call(node, "PUT", "/api/budgets/workflow/ask", {"tokens": 100, "per": "execution"})
+    start(node, "ask", "monday")
+    key = {"X-API-Key": f"{cluster.operator.token}+hypha:ada:{claim(node, 'ada')['id']}", "Authorization": None}
+
+    def affordable_calls() -> int:
+        request = {"model": "m", "messages": HELLO, "max_tokens": 9}
+        statuses = [respond(node, "POST", "/v1/chat/completions", request, key).status_code for _ in range(8)]
+        assert statuses[-1] == 429
+        return statuses.count(200)
+
+    with with_gateways(cluster):
+        assert affordable_calls() > 0
+        call(node, "PUT", "/api/agents/ada", {})
+        file = export(cluster, tmp_path / "file", "--only", "budget", "--only", "execution")
+        call(node, "DELETE", "/api/budgets/workflow/ask")
+        assert [load(cluster, file)["omitted"] for _ in range(2)] == [0, 0]
+        assert affordable_calls() == 0

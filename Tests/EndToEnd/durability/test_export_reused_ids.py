@@ -4,7 +4,7 @@ import pytest
 
 from support.callers import running
 from support.cluster import poll
-from support.exports import APPROVAL, export, load, open_chat, read_chat, send, start, take
+from support.exports import APPROVAL, do_task, export, load, open_chat, read_chat, send, start, take
 from support.history import SMALL_LOG, create_group, publish, segments
 from support.retention import consume
 from support.world import call, exists
@@ -138,6 +138,34 @@ def test_other_work_with_the_same_id_is_named(secured, tmp_path):
     report = load(new, file)["report"]
     assert all(f"another {kind} has this id" in report for kind in ("execution", "task", "vote")), report
     assert "has this id" not in load(old, file)["report"]
+
+
+def test_a_second_run_of_the_same_request_is_other_work(live, tmp_path):
+    node, files = live[0], []
+    call(node, "PUT", "/api/agents/kim", {})
+    call(node, "PUT", "/api/workflows/daily", APPROVAL)
+    for day in "monday", "tuesday":
+        call(node, "POST", "/api/tasks", {"id": "daily", "description": "report"}, "kim")
+        do_task(node, "daily", "kim", day)
+        start(node, "daily", "daily")
+        call(node, "POST", "/api/executions/daily/steps/ask/answer", {"approved": True})
+        call(node, "GET", "/api/executions/daily?wait_ms=8000")
+        files.append(export(live, tmp_path / day, "--only", "task/daily", "--only", "execution/daily"))
+        for path in "/api/tasks?id=daily", "/api/executions/daily":
+            call(node, "DELETE", path)
+    monday, tuesday = files
+    assert [load(live, file)["report"].count("has this id") for file in (monday, monday, tuesday)] == [0, 0, 2]
+
+
+def test_an_agent_rejoins_with_its_last_role_unless_the_import_overwrites(live, tmp_path):
+    node = live[0]
+    open_chat(node, "board", "lou", "max", "ned")
+    file = export(live, tmp_path / "agent", "--only", "agent/max")
+    call(node, "PUT", "/api/chats/board/members/max", {"role": "guest"}, "lou")
+    for flags, role in ([], "guest"), (["--overwrite"], "admin"):
+        call(node, "DELETE", "/api/agents/max")
+        load(live, file, *flags)
+        assert call(live[1], "GET", "/api/chats/board")["access_rights"]["max"] == role
 
 
 def test_a_consumer_that_was_created_again_is_named_until_it_has_its_backlog(live, tmp_path):

@@ -25,8 +25,43 @@ def load(cluster, file: Path, *flags: str, at: int = 0, status: int = 0) -> dict
     return json.loads(done.stdout) | {"report": done.stderr}
 
 
+def back_up(cluster, backup: Path) -> Path:
+    succeeded(data_command("backup", cluster[0].data, backup))
+    return backup
+
+
+def restore(cluster, backup: Path):
+    """Kills all nodes, and founds a new cluster from the backup. The other nodes join it without data."""
+    for node in cluster:
+        node.kill()
+        node.wipe()
+    succeeded(data_command("restore", "--new-cluster", "--key-file", cluster.key_file, backup, cluster[0].data))
+    cluster.restart()
+
+
 def start(node, workflow: str, id: str, **fields):
     call(node, "POST", f"/api/workflows/{workflow}/execute?wait_ms=0", {"id": id, **fields})
+
+
+def claim(node, agent: str) -> dict:
+    [task] = call(node, "POST", "/api/tasks/claim", {"agent_id": agent, "wait_ms": 10_000})
+    return task
+
+
+def complete(node, task: dict, agent: str, result=1):
+    call(node, "POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": result}, agent)
+
+
+def do_task(node, id: str, agent: str, result=1):
+    complete(node, call(node, "POST", f"/api/tasks/{id}/claim", agent=agent), agent, result)
+
+
+def outcome(node, execution: str) -> str:
+    return call(node, "GET", f"/api/executions/{execution}?wait_ms=8000")["status"]
+
+
+def balances(node, *agents: str) -> list[int]:
+    return [call(node, "GET", f"/api/accounts/{agent}")["balance"] for agent in agents]
 
 
 def send(node, receiver: str, content: str):

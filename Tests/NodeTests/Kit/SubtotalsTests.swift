@@ -58,17 +58,6 @@ struct SubtotalsTests {
         #expect(original.total == 31)
     }
 
-    @Test("Two copies share their common fields, and all of a node whose subtotals differ")
-    mutating func shared() throws {
-        var image = original
-        try image.addOne(log: 11, horizonMs: 0)
-        try image.addOne(log: 12, node: "b", horizonMs: 0)
-        #expect(Subtotals.shared(image.fields, with: original.fields).count == 10)
-        try original.addOne(log: 13, horizonMs: 13)
-        #expect(Subtotals.shared(image.fields, with: original.fields).count == 11)
-        #expect(Subtotals.shared(original.fields, with: image.fields).count == original.fields.count)
-    }
-
     @Test("A field counts although it arrives after later ones were replaced")
     mutating func lateField() throws {
         var image = original

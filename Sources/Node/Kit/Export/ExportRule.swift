@@ -88,7 +88,14 @@ package enum ImportDecision {
     package static func existingWork(_ document: ExportedDocument, _ tx: borrowing Transaction) throws -> Self {
         let created = tx.documents.created(document.name)
         if document.contents.contains(where: { $0.stamp == created }) { return .present }
-        return document.sharesValue(with: try tx.details(of: document.name), prefix: "terms")
+        // An imported copy has the same terms. Unless it is a vote, it also has their original time.
+        let terms = OriginalTimes.applied(to: try tx.details(of: document.name)).filter { $0.name.hasPrefix("terms") }
+        let isCopy = document.contents.contains { field in
+            terms.contains {
+                $0.value == field.value && ($0.wallMs == field.wallMs || document.kind.rawValue == "vote")
+            }
+        }
+        return isCopy
             ? .present : .omitted(reason: "another \(document.kind.rawValue) has this id, and is never overwritten")
     }
 }
@@ -108,6 +115,11 @@ package struct ImportOptions: JSONRecord {
 
     package func isFromThisCluster(_ document: ExportedDocument) -> Bool {
         document.contents.contains { applied.covers($0.stamp) }
+    }
+
+    /// Whether this cluster has applied all writes of the document. After a restore, it may have only the earlier ones.
+    package func hasApplied(_ document: ExportedDocument) -> Bool {
+        document.contents.allSatisfy { applied.covers($0.stamp) }
     }
 
     /// The usual decision: write a missing item, and a different one only with `overwrite`.
@@ -142,5 +154,13 @@ package struct ImportOptions: JSONRecord {
         }
         let exists = document.contents.contains { tx.documents.value(of: $0.name, in: document.name) != nil }
         return decide(exists: exists, isSame: isSame) { try document.write(&$0) }
+    }
+}
+
+extension Transaction {
+    /// Throws 503 unless this node can know what the cluster has.
+    package func checkAllMembersArePresent() throws(NodeError) {
+        guard !cluster.isWholeRosterAlive else { return }
+        throw .unavailable("a member is away, and may have this already; bring it back or remove it")
     }
 }

@@ -44,14 +44,6 @@ package struct Subtotals {
         }
     }
 
-    /// Those of `fields` whose amounts may also be in `others`, another copy of the sum.
-    package static func shared(_ fields: [DocumentMap.Field], with others: [DocumentMap.Field]) -> [DocumentMap.Field] {
-        let common = Set(fields.map(\.name)).intersection(others.map(\.name))
-        // A subtotal that only one copy has may include any field of its node.
-        let replaced = (fields + others).filter { !common.contains($0.name) }.compactMap { subtotal($0)?.prefix }
-        return fields.filter { field in common.contains(field.name) || replaced.contains { field.name.hasPrefix($0) } }
-    }
-
     /// Parses the name of a subtotal; nil for any other field.
     private static func subtotal(_ field: DocumentMap.Field) -> (prefix: Substring, count: Int)? {
         guard let slash = field.name.utf8.lastIndex(of: UInt8(ascii: "/")) else { return nil }

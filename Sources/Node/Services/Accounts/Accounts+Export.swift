@@ -12,10 +12,14 @@ extension Accounts {
         ExportRule(.account) { document, _, _ in
             let credits = try exportedCredits.value(in: document.stored) ?? 0
             guard credits > 0 else { return credits == 0 ? .present : .omitted(reason: "it is overdrawn") }
-            return .writeOnce(else: "its credits have been spent") { try grant(credits, to: document.key, &$0) }
+            let reason = "its \(credits) credits have been spent, or other accounts still have them after a restore"
+            return .writeOnce(else: reason) { try grant(credits, to: document.key, &$0) }
         }.with {
             $0.selectedWith = { DocumentKind.agent.name($0) }
-            $0.prepare = { documents in { [try summary(of: $0, documents)] } }
+            $0.prepare = { documents in
+                let oldest = documents.names(prefix: "").compactMap { documents.created(Name(bytes: $0).text) }.min()
+                return { [try summary(of: $0, documents, oldestWrite: oldest)] }
+            }
             $0.events = EventRule()
             $0.events?.omission = { event, _ in
                 // Statements read these events, so an unreadable one is refused.
@@ -35,13 +39,21 @@ extension Accounts {
     ]
 
     /// The credits include the reserved rewards, which the import of each task reserves again.
-    private static func summary(of account: ExportedDocument, _ documents: DocumentMap) throws -> ExportedDocument {
+    ///
+    /// A cluster that was restored from an earlier backup lacks the account's last write, and perhaps all of them. It still
+    /// has the credits where they came from, so it must recognize its own account by the `oldestWrite` of the export.
+    private static func summary(of account: ExportedDocument, _ documents: DocumentMap, oldestWrite: HybridTimestamp?)
+        throws -> ExportedDocument
+    {
         func total(_ name: String) throws -> Int64 { try documents.counter(name, of: account.name)?.value ?? 0 }
-        guard var field = account.contents.min(by: { $0.stamp < $1.stamp }) else { return account }
+        guard var field = account.contents.max(by: { $0.stamp < $1.stamp }) else { return account }
         let credits = try total("credits") + total(reservedName) - total(releasedName)
         (field.name, field.value) = (exportedCredits.name, Array("\(credits)".utf8))
         var summary = account
         summary.contents = [field]
+        if let oldestWrite {
+            summary.origins = (account.origins + [oldestWrite]).suffix(ExportedDocument.maximumOrigins)
+        }
         return summary
     }
 

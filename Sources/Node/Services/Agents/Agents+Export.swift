@@ -31,7 +31,7 @@ extension Agents {
             let rejoin: ImportDecision.Write = { tx in
                 for (chat, role) in left {
                     try tx.with(Chats.self) {
-                        try $0.reinstate(agent.key, in: chat, role: role.value, sinceMs: role.wallMs, &$1)
+                        try $0.reinstate(agent.key, in: chat, as: role, overwriting: options.overwrites, &$1)
                     }
                 }
             }
@@ -70,7 +70,7 @@ extension Agents {
             guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
             guard missing.contents.count == document.contents.count else {
                 let isIncluded =
-                    options.isFromThisCluster(document)
+                    options.hasApplied(document)
                     || document.contents.allSatisfy { tx.documents.value(of: $0.name, in: document.name) == $0.value }
                 return isIncluded ? .present : .omitted(reason: "the cluster has counted another version of it")
             }

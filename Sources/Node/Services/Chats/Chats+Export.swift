@@ -160,17 +160,19 @@ extension Chats {
         try Chat.Field.members[agent].value(of: id, tx)?.absence == .retired
     }
 
-    /// Returns an imported agent to a chat that it has left by retiring. A new owner keeps that role.
-    /// The time of joining is the original one, because earlier messages count as read.
-    package mutating func reinstate(_ agent: Name, in id: Name, role: [UInt8], sinceMs: UInt64, _ tx: inout Transaction)
-        throws
-    {
+    /// Returns an imported agent to a chat that it has left by retiring, with its last role or, if `overwriting`, the
+    /// exported one. A new owner keeps that role. The time of joining is the original one, because earlier messages count
+    /// as read.
+    package mutating func reinstate(
+        _ agent: Name, in id: Name, as exported: ExportedDocument.Field, overwriting: Bool, _ tx: inout Transaction
+    ) throws {
         refresh(tx)
         guard let chat = index.chat(id) else { return }
-        let role = try ChatRole.jsonType.read(stored: role, at: "the role in chat \(id.shown)")
+        var role = try ChatRole.jsonType.read(stored: exported.value, at: "the role in chat \(id.shown)")
+        if !overwriting, let last = index[chat].membership(of: agent)?.lastRole { role = last }
         _ = try bring(
             agent, into: chat, role: role == .owner && index[chat].owner != nil ? .admin : role, by: nil,
-            sinceMs: sinceMs, &tx)
+            sinceMs: exported.wallMs, &tx)
     }
 
     // MARK: - Messages

@@ -192,8 +192,9 @@ extension Chats {
         _ agent: Name, outOf id: Name, _ absence: Participant.Absence, by: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let chat = try chat(id)
+        let role = index[chat].participant(agent).flatMap { index[chat][$0].role }
         let membership = Participant.Membership(
-            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence,
+            isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, lastRole: absence == .retired ? role : nil,
             away: index[chat].membership(of: agent)?.away ?? [])
         let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
         if absence == .removed { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }

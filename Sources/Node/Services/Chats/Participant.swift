@@ -7,7 +7,7 @@ import JSON
 ///
 /// | field | value |
 /// |---|---|
-/// | `member/<agent>` | JSON `{in, since, by?, why?, away}`. Kept after the agent leaves, to record when it left |
+/// | `member/<agent>` | JSON `{in, since, by?, why?, role?, away}`. Kept after the agent leaves, to record when it left |
 /// | `role/<agent>` | JSON string. A role alone does not make the agent a member |
 /// | `r/<agent>/<log>` | 8 bytes, a read receipt: the hybrid clock time up to which the agent has read |
 /// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
@@ -23,6 +23,8 @@ struct Participant: Sendable {
         /// The agent that added or removed it; nil for itself or an operator.
         var by: Name?
         var absence: Absence?
+        /// The role with which it has retired, and which an import gives back.
+        var lastRole: ChatRole?
         /// The earlier periods during which the agent was not a member, oldest first, as hybrid clock times.
         var away: [(from: UInt64, to: UInt64)] = []
 
@@ -42,6 +44,7 @@ struct Participant: Sendable {
             .required("in", \.isIn, .bool), .required("since", \.sinceMs, .count),
             .field("by", \.by, .optional(.anyName)).omittingNull,
             .field("why", \.absence, .optional(.choice)).omittingNull,
+            .field("role", \.lastRole, .optional(.record)).omittingNull,
             .field("away", \.away, .list(of: period, count: 0...maximumAway)),
         ]
     }

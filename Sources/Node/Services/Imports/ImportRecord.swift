@@ -42,17 +42,32 @@ struct ImportRecord: JSONRecord {
         DocumentKind.imported.name(Name(document.kind.rawValue))
     }
 
-    /// For a document that the cluster has: the omission if its copy in another cluster may have changes that this one lacks.
-    static func divergence(of document: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction)
-        -> ImportResult?
-    {
+    /// For a document of an item that the cluster has: the omission if the export may have changes that the cluster lacks.
+    static func divergence(
+        of document: ExportedDocument, in root: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction
+    ) -> ImportResult? {
+        if !document.isMerged, !options.hasApplied(document), root.isOriginalWork(tx) {
+            return .omitted(
+                "the cluster has an earlier state of it, as after a restore, and will continue from there; cancel it "
+                    + "if it must not run again")
+        }
         guard !options.isFromThisCluster(document), !document.isStored(tx) else { return nil }
         if document.origins.contains(where: { options.applied.covers($0) }) {
             return .omitted(
-                "it came from this cluster, and changes in the other one are not merged; import into a new cluster")
+                "it came from this cluster, and has changes that cannot be merged; import into a new cluster")
         }
         guard let record = find(for: document, in: tx.documents), record.version != Self(importing: document).version
         else { return nil }
         return .omitted("another version was imported before, and cannot be replaced; import into a new cluster")
+    }
+}
+
+extension ExportedDocument {
+    /// Whether it is a task, an execution or a vote that the cluster has without having imported it.
+    fileprivate func isOriginalWork(_ tx: borrowing Transaction) -> Bool {
+        guard ["task", "execution", "vote"].contains(kind.rawValue), let created = tx.documents.created(name) else {
+            return false
+        }
+        return contents.contains { $0.stamp == created }
     }
 }

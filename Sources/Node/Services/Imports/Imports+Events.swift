@@ -92,7 +92,7 @@ extension Imports {
                 return "\(backlog.kind) \(backlog.consumer.shown) may have finished it since the export; "
                     + "--redeliver imports it into the backlog"
             }
-            try Self.checkAllMembersArePresent(tx)
+            try tx.checkAllMembersArePresent()
         }
         return nil
     }

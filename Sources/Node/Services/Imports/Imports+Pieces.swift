@@ -12,7 +12,7 @@ struct PartialLine: Sendable {
     var text: [ArraySlice<UInt8>] = []
     /// The complete documents of an item that have not been written.
     var documents: [ExportedDocument] = [], documentBytes = 0
-    /// Whether the cluster has the root, so that the other documents are only compared.
+    /// Whether the cluster has the root, so that the other documents are only compared or merged.
     var isPresent = false
     var expires = Instant(microseconds: 0)
 
@@ -110,7 +110,8 @@ extension Imports {
         }
         if parsed.result == nil, piece.isLast {
             guard rest.isEmpty, !parsed.line.documents.isEmpty else { throw NodeError.invalid("it is incomplete") }
-            if parsed.line.isPresent { parsed.result = .present } else { parsed.item = parsed.line.documents }
+            let item = Array(parsed.line.documents.dropFirst(parsed.line.isPresent ? 1 : 0))
+            if item.isEmpty { parsed.result = .present } else { parsed.item = item }
         }
         parsed.line.text.append(rest)
         parsed.line.offset += piece.data.count
@@ -168,15 +169,13 @@ extension Imports {
         _ options: ImportOptions, _ tx: inout Transaction
     ) throws -> ImportResult? {
         if line.documents.isEmpty {
-            if !document.hasMergedParts, case .skip(let result) = try plan([document], options, &tx) {
-                guard result.status == .present, ImportRecord.find(for: document, in: tx.documents) != nil else {
-                    return result
-                }
+            if case .skip(let result) = try plan([document], options, &tx) {
+                guard result.status == .present else { return result }
                 line.isPresent = true
             }
-        } else if line.isPresent {
-            return ImportRecord.divergence(of: document, options, tx)
-        } else if line.documentBytes > Self.atomicBytes {
+        } else if line.isPresent, !document.isMerged {
+            return ImportRecord.divergence(of: document, in: line.documents[0], options, tx)
+        } else if !line.isPresent, line.documentBytes > Self.atomicBytes {
             switch try decide(document, options, &tx) {
             case .present: return nil
             case .omitted(let reason): return .omitted("\(document.name): \(reason)")

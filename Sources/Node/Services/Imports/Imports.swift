@@ -11,8 +11,8 @@ extension DocumentKind {
 }
 
 extension ExportedDocument {
-    /// Whether its parts are imported even if the cluster has this document. A budget's ledgers grow while it stays the same.
-    var hasMergedParts: Bool { ["budget", "locked_budget"].contains(kind.rawValue) }
+    /// Whether this part is imported even if the cluster has its item. A ledger changes independently of its budget or execution.
+    var isMerged: Bool { kind.rawValue == "ledger" }
 }
 
 /// Writes the lines of an export file into the cluster (docs/reference/export.md).
@@ -143,28 +143,32 @@ package struct Imports: Service {
     }
 
     func plan(_ documents: [ExportedDocument], _ options: ImportOptions, _ tx: inout Transaction) throws -> Plan {
-        func present(_ tx: borrowing Transaction) -> ImportResult {
-            documents.compactMap { ImportRecord.divergence(of: $0, options, tx) }.first ?? .present
+        func divergence(_ tx: borrowing Transaction) -> ImportResult? {
+            documents.compactMap { ImportRecord.divergence(of: $0, in: documents[0], options, tx) }.first
         }
-        var (writes, recorded) = ([ImportDecision.Write](), [ExportedDocument]())
-        for document in documents {
+        var (writes, recorded, isPresent) = ([ImportDecision.Write](), [ExportedDocument](), false)
+        for document in documents where !isPresent || document.isMerged {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
-            case .present: if writes.isEmpty, !documents[0].hasMergedParts { return .skip(present(tx)) }
+            case .present:
+                guard writes.isEmpty, !isPresent else { continue }
+                if let omission = divergence(tx) { return .skip(omission) }
+                isPresent = true
             case .omitted(let reason): return .skip(.omitted(writes.isEmpty ? reason : "\(document.name): \(reason)"))
             case .write(let write), .writeSeparately(let write): writes.append(write)
             case .writeOnce(let reason, let write):
                 guard ImportRecord.find(for: document, in: tx.documents) == nil, !options.isFromThisCluster(document),
                     !document.origins.contains(where: { options.applied.covers($0) })
                 else {
-                    return .skip(writes.isEmpty && tx.documents.exists(document.name) ? present(tx) : .omitted(reason))
+                    let exists = writes.isEmpty && tx.documents.exists(document.name)
+                    return .skip(exists ? divergence(tx) ?? .present : .omitted(reason))
                 }
-                try Self.checkAllMembersArePresent(tx)
+                try tx.checkAllMembersArePresent()
                 writes.append(write)
                 recorded.append(document)
             }
         }
-        return writes.isEmpty ? .skip(present(tx)) : .write(writes, recorded: recorded)
+        return writes.isEmpty ? .skip(.present) : .write(writes, recorded: recorded)
     }
 
     func importItem(
@@ -203,11 +207,6 @@ package struct Imports: Service {
         case .omitted(let reason): return .omitted(reason: reason)
         case .imported(let decide): return try decide(document, options, &tx)
         }
-    }
-
-    static func checkAllMembersArePresent(_ tx: borrowing Transaction) throws(NodeError) {
-        guard !tx.cluster.isWholeRosterAlive else { return }
-        throw .unavailable("a member is away, and may have this already; bring it back or remove it")
     }
 
     /// Refuses a value whose blobs were not uploaded. Otherwise it ends the grace period of those uploads.

@@ -20,10 +20,6 @@ struct Charge: Equatable, JSONRecord {
 
     subscript(unit: Unit) -> UInt64 { unit == .usd ? microdollars : tokens }
 
-    func limited(to limit: Charge) -> Charge {
-        Charge(tokens: min(tokens, limit.tokens), microdollars: min(microdollars, limit.microdollars))
-    }
-
     static func + (a: Charge, b: Charge) -> Charge {
         Charge(
             tokens: min(a.tokens + b.tokens, maximum),
@@ -73,12 +69,15 @@ struct Ledger: Sendable {
         var changes: [Change] = []
         /// When this log first wrote to the ledger, on the hybrid logical clock; 0 if that is unknown.
         var sinceMs: UInt64 = 0
+        /// Only in the entry that imports write: where its spending has come from.
+        var origins: [SpendingOrigins.Imported] = []
 
         private static let bits = JSONType<String>.text.converting(
             read: { UInt64($0, radix: 16) ?? .max }, write: { (value: UInt64) in String(value, radix: 16) })
         static let fields: [JSONField<Self>] = [
             .required("node", \.node, .replica), .field("slots", \.slots, bits), .field("changes", \.changes, .record),
             .field("since", \.sinceMs, .count).omitting(json: "0"),
+            .field("origins", \.origins, .record).omitting(json: "[]"),
         ]
 
         mutating func add(_ change: Change) {
@@ -120,16 +119,19 @@ struct Ledger: Sendable {
         var claims: [ReplicaID: UInt64] = [:]
         let fields = tx.documents.fields(of: document, prefix: Self.entries.prefix)
         tx.meter.charge(steps: fields.parseSteps)
+        var (logs, imports) = ([Entry](), Entry?.none)
         for field in Subtotals.counted(fields) {
             let entry = try decoded.decode(field.value, of: field.name, in: document)
             if field.name == ownField { own = entry }
+            if entry.origins.isEmpty { logs.append(entry) } else { imports = entry }
             claims[entry.node, default: 0] |= entry.slots
             for change in entry.changes {
                 stakes[change.unit, default: [:]][change.node, default: Shares.Stake()] += change.stake
             }
         }
-        let refunds = tx.documents.fields(of: document, prefix: Self.refunds.prefix)
-        for entry in try Self.refunds.entries(in: refunds) { refunded = refunded + entry.value }
+        let refunds = try Self.refunds.entries(in: tx.documents.fields(of: document, prefix: Self.refunds.prefix))
+        if let imports { refunded = SpendingOrigins(logs: logs, imports: imports, refunds: refunds).countedTwice }
+        for entry in refunds { refunded = refunded + entry.value }
         if let (slots, beganMs) = opening {
             let claimed = claims.values.reduce(0, |)
             for (index, slot) in slots.all.enumerated() where claimed >> index & 1 == 0 {
@@ -148,64 +150,29 @@ struct Ledger: Sendable {
     }
 
     /// The change that counts the spending of an exported ledger which this one lacks, as that of this node; nil if
-    /// there is none.
-    ///
-    /// One field holds the highest total of all imports, so repeated, older and concurrent imports add nothing. The
-    /// total excludes spending that may be this ledger's own. An export can contain that if its cluster has imported
-    /// this ledger, or if one of the clusters was restored from a backup of the other.
+    /// there is none. All imports write one field, so those on both sides of a partition count once.
     static func change(importing export: ExportedDocument, applied: CausalContext, _ tx: borrowing Transaction)
         throws(NodeError) -> DocumentMap.Change?
     {
         let (theirs, ours) = (export.stored, tx.documents.fields(of: export.name))
         tx.meter.charge(steps: ours.parseSteps)
-        let recent = tx.documents.created(export.name).map { created in theirs.filter { $0.stamp >= created } } ?? []
-        if theirs.allSatisfy({ applied.covers($0.stamp) }), !recent.isEmpty { return nil }
-        let lastImport = recent.first { $0.name == imported.name }
-        let foreign = try spent(in: theirs) - overlap(of: theirs, lastImport, and: ours)
-        let missing = try foreign - spent(in: ours.filter { $0.name == imported.name })
+        let unapplied = theirs.filter { !applied.covers($0.stamp) && $0.name != imported.name }
+        let ahead = Set(try entries.entries(in: unapplied).map(\.value.node))
+        let (missing, records) = try origins(in: ours).merging(origins(in: theirs), ahead: ahead)
         guard missing != Charge() else { return nil }
         // Earlier amounts stay with their nodes, whose stakes may have moved since.
         var entry = try imported.value(in: ours) ?? Entry(node: tx.cluster.me)
+        entry.origins = records
         for unit in Unit.allCases {
             entry.add(Entry.Change(node: tx.cluster.me, unit: unit, stake: Shares.Stake(spent: Int64(missing[unit]))))
         }
         return imported.set(entry)
     }
 
-    /// An upper bound for our own spending in their ledger. They have it from the same logs as we do, or from their last
-    /// import, which cannot include the logs that began to spend later.
-    private static func overlap(
-        of theirs: [DocumentMap.Field], _ lastImport: DocumentMap.Field?, and ours: [DocumentMap.Field]
-    ) throws(NodeError) -> Charge {
-        let isOfLog = { (field: DocumentMap.Field) in
-            field.name.hasPrefix(entries.prefix) && field.name != imported.name
-        }
-        let ourLogs = ours.filter(isOfLog)
-        let began = Dictionary(try entries.entries(in: ourLogs).map { ($0.field.name, $0.value.sinceMs) }) { a, _ in a }
-        // After a budget's deletion, a log begins a new entry under the same name.
-        let theirLogs = try entries.entries(in: theirs.filter(isOfLog)).filter { entry in
-            let (theirMs, ourMs) = (entry.value.sinceMs, began[entry.field.name] ?? 0)
-            return theirMs == ourMs || theirMs == 0 || ourMs == 0
-        }.map(\.field)
-        let shared = Subtotals.shared(ourLogs, with: theirLogs)
-        var overlap = try spent(in: Subtotals.shared(theirLogs, with: ourLogs)).limited(to: spent(in: shared))
-        var known = Set(shared.map(\.name))
-        if let lastImport {
-            overlap = try overlap + spent(in: [lastImport])
-            known.formUnion(began.filter { $0.value <= lastImport.stamp.milliseconds }.keys)
-        }
-        let refunds = ours.filter { $0.name.hasPrefix(Self.refunds.prefix) }
-        return try overlap.limited(to: spent(in: ourLogs.filter { known.contains($0.name) }))
-            .limited(to: spent(in: ourLogs + refunds))
-    }
-
-    private static func spent(in fields: [DocumentMap.Field]) throws(NodeError) -> Charge {
-        let changes = try entries.entries(in: Subtotals.counted(fields)).flatMap(\.value.changes)
-        func sum(_ unit: Unit) -> UInt64 {
-            UInt64(clamping: changes.filter { $0.unit == unit }.reduce(Int64(0)) { $0 &+ $1.stake.spent })
-        }
-        let refunded = try refunds.entries(in: fields).reduce(Charge()) { $0 + $1.value }
-        return Charge(tokens: sum(.tokens), microdollars: sum(.usd)) - refunded
+    private static func origins(in fields: [DocumentMap.Field]) throws(NodeError) -> SpendingOrigins {
+        let logs = try entries.entries(in: Subtotals.counted(fields).filter { $0.name != imported.name })
+        return try SpendingOrigins(
+            logs: logs.map(\.value), imports: imported.value(in: fields), refunds: refunds.entries(in: fields))
     }
 
     func shares(_ unit: Unit, amount: UInt64) -> Shares {
@@ -268,8 +235,9 @@ struct Ledger: Sendable {
         let note = reserved.map { [$0 == Charge() ? field.unset : field.set($0)] } ?? []
         let subtotals = Subtotals(Self.entriesName, in: document, tx)
         let replacing = try subtotals.changes(keeping: ownField) { (fields) throws(NodeError) in
-            var sum = Entry(node: own.node)
+            var sum = Entry(node: own.node, sinceMs: own.sinceMs)
             for entry in try Self.entries.entries(in: fields) {
+                sum.sinceMs = min(sum.sinceMs, entry.value.sinceMs)
                 sum.slots |= entry.value.slots
                 for change in entry.value.changes { sum.add(change) }
             }

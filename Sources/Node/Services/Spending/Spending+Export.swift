@@ -10,14 +10,13 @@ extension Spending {
             guard let spending = try Ledger.change(importing: document, applied: options.applied, tx) else {
                 return .present
             }
-            if let (period, budget) = document.key.splitAtSlash, !period.text.hasPrefix("execution "),
-                SettingDocument(.budgets, key: budget).exists(tx)
-            {
+            if let (period, budget) = document.key.splitAtSlash {
+                let isOfExecution = period.text.hasPrefix("execution ")
+                let hasBudget = SettingDocument(.budgets, key: budget).exists(tx)
+                let isOver = Allowance.interval(of: period).map { $0.upperBound + ledgerKeptMs <= tx.nowMs } ?? false
                 // It would be deleted at once, and every repetition would write it again.
-                if let endMs = Allowance.interval(of: period)?.upperBound, endMs + ledgerKeptMs <= tx.nowMs {
-                    return .present
-                }
-                if options.isFromThisCluster(document), !options.overwrites {
+                if isOfExecution ? !hasBudget : hasBudget && isOver { return .present }
+                if !isOfExecution, hasBudget, options.isFromThisCluster(document), !options.overwrites {
                     return .omitted(reason: "the budget was reset or restored; --overwrite adds the missing spending")
                 }
             }
@@ -39,12 +38,22 @@ extension Spending {
             return .write { try document.write(&$0) }
         },
         // The fields are named after the logs that have counted, so they add to those of another cluster.
-        ExportRule(.spend) { document, _, tx in
-            for field in document.contents { _ = try SpendCount.jsonType.read(stored: field.value, at: field.name) }
+        ExportRule(.spend) { document, options, tx in
+            let higher = try document.filter { field in
+                let exported = try SpendCount.jsonType.read(stored: field.value, at: field.name)
+                guard let stored = tx.documents.value(of: field.name, in: document.name) else { return true }
+                return try SpendCount.jsonType.read(stored: stored, at: field.name).calls < exported.calls
+            }
             let reason = "the sum of earlier days may include it"
             let summed = try EarlierCounts.current(tx).through
             guard !document.contents.contains(where: { $0.stamp <= summed }) else { return .omitted(reason: reason) }
-            return .writeOnce(else: reason) { try document.write(&$0) }
+            guard options.isFromThisCluster(document), tx.documents.exists(document.name) else {
+                return .writeOnce(else: reason) { try higher.write(&$0) }
+            }
+            guard !higher.contents.isEmpty else { return .present }
+            // A restore has lost these counts, unless an absent member still adds to them.
+            try tx.checkAllMembersArePresent()
+            return .write { try higher.write(&$0) }
         },
     ]
 

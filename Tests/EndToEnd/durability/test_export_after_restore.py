@@ -1,0 +1,72 @@
+"""A cluster is restored from a backup, and then imports a later export of itself (docs/reference/export.md#after-a-restore)."""
+
+from support.exports import APPROVAL, back_up, balances, do_task, export, load, outcome, restore, start
+from support.gateways import HELLO, Gateway
+from support.history import eventually
+from support.provider import Provider
+from support.world import call, respond
+
+
+def test_later_progress_is_named_and_creates_no_credits(secured, tmp_path):
+    cluster = secured(3, durable=True, anonymous="operator")
+    node, agents = cluster[0], ("ada", "bob", "cy")
+    for agent in agents:
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    for agent in "ada", "cy":
+        call(node, "POST", f"/api/accounts/{agent}/grants", {"amount": 100})
+    for task in "paid", "untouched":
+        call(node, "POST", "/api/tasks", {"id": task, "description": "d", "reward": 10}, "ada")
+    call(node, "PUT", "/api/workflows/ask", APPROVAL)
+    start(node, "ask", "run")
+    call(node, "POST", "/api/votes", {"id": "poll", "question": "?", "options": ["a", "b"]}, "ada")
+    backup = back_up(cluster, tmp_path / "backup")
+
+    do_task(node, "paid", "bob")
+    call(node, "POST", "/api/accounts/cy/grants", {"amount": 5})
+    call(node, "POST", "/api/executions/run/steps/ask/answer", {"approved": True})
+    assert outcome(node, "run") == "completed"
+    eventually(lambda: balances(node, *agents), [80, 10, 105], "the reward is paid")
+    call(node, "POST", "/api/votes/poll/ballots", {"agent_id": "bob", "option": "a"})
+    file = export(cluster, tmp_path / "file")
+    restore(cluster, backup)
+
+    for _ in range(2):
+        report = load(cluster, file, "--overwrite")["report"]
+        assert all(f"omitted {name}" in report for name in ("task/paid", "execution/run", "vote/poll", "account/bob", "account/cy")), report
+        assert "task/untouched" not in report
+    cluster[2].kill()
+    do_task(node, "paid", "bob")
+    cluster[2].start()
+    eventually(lambda: [balances(peer, *agents) for peer in cluster], [[80, 10, 100]] * 3, "the reward is paid once")
+
+
+def test_the_later_costs_of_a_day_are_added_once(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    provider = Provider()
+    gateway = Gateway(tmp_path, [node], {"providers": {"p": {"url": provider.url}}}, HYPHA_TOKEN=cluster.operator.token)
+
+    def calls() -> dict[str, int]:
+        return {agent: costs["count"] for agent, costs in call(node, "GET", "/api/costs/summary")["by_agent"].items()}
+
+    def spend(*agents: str):
+        before = sum(calls().values())
+        for agent in agents:
+            key = {"Authorization": f"Bearer {cluster.operator.token}+hypha:{agent}"}
+            assert respond(node, "POST", "/v1/chat/completions", {"model": "m", "messages": HELLO}, key).ok
+        eventually(lambda: sum(calls().values()), before + len(agents), "the calls are counted")
+        # The response to a write shows that the earlier ones are on the disk.
+        call(node, "PUT", "/api/agents/ada", {})
+
+    try:
+        spend("ada", "bob")
+        backup = back_up(cluster, tmp_path / "backup")
+        spend("bob")
+        early = export(cluster, tmp_path / "early", "--only", "spend")
+        spend("bob", "cy")
+        late = export(cluster, tmp_path / "late", "--only", "spend")
+    finally:
+        gateway.stop()
+        provider.stop()
+    restore(cluster, backup)
+    assert [bool(load(cluster, file)["imported"]) for file in (late, late, early)] == [True, False, False]
+    assert calls() == {"ada": 1, "bob": 3, "cy": 1}
