@@ -106,6 +106,7 @@ extension Replication {
     mutating func interpret(_ kind: EntryKind, _ body: RawSpan, at position: Int) {
         let record = log.record(at: position)
         if kind != .survey { survey.lastWrite = max(survey.lastWrite, record.time) }
+        if kind == .retirement { survey.lastRetirement = max(survey.lastRetirement, record.time) }
         guard kind == .survey || kind == .retirement || kind == .writer || kind == .lost else { return }
         let name = VersionVector.Entry(replica: log.replica(in: Int(record.slot)), sequence: record.sequence)
         do throws(DecodeError) {

@@ -78,6 +78,8 @@ package struct Survey: Sendable {
     private(set) var settledForRoster: UInt64 = 0
     /// The highest hybrid timestamp of any entry other than a survey.
     var lastWrite: UInt64 = 0
+    /// The highest hybrid timestamp of any `Retirement`.
+    var lastRetirement: UInt64 = 0
 
     // MARK: - Initiating
 
@@ -215,9 +217,13 @@ extension Replication {
         }
     }
 
-    /// In a large cluster: whether every known member has applied all of the given node's entries that this node has.
-    package func isReadByAllMembers(_ node: ReplicaID) -> Bool {
-        log.allLogs(of: node).allSatisfy { log.latestTime(of: $0, at: log.head(of: $0)) <= survey.settled }
+    /// In a large cluster: whether the whole roster has been surveyed since a former member's logs ended. An earlier or a
+    /// partial survey says nothing about the entries that it has sent only to the other side of a partition.
+    ///
+    /// - Parameter removedAt: The hybrid timestamp of the latest removal of any member.
+    package func isSurveyed(afterEndOf node: ReplicaID, removedAt: UInt64) -> Bool {
+        let ends = log.allLogs(of: node).map { log.latestTime(of: $0, at: log.head(of: $0)) }
+        return (ends + [survey.lastRetirement, removedAt]).allSatisfy { $0 <= survey.settledForRoster }
     }
 
     /// In a large cluster: whether this node has every entry that a known member wrote up to `throughMs` on the hybrid

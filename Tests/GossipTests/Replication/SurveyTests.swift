@@ -25,4 +25,22 @@ struct SurveyTests {
         let answered = replication.survey.next([peer], spacingMs: 0, now: now)
         #expect(answered?.sequence == 1)
     }
+
+    @Test("Only a survey of the whole roster after a member's end shows that no peer has further entries of it")
+    func formerMember() {
+        let (former, log) = (ReplicaID(2), ReplicatedLog(me: ReplicaID(1), retention: .init()))
+        var replication = Replication(log: log, settings: .init(), profile: .lan, now: Instant(microseconds: 0))
+        func isSurveyed(through time: UInt64, isPartial: Bool = false, removedAt: UInt64 = 0) -> Bool {
+            var result = Survey.Result(time: time, sequence: 1)
+            result.isPartial = isPartial
+            replication.survey.settle(result)
+            return replication.isSurveyed(afterEndOf: former, removedAt: removedAt)
+        }
+        replication.write(own: .retirement, time: 20, body: Retirement.body(former, last: 1))
+        let results = [
+            isSurveyed(through: 10), isSurveyed(through: 30, isPartial: true), isSurveyed(through: 40, removedAt: 50),
+            isSurveyed(through: 50, removedAt: 50),
+        ]
+        #expect(results == [false, false, false, true])
+    }
 }

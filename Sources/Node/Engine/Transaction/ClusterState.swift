@@ -146,7 +146,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// a log. This node must therefore also have applied everything that its peers had when their links opened.
     private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
         guard engine.cluster.replication.hasReadHandshakes != false else { return false }
-        let isSettled = engine.cluster.replication.isRelaying && engine.cluster.replication.isReadByAllMembers(node)
+        let isSettled =
+            engine.cluster.replication.isRelaying
+            && engine.cluster.replication.isSurveyed(afterEndOf: node, removedAt: engine.lastRemovalTime)
         return roster.members.allSatisfy { member in
             guard member.replica != me else { return true }
             if isSettled { return member.isPresent }
