@@ -1,10 +1,14 @@
 """A cluster is restored from a backup, and then imports a later export of itself (docs/reference/export.md#after-a-restore)."""
 
+import uuid
+
+from support.commands import succeeded
+from support.durable import data_command
 from support.exports import APPROVAL, back_up, balances, do_task, export, load, outcome, restore, start
 from support.gateways import HELLO, Gateway
 from support.history import eventually
 from support.provider import Provider
-from support.world import call, respond
+from support.world import call, exists, respond
 
 
 def test_later_progress_is_named_and_creates_no_credits(secured, tmp_path):
@@ -70,3 +74,53 @@ def test_the_later_costs_of_a_day_are_added_once(secured, tmp_path):
     restore(cluster, backup)
     assert [bool(load(cluster, file)["imported"]) for file in (late, late, early)] == [True, False, False]
     assert calls() == {"ada": 1, "bob": 3, "cy": 1}
+
+
+def test_omitted_payments_can_be_repeated_with_their_ids(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    grant, transfer = {"id": str(uuid.uuid4()), "amount": 50}, {"id": str(uuid.uuid4()), "to": "bob", "amount": 20}
+
+    def pay():
+        call(node, "POST", "/api/accounts/ada/grants", grant)
+        call(node, "POST", "/api/accounts/ada/transfers", transfer, "ada")
+
+    for agent in "ada", "bob":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    backup = back_up(cluster, tmp_path / "backup")
+    pay()
+    file = export(cluster, tmp_path / "file")
+    restore(cluster, backup)
+    load(cluster, file)
+    pay()
+    load(cluster, file)
+    assert balances(node, "ada", "bob") == [30, 20]
+
+
+def test_a_refused_task_comes_back_with_a_later_backup(secured, tmp_path):
+    cluster = secured(2, durable=True, anonymous="operator")
+    node = cluster[0]
+    call(node, "PUT", "/api/agents/ada", {})
+    older = back_up(cluster, tmp_path / "older")
+    call(node, "POST", "/api/accounts/ada/grants", {"amount": 40})
+    call(node, "POST", "/api/tasks", {"id": "paid", "description": "d", "reward": 40}, "ada")
+    file, newer = export(cluster, tmp_path / "file"), back_up(cluster, tmp_path / "newer")
+    restore(cluster, older)
+    assert "task/paid: ada has 0 credits" in load(cluster, file, status=1)["report"]
+    cluster[1].kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, newer, cluster[1].data))
+    cluster[1].start()
+    eventually(lambda: call(node, "GET", "/api/accounts/ada")["granted"], 40, "the backup has joined")
+    assert exists(node, "/api/tasks/paid")
+
+
+def test_an_earlier_expiry_of_a_token_applies_unless_it_was_set_again(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    paths = [f"/api/access/tokens/{cluster.client(name).token_id}" for name in ("ada", "bob")]
+    backup = back_up(cluster, tmp_path / "backup")
+    for path in paths:
+        call(node, "PATCH", path, {"expires_at": "2090-01-01T00:00:00Z"})
+    file = export(cluster, tmp_path / "file", "--only", "access")
+    restore(cluster, backup)
+    call(node, "PATCH", paths[1], {"expires_at": "2095-01-01T00:00:00Z"})
+    assert [load(cluster, file)["imported"] for _ in range(2)] == [1, 0]
+    assert {token["subject"]: token["expires_at"][:4] for token in call(node, "GET", "/api/access/tokens")} == {"ada": "2090", "bob": "2095"}

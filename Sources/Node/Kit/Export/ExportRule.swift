@@ -158,7 +158,7 @@ package struct ImportOptions: JSONRecord {
 }
 
 extension Transaction {
-    /// Throws 503 unless this node can know what the cluster has.
+    /// Throws 503 while a member is away, because that member may have data that this node lacks.
     package func checkAllMembersArePresent() throws(NodeError) {
         guard !cluster.isWholeRosterAlive else { return }
         throw .unavailable("a member is away, and may have this already; bring it back or remove it")

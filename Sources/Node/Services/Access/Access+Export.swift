@@ -53,11 +53,26 @@ extension Access {
             return .write { try revocation.write(&$0) }
         case (.some, .some): return .present
         case (nil, nil):
+            if token.untilMs < known.untilMs, try hasLaterExpiry(document, options, tx) {
+                let changes = [Field.until.set(token.untilMs), Field.lifetime.unset]
+                return .write { try $0.put(document.name, changes, for: document.owner) }
+            }
             guard options.acceptsTokens, try withheld.value(of: document.key, tx) == true, !document.isStored(tx) else {
                 return .present
             }
             return .write { try document.replace(&$0) }
         }
+    }
+
+    /// Whether an operator has set the exported token's expiry after that of this cluster's copy.
+    private static func hasLaterExpiry(_ token: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction)
+        throws(NodeError) -> Bool
+    {
+        let name = Token.Field.until.name
+        guard try withheld.value(in: token.stored) != true,
+            let stamp = token.contents.first(where: { $0.name == name })?.stamp, !options.applied.covers(stamp)
+        else { return false }
+        return !tx.documents.fields(of: token.name).contains { $0.name == name && $0.stamp > stamp }
     }
 
     private static func decide(
@@ -71,7 +86,10 @@ extension Access {
         let ownNumber = options.isFromThisCluster(document) ? number : 1
         guard generation(name, tx.documents) == ownNumber,
             document.contents.contains(where: { $0.name.hasPrefix("created.\(number).") })
-        else { return .omitted(reason: "the tenant was removed") }
+        else {
+            let remedy = exists ? "; this cluster has one of that name, so remove it if it is the same" : ""
+            return .omitted(reason: "the tenant was removed" + remedy)
+        }
         guard !exists else { return .present }
         return .write { tx in _ = try tx.with(Access.self) { try $0.create(tenant, &$1) } }
     }

@@ -17,8 +17,8 @@ extension Accounts {
         }.with {
             $0.selectedWith = { DocumentKind.agent.name($0) }
             $0.prepare = { documents in
-                let oldest = documents.names(prefix: "").compactMap { documents.created(Name(bytes: $0).text) }.min()
-                return { [try summary(of: $0, documents, oldestWrite: oldest)] }
+                let addOrigin = originAdder(for: documents)
+                return { [addOrigin(try summary(of: $0, documents))] }
             }
             $0.events = EventRule()
             $0.events?.omission = { event, _ in
@@ -32,35 +32,51 @@ extension Accounts {
         ExportRule(.payment) { document, options, tx in
             guard !tx.documents.exists(document.name) else { return .present }
             guard !options.isFromThisCluster(document) else { return .omitted(reason: "its id has expired") }
+            guard !document.origins.contains(where: { options.applied.covers($0) }) else {
+                return .omitted(reason: "the cluster was restored to a time before this payment; repeat it")
+            }
             // A second copy would be reversed.
             let first = try PaymentRecord.copies.entries(in: document.stored).min { $0.field.stamp < $1.field.stamp }
             return .write { try document.filter { $0.name == first?.field.name }.write(&$0) }
+        }.with {
+            $0.prepare = { documents in
+                let addOrigin = originAdder(for: documents)
+                return { [addOrigin($0)] }
+            }
         },
     ]
 
-    /// The credits include the reserved rewards, which the import of each task reserves again.
+    /// Adds the stamp of the cluster's oldest document to `ExportedDocument.origins`.
     ///
-    /// A cluster that was restored from an earlier backup lacks the account's last write, and perhaps all of them. It still
-    /// has the credits where they came from, so it must recognize its own account by the `oldestWrite` of the export.
-    private static func summary(of account: ExportedDocument, _ documents: DocumentMap, oldestWrite: HybridTimestamp?)
-        throws -> ExportedDocument
-    {
+    /// After a restore, the cluster may lack all writes of an account or a payment. It still has those credits where they
+    /// came from, so it must recognize such a document as its own.
+    private static func originAdder(for documents: DocumentMap) -> (ExportedDocument) -> ExportedDocument {
+        let oldest = documents.names(prefix: "").compactMap { documents.created(Name(bytes: $0).text) }.min()
+        return { document in
+            var document = document
+            if let oldest { document.origins = (document.origins + [oldest]).suffix(ExportedDocument.maximumOrigins) }
+            return document
+        }
+    }
+
+    /// The credits include the reserved rewards, which the import of each task reserves again.
+    /// The summary has the stamp of the account's last write, so a restored cluster can tell whether its copy is older.
+    private static func summary(of account: ExportedDocument, _ documents: DocumentMap) throws -> ExportedDocument {
         func total(_ name: String) throws -> Int64 { try documents.counter(name, of: account.name)?.value ?? 0 }
         guard var field = account.contents.max(by: { $0.stamp < $1.stamp }) else { return account }
         let credits = try total("credits") + total(reservedName) - total(releasedName)
         (field.name, field.value) = (exportedCredits.name, Array("\(credits)".utf8))
         var summary = account
         summary.contents = [field]
-        if let oldestWrite {
-            summary.origins = (account.origins + [oldestWrite]).suffix(ExportedDocument.maximumOrigins)
-        }
         return summary
     }
 
-    /// Requests credits from the peers that hold them, as one does if it has imported the account. Throws 503 until they arrive.
+    /// Returns if this node can `take` an amount. Throws 409 if the account lacks it, and 503 while it is being requested
+    /// from the peers that hold it, as one does if it has imported the account.
     package static func gather(_ amount: Int, of agent: Name, _ tx: inout Transaction) throws(NodeError) {
         let counter = try credits(of: agent, tx)
-        guard counter.value >= amount, case let share = counter.share(of: tx.cluster.me), share < amount else { return }
+        try checkBalance(of: agent, covers: amount, counter, tx)
+        guard case let share = counter.share(of: tx.cluster.me), share < amount else { return }
         try ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount) - share)]).askRichestPeer(&tx)
         throw .unavailable("other nodes hold the credits of \(agent.shown); retry, or import at one of them")
     }

@@ -174,13 +174,19 @@ package struct Accounts: Service {
         _ amount: Int, from agent: Name, _ reason: Reason, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         var counter = try credits(of: agent, tx)
-        let balance = try balance(counter, of: DocumentKind.account.name(agent), tx)
-        guard balance >= amount else {
-            throw .conflict("\(agent.shown) has \(balance) credits, and \(amount) are needed")
-        }
+        try checkBalance(of: agent, covers: amount, counter, tx)
         guard counter.spend(UInt64(amount), by: tx.cluster.me) else { return false }
         try write(counter, of: agent, -amount, reason, &tx)
         return true
+    }
+
+    static func checkBalance(of agent: Name, covers amount: Int, _ credits: BoundedCounter, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        let balance = try balance(credits, of: DocumentKind.account.name(agent), tx)
+        guard balance >= amount else {
+            throw .conflict("\(agent.shown) has \(balance) credits, and \(amount) are needed")
+        }
     }
 
     /// Throws if the amount would take the account's lifetime earnings above `maximumEarned`.

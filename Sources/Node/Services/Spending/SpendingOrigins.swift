@@ -17,7 +17,7 @@ struct SpendingOrigins {
         static let unknown = Origin()
     }
 
-    /// What imports have brought from one origin.
+    /// The imported spending of one origin.
     struct Imported: JSONRecord {
         var origin = Origin()
         /// The highest total in any export.

@@ -19,6 +19,7 @@ extension Tasks {
                 try BoundedCounter(TaskField.reward, of: document.name, adding: shares).value > 0
                 && state.record.paid == nil
             return .work(hasEnded: state.status.isFinal && !isUnpaid) { tx in
+                // A refusal after the first write would delete the task, also from a backup that joins later.
                 if isUnpaid { try Accounts.gather(state.terms.reward, of: state.terms.createdBy, &tx) }
                 if tx.documents.exists(document.name) {
                     // The import has staged all fields of this large item.
