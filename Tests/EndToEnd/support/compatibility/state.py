@@ -1,5 +1,6 @@
 """Writes the state of every service, and lists the requests that show it."""
 
+import json
 import uuid
 
 from support.access import bearer
@@ -50,6 +51,9 @@ def agents(script: Script):
     script.post("/api/bus/messages", message("ada", "bob", "taken"))
     script.post("/api/bus/mailbox/bob/take")
     script.post("/api/chats", {"id": "planning", "chat_type": "group", "topic": "plans", "participants": ["ada", "bob"]}, ADA)
+    script.send("PUT", "/api/agents/retired", {})
+    script.send("PUT", "/api/chats/planning/members/retired", {"role": "guest"}, ADA)
+    script.send("DELETE", "/api/agents/retired")
     first = script.post("/api/chats/planning/messages", {"content": "hello"}, ADA)
     script.post(f"/api/chats/planning/messages/{first['id']}/read", None, BOB)
     script.send("PATCH", "/api/chats/planning/speaker", {"moderator": "ada", "order": "priority"}, ADA)
@@ -117,6 +121,12 @@ def spending(script: Script):
         script.put("/api/model-limits/agent/ada", {"concurrency": 2}, headers)
     script.send("PUT", "/api/budgets/agent/bob", {"tokens": 10_000})
     script.send("PUT", "/api/model-limits/agent/bob", {"concurrency": 1})
+    script.put("/api/budgets/agent/moved", {"tokens": 10_000})
+    node = "0123456789abcdef"
+    entry = {"node": node, "since": 1, "changes": [{"node": node, "unit": "tokens", "spent": "100"}]}
+    field = {"name": f"log/{node}/{node}", "text": json.dumps(entry), "stamp": f"{1 << 16:016x}-{node}", "written_at": "1970-01-01T00:00:00.001Z"}
+    script.post("/api/imports", {"format": 1, "kind": "item", "lines": [{"documents": [{"name": "ledger/total/agent/moved", "fields": [field]}]}]})
+    assert script.send("GET", "/api/budgets/agent/moved")["tokens_spent"] == 100
     script.read("/api/costs/summary")
 
 
