@@ -78,7 +78,7 @@ package struct Survey: Sendable {
     private(set) var settledForRoster: UInt64 = 0
     /// The highest hybrid timestamp of any entry other than a survey.
     var lastWrite: UInt64 = 0
-    /// The highest hybrid timestamp of any `Retirement`.
+    /// An upper bound for the hybrid timestamp of any `Retirement`.
     var lastRetirement: UInt64 = 0
 
     // MARK: - Initiating

@@ -43,4 +43,21 @@ struct SurveyTests {
         ]
         #expect(results == [false, false, false, true])
     }
+
+    @Test("An end that a node learns from a snapshot needs a later survey too")
+    func formerMemberInSnapshot() throws {
+        func node(_ id: UInt64) -> Replication {
+            let log = ReplicatedLog(me: ReplicaID(id), retention: .init())
+            return Replication(log: log, settings: .init(), profile: .lan, now: Instant(microseconds: 0))
+        }
+        let former = ReplicaID(2)
+        var (sender, receiver) = (node(1), node(3))
+        sender.write(own: .retirement, time: 20, body: Retirement.body(former, last: 1))
+        try receiver.cover(sender.log.heads)
+        let results = [10, 20].map { (time: UInt64) in
+            receiver.survey.settle(Survey.Result(time: time, sequence: 1))
+            return receiver.isSurveyed(afterEndOf: former, removedAt: 0)
+        }
+        #expect(results == [false, true])
+    }
 }
