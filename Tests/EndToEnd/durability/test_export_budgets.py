@@ -7,7 +7,7 @@ import pytest
 from support.callers import secret
 from support.commands import succeeded
 from support.durable import data_command
-from support.exports import back_up, claim, export, load, restore, start
+from support.exports import back_up, claim, complete, export, load, restore, start
 from support.gateways import HELLO, Gateway
 from support.history import eventually
 from support.provider import Provider
@@ -135,23 +135,48 @@ def test_imported_spending_counts_once_when_a_backup_with_it_joins(secured, tmp_
     assert load(cluster, file, "--overwrite")["imported"] == 0
 
 
-def test_a_deleted_budget_per_execution_comes_back_with_the_spending_of_a_running_one(secured, tmp_path):
-    [node] = cluster = secured(durable=True, anonymous="operator")
-    call(node, "PUT", "/api/workflows/ask", {"steps": [{"id": "think", "agent_id": "ada"}]})
+def start_with_budget(cluster, bulky_steps: int = 0):
+    """Starts an execution with a budget. Returns a function that spends all that is left, and counts those calls."""
+    node, bulk = cluster[0], [{"id": f"bulk{n}", "agent_id": "bulk"} for n in range(bulky_steps)]
+    steps = [{"id": "think", "agent_id": "ada", "lease_ms": 300_000}, {"id": "ask", "approve": {}}, *bulk]
+    call(node, "PUT", "/api/workflows/ask", {"steps": steps})
     call(node, "PUT", "/api/budgets/workflow/ask", {"tokens": 100, "per": "execution"})
     start(node, "ask", "monday")
+    for _ in bulk:
+        complete(node, claim(node, "bulk"), "bulk", "x" * 1_000_000)
     key = {"X-API-Key": f"{cluster.operator.token}+hypha:ada:{claim(node, 'ada')['id']}", "Authorization": None}
 
     def affordable_calls() -> int:
         request = {"model": "m", "messages": HELLO, "max_tokens": 9}
         statuses = [respond(node, "POST", "/v1/chat/completions", request, key).status_code for _ in range(8)]
         assert statuses[-1] == 429
+        call(node, "PUT", "/api/agents/ada", {})
         return statuses.count(200)
 
+    return affordable_calls
+
+
+def test_a_deleted_budget_per_execution_comes_back_with_the_spending_of_a_running_one(secured, tmp_path):
+    cluster = secured(durable=True, anonymous="operator")
+    affordable_calls = start_with_budget(cluster)
     with with_gateways(cluster):
         assert affordable_calls() > 0
-        call(node, "PUT", "/api/agents/ada", {})
         file = export(cluster, tmp_path / "file", "--only", "budget", "--only", "execution")
-        call(node, "DELETE", "/api/budgets/workflow/ask")
+        call(cluster[0], "DELETE", "/api/budgets/workflow/ask")
         assert [load(cluster, file)["omitted"] for _ in range(2)] == [0, 0]
+        assert affordable_calls() == 0
+
+
+@pytest.mark.parametrize("bulky_steps", [0, 5], ids=["whole", "in pieces"])
+def test_an_execution_whose_progress_a_restore_has_lost_keeps_its_spending(secured, tmp_path, bulky_steps):
+    cluster = secured(durable=True, anonymous="operator")
+    affordable_calls = start_with_budget(cluster, bulky_steps)
+    backup = back_up(cluster, tmp_path / "backup")
+    call(cluster[0], "POST", "/api/executions/monday/steps/ask/answer", {"approved": True})
+    with with_gateways(cluster):
+        assert affordable_calls() > 0
+    file = export(cluster, tmp_path / "file", "--only", "execution")
+    restore(cluster, backup)
+    assert all("omitted execution/monday" in load(cluster, file)["report"] for _ in range(2))
+    with with_gateways(cluster):
         assert affordable_calls() == 0

@@ -245,9 +245,7 @@ struct Importer {
         if line.kind == "item", let name = line.name.dropping(prefix: "access/tenant/") { knownTenants.insert(name) }
         if outcome == .omitted { omittedEvents["\(line.name)\(scope): \(reason)", default: 0] += 1 }
         if omittedEvents.count == Self.maximumTopics { reportOmittedEvents() }
-        guard outcome == .imported, line.kind == "item", line.name.hasPrefix("access/token/"), !command.acceptsTokens
-        else { return }
-        printError(printable("\(line.name)\(scope) cannot log in; --tokens makes it as valid as it was in the export"))
+        if outcome == .imported, !reason.isEmpty { printError(printable("\(line.name)\(scope) \(reason)")) }
     }
 
     mutating func reportOmittedEvents() {

@@ -25,6 +25,8 @@ package struct ExportRule: Sendable {
     package var prepare: (@Sendable (DocumentMap) throws -> Prepare)?
     /// For a key: the name of another item whose selection also selects this one.
     package var selectedWith: (@Sendable (Name) -> String)?
+    /// For the key of an item that was just written: what the operator must still do about it, if anything.
+    package var warning: (@Sendable (Name, borrowing Transaction) throws -> String?)?
     package var events: EventRule?
 
     package init(_ kind: DocumentKind, decide: @escaping Decide) { self.init(kind, handling: .imported(decide)) }

@@ -12,8 +12,8 @@ struct PartialLine: Sendable {
     var text: [ArraySlice<UInt8>] = []
     /// The complete documents of an item that have not been written.
     var documents: [ExportedDocument] = [], documentBytes = 0
-    /// Whether the cluster has the root, so that the other documents are only compared or merged.
-    var isPresent = false
+    /// Set if the cluster has the root, so that the other documents are only compared or merged: the result of comparing.
+    var comparison: ImportResult?
     var expires = Instant(microseconds: 0)
 
     var bytes: Int { text.reduce(documentBytes) { $0 + $1.count } }
@@ -110,8 +110,8 @@ extension Imports {
         }
         if parsed.result == nil, piece.isLast {
             guard rest.isEmpty, !parsed.line.documents.isEmpty else { throw NodeError.invalid("it is incomplete") }
-            let item = Array(parsed.line.documents.dropFirst(parsed.line.isPresent ? 1 : 0))
-            if item.isEmpty { parsed.result = .present } else { parsed.item = item }
+            let item = Array(parsed.line.documents.dropFirst(parsed.line.comparison == nil ? 0 : 1))
+            if item.isEmpty { parsed.result = parsed.line.comparison } else { parsed.item = item }
         }
         parsed.line.text.append(rest)
         parsed.line.offset += piece.data.count
@@ -121,8 +121,8 @@ extension Imports {
     private func stage(_ piece: inout ParsedPiece, _ tx: inout Transaction) throws {
         let work = (piece.separate + (piece.item ?? [])).filter { $0.needsStaging && !tx.documents.exists($0.name) }
         guard !work.isEmpty else { return }
-        if let item = piece.item, case .skip(let result) = try plan(item, piece.options, &tx) {
-            return piece.result = result
+        if let item = piece.item {
+            guard case .write = try plan(item, piece.options, &tx) else { return piece.separate = [] }
         }
         for field in work.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
         for document in work { try document.stage(&tx) }
@@ -139,6 +139,9 @@ extension Imports {
             }
             if result == nil, let item = piece.item {
                 result = try importItem(item, staged: piece.staged, piece.options, &audit, &tx)
+                if piece.line.comparison?.status == .omitted, result?.status != .refused {
+                    result = piece.line.comparison
+                }
             }
         } catch  where !Self.affectsLaterLines(NodeError(error)) {
             result = .refused(NodeError(error))
@@ -169,13 +172,16 @@ extension Imports {
         _ options: ImportOptions, _ tx: inout Transaction
     ) throws -> ImportResult? {
         if line.documents.isEmpty {
-            if case .skip(let result) = try plan([document], options, &tx) {
-                guard result.status == .present else { return result }
-                line.isPresent = true
+            switch try plan([document], options, &tx) {
+            case .omit(let reason): return .omitted(reason)
+            case .merge(_, let divergence): line.comparison = divergence ?? .present
+            case .write: break
             }
-        } else if line.isPresent, !document.isMerged {
-            return ImportRecord.divergence(of: document, in: line.documents[0], options, tx)
-        } else if !line.isPresent, line.documentBytes > Self.atomicBytes {
+        } else if let comparison = line.comparison, !document.isMerged {
+            guard comparison.status == .present else { return nil }
+            line.comparison = ImportRecord.divergence(of: document, in: line.documents[0], options, tx) ?? .present
+            return nil
+        } else if line.comparison == nil, line.documentBytes > Self.atomicBytes {
             switch try decide(document, options, &tx) {
             case .present: return nil
             case .omitted(let reason): return .omitted("\(document.name): \(reason)")

@@ -68,7 +68,9 @@ package struct Imports: Service {
     }
 
     enum Plan {
-        case skip(ImportResult)
+        case omit(reason: String)
+        /// The cluster has the root, so only merged documents are written. `divergence` omits the changes of the others.
+        case merge([ImportDecision.Write], divergence: ImportResult?)
         /// `recorded` has the documents that must never be imported again.
         case write([ImportDecision.Write], recorded: [ExportedDocument])
     }
@@ -151,35 +153,35 @@ package struct Imports: Service {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
             case .present:
-                guard writes.isEmpty, !isPresent else { continue }
-                if let omission = divergence(tx) { return .skip(omission) }
-                isPresent = true
-            case .omitted(let reason): return .skip(.omitted(writes.isEmpty ? reason : "\(document.name): \(reason)"))
+                if writes.isEmpty { isPresent = true }
+            case .omitted(let reason): return .omit(reason: writes.isEmpty ? reason : "\(document.name): \(reason)")
             case .write(let write), .writeSeparately(let write): writes.append(write)
             case .writeOnce(let reason, let write):
                 guard ImportRecord.find(for: document, in: tx.documents) == nil, !options.isFromThisCluster(document),
                     !document.origins.contains(where: { options.applied.covers($0) })
                 else {
                     let exists = writes.isEmpty && tx.documents.exists(document.name)
-                    return .skip(exists ? divergence(tx) ?? .present : .omitted(reason))
+                    return exists ? .merge([], divergence: divergence(tx)) : .omit(reason: reason)
                 }
                 try tx.checkAllMembersArePresent()
                 writes.append(write)
                 recorded.append(document)
             }
         }
-        return writes.isEmpty ? .skip(.present) : .write(writes, recorded: recorded)
+        return isPresent ? .merge(writes, divergence: divergence(tx)) : .write(writes, recorded: recorded)
     }
 
     func importItem(
         _ documents: [ExportedDocument], staged: Set<Name> = [], _ options: ImportOptions, _ audit: inout Audit,
         _ tx: inout Transaction
     ) throws -> ImportResult {
-        let writes: [ImportDecision.Write], recorded: [ExportedDocument]
+        let writes: [ImportDecision.Write], recorded: [ExportedDocument], omission: ImportResult?
         switch try plan(documents, options, &tx) {
-        case .skip(let result): return result
-        case .write(let all, let once): (writes, recorded) = (all, once)
+        case .omit(let reason): return .omitted(reason)
+        case .merge(let parts, let divergence): (writes, recorded, omission) = (parts, [], divergence)
+        case .write(let all, let once): (writes, recorded, omission) = (all, once, nil)
         }
+        guard !writes.isEmpty else { return omission ?? .present }
         for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
         let new = documents.filter { !tx.documents.exists($0.name) }
         do {
@@ -194,7 +196,9 @@ package struct Imports: Service {
         for document in recorded { try ImportRecord.add(for: document, &tx) }
         audit.count += 1
         if audit.names.last != documents[0].name { audit.names.append(documents[0].name) }
-        return .imported
+        let rule = rules.first { $0.kind == documents[0].kind }
+        let warning = try rule?.warning?(documents[0].key, tx)
+        return omission ?? ImportResult(status: .imported, reason: warning)
     }
 
     func decide(

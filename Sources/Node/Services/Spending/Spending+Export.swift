@@ -6,22 +6,7 @@ import Kit
 extension Spending {
     package static let exports: [ExportRule] = [
         prices(.price), prices(.lockedPrice), budgets(.budget), budgets(.lockedBudget),
-        ExportRule(.ledger) { document, options, tx in
-            guard let spending = try Ledger.change(importing: document, applied: options.applied, tx) else {
-                return .present
-            }
-            if let (period, budget) = document.key.splitAtSlash {
-                let isOfExecution = period.text.hasPrefix("execution ")
-                let hasBudget = SettingDocument(.budgets, key: budget).exists(tx)
-                let isOver = Allowance.interval(of: period).map { $0.upperBound + ledgerKeptMs <= tx.nowMs } ?? false
-                // It would be deleted at once, and every repetition would write it again.
-                if isOfExecution ? !hasBudget : hasBudget && isOver { return .present }
-                if !isOfExecution, hasBudget, options.isFromThisCluster(document), !options.overwrites {
-                    return .omitted(reason: "the budget was reset or restored; --overwrite adds the missing spending")
-                }
-            }
-            return .write { try $0.putOrCreate(document.name, [spending]) }
-        }.with {
+        ExportRule(.ledger) { try decide(ledger: $0, $1, $2) }.with {
             // A ledger without its budget or its execution would be deleted.
             $0.parent = { ledger in
                 guard let (period, budget) = ledger.key.splitAtSlash else { return nil }
@@ -56,6 +41,21 @@ extension Spending {
             return .write { try higher.write(&$0) }
         },
     ]
+
+    /// A ledger that would be deleted at once counts as present, because every repetition would write it again.
+    private static func decide(ledger: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction) throws
+        -> ImportDecision
+    {
+        guard let spending = try Ledger.change(importing: ledger, applied: options.applied, tx) else { return .present }
+        let add = ImportDecision.write { try $0.putOrCreate(ledger.name, [spending]) }
+        guard let (period, budget) = ledger.key.splitAtSlash else { return add }
+        let hasBudget = SettingDocument(.budgets, key: budget).exists(tx)
+        if period.text.hasPrefix("execution ") { return hasBudget ? add : .present }
+        guard hasBudget else { return add }
+        if let end = Allowance.interval(of: period)?.upperBound, end + ledgerKeptMs <= tx.nowMs { return .present }
+        guard options.isFromThisCluster(ledger), !options.overwrites else { return add }
+        return .omitted(reason: "the budget was reset or restored; --overwrite adds the missing spending")
+    }
 
     private static func prices(_ kind: DocumentKind) -> ExportRule {
         .whole(kind) { _ = try Price.stored.value(in: $0.stored) }
