@@ -100,6 +100,13 @@ extension ReplicatedLog {
         return heads
     }
 
+    /// Like `heads.context.covers(stamp)`, in constant time.
+    package func hasApplied(_ stamp: HybridTimestamp) -> Bool {
+        let time = knownSlot(of: stamp.replica).map { logs[$0].time } ?? ended[stamp.replica]?.time
+        guard let last = covered[stamp.replica].map({ max($0.time, time ?? 0) }) ?? time else { return false }
+        return stamp.time <= last
+    }
+
     /// Whether a merged snapshot has put the effects of entries into the state that are not in the stored logs yet.
     package var lacksHistory: Bool { covered.contains { head(of: $0.key) < $0.value.sequence } }
 

@@ -2,6 +2,9 @@
 
 import uuid
 
+import pytest
+
+from support.callers import Client
 from support.commands import succeeded
 from support.durable import data_command
 from support.exports import APPROVAL, back_up, balances, do_task, export, load, outcome, restore, start
@@ -113,6 +116,46 @@ def test_a_refused_task_comes_back_with_a_later_backup(secured, tmp_path):
     assert exists(node, "/api/tasks/paid")
 
 
+@pytest.mark.parametrize("tenant", [None, "acme"])
+def test_imported_credits_are_taken_back_when_a_backup_with_their_history_joins(secured, tmp_path, tenant):
+    """The first backup has no data, so the import cannot know that the export is of this cluster."""
+    cluster = secured(3, durable=True, anonymous="operator")
+    older = back_up(cluster, tmp_path / "older")
+    client = cluster.tenant(tenant) if tenant else cluster.operator
+
+    def credits() -> list[list[int]]:
+        clients = [Client(node, cluster.operator.token, tenant) for node in cluster]
+        return [[client.get(f"/api/accounts/{agent}").json().get("balance") for agent in ("ada", "bob")] for client in clients]
+
+    for agent in "ada", "bob":
+        client.ok("PUT", f"/api/agents/{agent}", {})
+    client.ok("POST", "/api/accounts/ada/grants", {"amount": 100})
+    newer = back_up(cluster, tmp_path / "newer")
+    client.ok("POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 30})
+    file = export(cluster, tmp_path / "file")
+    restore(cluster, older)
+    load(cluster, file)
+    eventually(credits, [[70, 30]] * 3, "the import has arrived")
+    cluster[2].kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, newer, cluster[2].data))
+    cluster[2].start()
+    eventually(credits, [[100, 0]] * 3, "the credits exist once")
+    load(cluster, file)
+    cluster.restart()
+    eventually(credits, [[100, 0]] * 3, "they were taken back once")
+
+
+def test_imported_credits_stay_when_they_return_to_their_cluster(secured, tmp_path):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    old.client("ada")
+    call(old[0], "PUT", "/api/agents/ada", {})
+    call(old[0], "POST", "/api/accounts/ada/grants", {"amount": 100})
+    assert "cannot log in; --tokens" in load(new, export(old, tmp_path / "there"))["report"]
+    load(old, export(new, tmp_path / "back"))
+    assert [balances(cluster[0], "ada") for cluster in (old, new)] == [[100], [100]]
+    assert "double_payment" not in str(old.operator.events("hypha.cluster"))
+
+
 def test_an_earlier_expiry_of_a_token_applies_unless_it_was_set_again(secured, tmp_path):
     [node] = cluster = secured(durable=True, anonymous="operator")
     paths = [f"/api/access/tokens/{cluster.client(name).token_id}" for name in ("ada", "bob")]
@@ -122,5 +165,6 @@ def test_an_earlier_expiry_of_a_token_applies_unless_it_was_set_again(secured, t
     file = export(cluster, tmp_path / "file", "--only", "access")
     restore(cluster, backup)
     call(node, "PATCH", paths[1], {"expires_at": "2095-01-01T00:00:00Z"})
-    assert [load(cluster, file)["imported"] for _ in range(2)] == [1, 0]
+    results = [load(cluster, file) for _ in range(2)]
+    assert [result["imported"] for result in results] == [1, 0] and "--tokens" not in results[0]["report"]
     assert {token["subject"]: token["expires_at"][:4] for token in call(node, "GET", "/api/access/tokens")} == {"ada": "2090", "bob": "2095"}

@@ -270,6 +270,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// All writes that this node has applied, including those of logs that have ended.
     package var appliedWrites: CausalContext { logs.heads.context }
 
+    /// Whether a write is among `appliedWrites`, without listing all logs.
+    package func hasApplied(_ stamp: HybridTimestamp) -> Bool { logs.hasApplied(stamp) }
+
     /// Deletes a finished task, vote or execution. If an absent member has not seen it finish,
     /// `Counters.compactedEarly` records that.
     ///

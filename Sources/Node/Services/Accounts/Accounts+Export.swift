@@ -13,7 +13,7 @@ extension Accounts {
             let credits = try exportedCredits.value(in: document.stored) ?? 0
             guard credits > 0 else { return credits == 0 ? .present : .omitted(reason: "it is overdrawn") }
             let reason = "its \(credits) credits have been spent, or other accounts still have them after a restore"
-            return .writeOnce(else: reason) { try grant(credits, to: document.key, &$0) }
+            return .writeOnce(else: reason) { try grant(credits, to: document, &$0) }
         }.with {
             $0.selectedWith = { DocumentKind.agent.name($0) }
             $0.prepare = { documents in
@@ -41,7 +41,12 @@ extension Accounts {
         }.with {
             $0.prepare = { documents in
                 let addOrigin = originAdder(for: documents)
-                return { [addOrigin($0)] }
+                return { payment in
+                    // The grant of an import belongs to this cluster. The next import makes its own.
+                    let isOfImport = try PaymentRecord.copies.entries(in: payment.stored)
+                        .contains { !$0.value.origins.isEmpty }
+                    return isOfImport ? [] : [addOrigin(payment)]
+                }
             }
         },
     ]
@@ -82,12 +87,13 @@ extension Accounts {
     }
 
     /// The grants have fixed ids, so one of two imports in a partition is reversed like any duplicate payment.
-    private static func grant(_ credits: Int, to agent: Name, _ tx: inout Transaction) throws(NodeError) {
+    private static func grant(_ credits: Int, to account: ExportedDocument, _ tx: inout Transaction) throws(NodeError) {
+        let agent = account.key
         for granted in stride(from: 0, to: credits, by: amounts.upperBound) {
             let terms = PaymentTerms(payee: agent, amount: min(credits - granted, amounts.upperBound), note: "import")
             let id = UUID(digestOf: ["import", agent.text, "\(granted)"])
             try add(terms.amount, to: agent, Reason(.grant, other: nil, terms, id: id), &tx)
-            try remember(id, terms, &tx)
+            try remember(id, terms, origins: account.origins, &tx)
         }
     }
 }

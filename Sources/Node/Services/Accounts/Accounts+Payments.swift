@@ -27,6 +27,7 @@ struct PaymentTerms: JSONRecord, Equatable {
 ///
 /// There are several if the id had two coordinators, as on both sides of a partition. The first one counts, and the
 /// others are duplicates. A further copy never turns a duplicate into the first one, so a node can act on any subset.
+/// The grant of an import is also a duplicate once a backup has brought the history that it stands for.
 ///
 /// Only the node that made a duplicate reverses it, and it records that together with the movement of the credits. So
 /// no partition or crash can repeat a reversal. If that node leaves the roster, the duty passes to one heir, under the
@@ -34,8 +35,13 @@ struct PaymentTerms: JSONRecord, Equatable {
 struct PaymentRecord {
     struct Copy: JSONRecord {
         var node = ReplicaID(0), terms = PaymentTerms()
+        /// For the grant of an import: the account's `ExportedDocument.origins`.
+        var origins: [HybridTimestamp] = []
 
-        static let fields: [JSONField<Self>] = [.required("node", \.node, .replica), .inline(\.terms)]
+        static let fields: [JSONField<Self>] = [
+            .required("node", \.node, .replica), .inline(\.terms),
+            .field("origins", \.origins, .list(of: .stamp)).omitting(json: "[]"),
+        ]
     }
 
     /// By the log that has written the payment.
@@ -50,9 +56,10 @@ struct PaymentRecord {
     init?(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let copies = try Self.copies.entries(of: id, tx).sorted { $0.field.stamp < $1.field.stamp }
         guard let first = copies.first else { return nil }
-        let reversals = copies.count == 1 ? [] : try Self.reversals.entries(of: id, tx)
+        let surplus = copies.dropFirst(first.value.origins.contains { tx.cluster.hasApplied($0) } ? 0 : 1)
+        let reversals = surplus.isEmpty ? [] : try Self.reversals.entries(of: id, tx)
         self.first = first
-        duplicates = copies.dropFirst().map { copy in (copy, reversals.first { $0.key == copy.key }) }
+        duplicates = surplus.map { copy in (copy, reversals.first { $0.key == copy.key }) }
     }
 }
 
@@ -98,9 +105,11 @@ extension Accounts {
     }
 
     /// Records a client's id. Call it in the request that moves the credits, so that peers apply both or neither.
-    static func remember(_ id: UUID?, _ terms: PaymentTerms, _ tx: inout Transaction) throws(NodeError) {
+    static func remember(_ id: UUID?, _ terms: PaymentTerms, origins: [HybridTimestamp] = [], _ tx: inout Transaction)
+        throws(NodeError)
+    {
         guard let id else { return }
-        let copy = PaymentRecord.Copy(node: tx.cluster.me, terms: terms)
+        let copy = PaymentRecord.Copy(node: tx.cluster.me, terms: terms, origins: origins)
         try tx.set(PaymentRecord.copies["\(tx.cluster.myLog)"], in: Name(id.text), to: copy)
     }
 
@@ -126,11 +135,19 @@ extension Accounts {
         guard isReported else { return NextCheck(atMs: tx.nowMs + Self.othersRetryMs, isLive: true) }
         let dueMs = record.first.field.wallMs + Self.paymentKeptMs
         let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
+        importedOrigins.formUnion(record.first.value.origins.filter { !tx.cluster.hasApplied($0) })
         // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
         guard untilMs == nil, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
-        else { return NextCheck(atMs: untilMs ?? dueMs, isLive: false) }
+        else { return NextCheck(atMs: untilMs ?? dueMs, isLive: !record.first.value.origins.isEmpty) }
         try tx.cluster.forgetFinished(name)
         return .onChange
+    }
+
+    /// Checks the grants of imports again if the history of one of their origins has arrived.
+    mutating func checkImportedOrigins(_ tx: borrowing Transaction) {
+        guard importedOrigins.contains(where: { tx.cluster.hasApplied($0) }) else { return }
+        importedOrigins = []
+        payments.recheckLive()
     }
 
     /// Reports the new duplicates, if this node coordinates the payment. Returns whether all are reported.

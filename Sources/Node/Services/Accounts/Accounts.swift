@@ -46,6 +46,8 @@ package struct Accounts: Service {
     private var overdrawn: Set<Name> = []
     /// When this node first tried each reversal that it has yet to make, in milliseconds since the Unix epoch.
     var reversingSinceMs: [Name: UInt64] = [:]
+    /// The origins of imported grants whose history this node lacks. There is one for each exported cluster.
+    var importedOrigins: Set<HybridTimestamp> = []
     private var moved = 0, refused = 0
     var reversed = 0
 
@@ -313,6 +315,7 @@ package struct Accounts: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if case .document(.agent, let agent) = change { RetiredMark.noteChange(of: agent, in: &documents, tx) }
+        if case .document = change { checkImportedOrigins(tx) }
     }
 
     /// Whether deleting an account would change no balance, no node's share and no reserved reward.

@@ -127,6 +127,9 @@ def spending(script: Script):
     field = {"name": f"log/{node}/{node}", "text": json.dumps(entry), "stamp": f"{1 << 16:016x}-{node}", "written_at": "1970-01-01T00:00:00.001Z"}
     script.post("/api/imports", {"format": 1, "kind": "item", "lines": [{"documents": [{"name": "ledger/total/agent/moved", "fields": [field]}]}]})
     assert script.send("GET", "/api/budgets/agent/moved")["tokens_spent"] == 100
+    credits = field | {"name": "credits", "text": "7"}
+    account = {"name": "account/moved", "fields": [credits], "origins": [field["stamp"]]}
+    script.post("/api/imports", {"format": 1, "kind": "item", "lines": [{"documents": [account]}]})
     script.read("/api/costs/summary")
 
 
