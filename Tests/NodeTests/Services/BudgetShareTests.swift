@@ -28,6 +28,21 @@ struct BudgetShareTests {
         #expect(!isSupplied())
     }
 
+    @Test(
+        "A node that has overspent is promised only the amount that gifts would leave it",
+        arguments: [(spent: 200, 466), (spent: 500, 166), (spent: 900, 0)] as [(spent: Int64, UInt64)])
+    func giftsAfterOverspending(spent: Int64, obtainable: UInt64) {
+        let (me, peer, absent, third) = (ReplicaID(1), ReplicaID(2), ReplicaID(3), Shares.whole / 3)
+        let stakes: Stakes = [
+            me: .init(parts: third, spent: spent), peer: .init(parts: third), absent: .init(parts: third),
+        ]
+        let shares = Shares(stakes, amount: 1_000)
+        let free = [[me, peer], [me, peer, absent]].map { (nodes: Set) in
+            shares.gathered(at: me, from: nodes).free(among: nodes)
+        }
+        #expect(free == [obtainable, shares.left])
+    }
+
     @Test("Nodes with stale views together spend at most the highest amount", arguments: 1...200 as ClosedRange<UInt64>)
     func safety(seed: UInt64) {
         var random = SeededRandom(seed: seed)

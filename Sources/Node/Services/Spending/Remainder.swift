@@ -54,7 +54,8 @@ struct Remainder: Sendable {
         let lacksMajority = slots.all.isEmpty && !tx.cluster.isCaughtUpWithMajority
         var held: [ReplicaID: [Unit: UInt64]] = [:]
         for (unit, amount) in budget.limits {
-            let (usable, all) = (ledger.shares(unit, amount: amount), ledger.sharesWithLostSlots(unit, amount: amount))
+            let usable = ledger.shares(unit, amount: amount).gathered(at: me, from: reachable)
+            let all = ledger.sharesWithLostSlots(unit, amount: amount).gathered(at: me, from: reachable)
             let holders = lacksMajority ? [me] : all.stakes.keys.filter { !reachable.contains($0) }
             let free = holders.isEmpty ? usable.left : usable.free(among: reachable)
             (left[unit], unavailable[unit]) = (free, usable.left - free)

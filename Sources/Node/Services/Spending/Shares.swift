@@ -73,7 +73,23 @@ package struct Shares: Equatable, Sendable {
         stakes[node].map { min(left, UInt64(max(0, Self.worth(of: $0.parts, at: rate) - $0.spent))) } ?? 0
     }
 
-    /// The amount that these nodes could spend if they moved all their unused parts to one of them.
+    /// The division in which `free(among: peers)` is the amount that `node` can obtain.
+    ///
+    /// That is this one, unless the node has spent more than its fraction is worth. Gifts then first cover its excess,
+    /// which raises the worth of all other fractions, also of those that are out of its reach.
+    package func gathered(at node: ReplicaID, from peers: Set<ReplicaID>) -> Shares {
+        guard var pool = stakes[node], pool.spent > Self.worth(of: pool.parts, at: rate) else { return self }
+        var others = stakes.filter { $0.key != node }
+        for (peer, stake) in others where peers.contains(peer) && unusedParts(at: peer) > 0 {
+            pool += stake
+            others[peer] = nil
+        }
+        others[node] = pool
+        guard others.count < stakes.count else { return self }
+        return Shares(others, amount: amount, refunded: UInt64(refunded)).gathered(at: node, from: peers)
+    }
+
+    /// The amount that these nodes could spend if they moved all their unused parts to one that has not overspent.
     package func free(among nodes: Set<ReplicaID>) -> UInt64 {
         let parts = nodes.reduce(Int128(0)) { $0 + Int128(unusedParts(at: $1)) }
         return min(left, UInt64(Self.worth(of: Int64(clamping: parts), at: rate)))

@@ -154,7 +154,7 @@ package struct Spending: Service {
         switch urgency {
         case .immediate: break
         case .waiting(let ms), .overdue(let ms, _):
-            (free, sinceMs) = (limits.map { $0.shares.free(among: present) }, ms)
+            (free, sinceMs) = (limits.map { $0.shares.gathered(at: me, from: present).free(among: present) }, ms)
             for (index, (allowance, unit, shares)) in limits.enumerated() {
                 let reserved = try Ledger.running(in: allowance.key, at: present, tx)[unit]
                 let settled = shares.spent - min(shares.spent, reserved)
