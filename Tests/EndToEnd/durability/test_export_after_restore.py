@@ -5,6 +5,7 @@ import uuid
 import pytest
 
 from support.callers import Client
+from support.cluster import poll
 from support.commands import succeeded
 from support.durable import data_command
 from support.exports import APPROVAL, back_up, balances, do_task, export, load, outcome, restore, start
@@ -143,6 +144,41 @@ def test_imported_credits_are_taken_back_when_a_backup_with_their_history_joins(
     load(cluster, file)
     cluster.restart()
     eventually(credits, [[100, 0]] * 3, "they were taken back once")
+
+
+def test_an_imported_reward_is_paid_once_when_a_backup_with_its_task_joins(secured, tmp_path):
+    cluster = secured(2, durable=True, anonymous="operator")
+    node, older = cluster[0], back_up(cluster, tmp_path / "older")
+    for agent in "ada", "bob":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    call(node, "POST", "/api/accounts/ada/grants", {"amount": 70})
+    call(node, "POST", "/api/tasks", {"id": "paid", "description": "d", "reward": 70}, "ada")
+    file, newer = export(cluster, tmp_path / "file"), back_up(cluster, tmp_path / "newer")
+    restore(cluster, older)
+    load(cluster, file)
+    cluster[1].kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, newer, cluster[1].data))
+    cluster[1].start()
+    poll(lambda: "reversal" in str(call(node, "GET", "/api/accounts/ada/statement")), 30, "the import's grant is reversed")
+    do_task(node, "paid", "bob")
+    eventually(lambda: [balances(peer, "ada", "bob") for peer in cluster], [[0, 70]] * 2, "the reward exists once")
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["in order", "later one first"])
+def test_two_exports_bring_no_more_credits_than_their_cluster_has(secured, tmp_path, order):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    for agent in "ada", "bob", "cy":
+        call(old[0], "PUT", f"/api/agents/{agent}", {})
+    call(old[0], "POST", "/api/accounts/ada/grants", {"amount": 100})
+    early = export(old, tmp_path / "early")
+    call(old[0], "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 30}, "ada")
+    late = export(old, tmp_path / "late", "--only", "agent/bob")
+    reports = [load(new, file)["report"] for file in (early, late)[::order]]
+    assert "from another export" in reports[1] and sum(balances(new[0], "ada", "bob")) <= 100
+
+    call(old[0], "POST", "/api/accounts/cy/grants", {"amount": 5})
+    file = export(old, tmp_path / "new grant", "--only", "agent/cy")
+    assert [load(new, file)["omitted"] for _ in range(2)] == [0, 0] and balances(new[0], "cy") == [5]
 
 
 def test_imported_credits_stay_when_they_return_to_their_cluster(secured, tmp_path):

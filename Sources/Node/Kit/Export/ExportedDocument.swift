@@ -2,6 +2,13 @@ import CRDT
 import Engine
 import JSON
 
+extension DocumentKind {
+    /// By kind: an `ImportRecord` for each key that may be imported only once. For queue groups and mailboxes,
+    /// `LOG/KEY` has the stamp of the last event of another cluster's log that was imported into the backlog.
+    /// `imported/coordinator` names the node that imports, and `imported/credits` has the sums of imported accounts.
+    package static let imported = DocumentKind(rawValue: "imported")
+}
+
 /// A document in an export file (docs/reference/export.md). Its stamps are those of the cluster that it came from.
 package struct ExportedDocument: JSONRecord {
     package struct Field: JSONRecord {
@@ -41,6 +48,8 @@ package struct ExportedDocument: JSONRecord {
     package var entry: String?
     /// If it was imported under `ImportDecision.writeOnce`: one of its stamps in each cluster that has had it before.
     package var origins: [HybridTimestamp] = []
+    /// For an account: the credits of all accounts in its cluster.
+    package var supply: Int?
     private var creator: Name = ""
 
     package static let maximumOrigins = 64
@@ -49,6 +58,7 @@ package struct ExportedDocument: JSONRecord {
         .required("name", \.name, .text(bytes: 1...DocumentMap.maximumNameBytes)), .ifSet("entry", \.entry, .text),
         .field("owner", \.creator, ownerName).omitting(json: "\"\""), .required("fields", \.contents, .record),
         .field("origins", \.origins, .list(of: .stamp, count: 0...maximumOrigins)).omitting(json: "[]"),
+        .ifSet("supply", \.supply, .integer(0...Int.max)),
     ]
 
     package init() {}
@@ -76,6 +86,8 @@ package struct ExportedDocument: JSONRecord {
     package var kind: DocumentKind { DocumentKind(of: name) }
     package var key: Name { Name(name.dropping(prefix: kind.prefix) ?? "") }
     package var owner: Owner { Owner(key: creator) }
+    /// The document that has a field for each key of this kind that was imported under `ImportDecision.writeOnce`.
+    package var importRecords: String { DocumentKind.imported.name(Name(kind.rawValue)) }
     package var blobs: [BlobDigest] { contents.flatMap { BlobDigest.references(in: $0.value.span.bytes) } }
 
     /// The fields in the form that `Stored` and `Table` read.

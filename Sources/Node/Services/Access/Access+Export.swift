@@ -47,7 +47,7 @@ extension Access {
         guard let known = try Token(id, tx.documents) else {
             return .writeOnce(else: "it was revoked or has expired; create a new token") { tx in
                 try document.write(&tx)
-                guard !options.acceptsTokens, token.revokedMs == nil else { return }
+                guard !options.acceptsTokens, token.revokedMs == nil, token.untilMs > tx.nowMs else { return }
                 // The time is not the present, because the clocks of other nodes may be behind.
                 let until = Field.until.set(min(token.untilMs, tx.nowMs - min(tx.nowMs, 60_000)))
                 try tx.put(document.name, [until, Field.lifetime.unset, withheld.set(true)], for: document.owner)

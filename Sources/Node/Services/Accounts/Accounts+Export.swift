@@ -8,17 +8,43 @@ extension Accounts {
     private static let exportedCredits = Stored<Int>(
         .account, "credits", .integer(Int.min...1_000 * amounts.upperBound))
 
+    /// The credits that imports have granted, by the log that wrote the oldest document of their cluster.
+    private static let importedCredits = Table<Int>(.imported, "from", .integer(0...Int.max))
+    private static let importedCreditsKey: Name = "credits"
+
     package static let exports = [
-        ExportRule(.account) { document, _, _ in
+        ExportRule(.account) { document, _, tx in
             let credits = try exportedCredits.value(in: document.stored) ?? 0
             guard credits > 0 else { return credits == 0 ? .present : .omitted(reason: "it is overdrawn") }
             let reason = "its \(credits) credits have been spent, or other accounts still have them after a restore"
-            return .writeOnce(else: reason) { try grant(credits, to: document, &$0) }
+            let sum = importedCredits["\(document.origins.last?.replica ?? ReplicaID(0))"]
+            let earlier = try sum.value(of: importedCreditsKey, tx) ?? 0
+            // The accounts of two exports overlap if credits were paid in between.
+            if let supply = document.supply, credits > supply - earlier,
+                tx.documents.value(of: document.key.text, in: document.importRecords) == nil
+            {
+                return .omitted(
+                    reason: "other accounts have got its \(credits) credits from another export; repeat the payments, "
+                        + "or import into a new cluster")
+            }
+            return .writeOnce(else: reason) { tx in
+                try grant(credits, to: document, &tx)
+                try tx.set(sum, in: importedCreditsKey, to: earlier + min(credits, Int.max - earlier))
+            }
         }.with {
             $0.selectedWith = { DocumentKind.agent.name($0) }
             $0.prepare = { documents in
                 let addOrigin = originAdder(for: documents)
-                return { [addOrigin(try summary(of: $0, documents))] }
+                // An unreadable account is reported when it is exported.
+                let supply = documents.names(prefix: DocumentKind.account.prefix).reduce(Int64(0)) { sum, key in
+                    let account = DocumentKind.account.name(Name(bytes: key))
+                    return sum &+ max(0, (try? credits(exportedWith: account, documents)) ?? 0)
+                }
+                return { account in
+                    var summary = addOrigin(try Self.summary(of: account, documents))
+                    summary.supply = Int(max(0, supply))
+                    return [summary]
+                }
             }
             $0.events = EventRule()
             $0.events?.omission = { event, _ in
@@ -64,12 +90,16 @@ extension Accounts {
         }
     }
 
-    /// The credits include the reserved rewards, which the import of each task reserves again.
+    /// They include the reserved rewards, which the import of each task reserves again.
+    private static func credits(exportedWith account: String, _ documents: DocumentMap) throws -> Int64 {
+        func total(_ name: String) throws -> Int64 { try documents.counter(name, of: account)?.value ?? 0 }
+        return try total("credits") + total(reservedName) - total(releasedName)
+    }
+
     /// The summary has the stamp of the account's last write, so a restored cluster can tell whether its copy is older.
     private static func summary(of account: ExportedDocument, _ documents: DocumentMap) throws -> ExportedDocument {
-        func total(_ name: String) throws -> Int64 { try documents.counter(name, of: account.name)?.value ?? 0 }
         guard var field = account.contents.max(by: { $0.stamp < $1.stamp }) else { return account }
-        let credits = try total("credits") + total(reservedName) - total(releasedName)
+        let credits = try Self.credits(exportedWith: account.name, documents)
         (field.name, field.value) = (exportedCredits.name, Array("\(credits)".utf8))
         var summary = account
         summary.contents = [field]

@@ -185,10 +185,12 @@ extension Accounts {
         switch step {
         case .awaitCredits: break
         case .fetchShare(let missing): try ShareRequest(account, [("credits", UInt64(missing))]).askRichestPeer(&tx)
-        case .take(let amount):
+        case .take(let available):
+            // The credits of an import may be reserved or spent twice by now, and writing them off would create credits.
+            let amount = copy.value.origins.isEmpty ? available : terms.amount
             try tx.atomically { tx in
                 try tx.set(PaymentRecord.reversals[copy.key], in: id, to: amount)
-                try Self.takeBack(amount, of: terms, id: UUID(id.text), &tx)
+                try Self.takeBack(available, overdrawing: amount - available, of: terms, id: UUID(id.text), &tx)
             }
             reversed += 1
             tx.log(

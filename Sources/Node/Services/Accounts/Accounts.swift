@@ -210,15 +210,21 @@ package struct Accounts: Service {
         try write(counter, of: agent, amount, reason, &tx)
     }
 
-    /// Returns `amount` of a duplicate payment from its payee to its payer. This node's share must cover it. Both
-    /// statements get an entry, even if the amount is 0.
-    static func takeBack(_ amount: Int, of terms: PaymentTerms, id: UUID?, _ tx: inout Transaction) throws(NodeError) {
+    /// Returns `covered + overdraft` of a duplicate payment from its payee to its payer. This node's share must be at
+    /// least `covered`. Both statements get an entry, even if the amount is 0.
+    static func takeBack(
+        _ covered: Int, overdrawing overdraft: Int, of terms: PaymentTerms, id: UUID?, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let amount = covered + overdraft
         func reason(other: Name?) -> Reason {
             Reason(.reversal, other: other, terms, id: id, unrecovered: terms.amount - amount)
         }
         var counter = try credits(of: terms.payee, tx)
-        let isCovered = counter.spend(UInt64(amount), by: tx.cluster.me)
-        precondition(isCovered, "\(amount) credits exceed the share of \(counter.share(of: tx.cluster.me))")
+        let isCovered = counter.spend(UInt64(covered), by: tx.cluster.me)
+        precondition(isCovered, "\(covered) credits exceed the share of \(counter.share(of: tx.cluster.me))")
+        var slot = counter[tx.cluster.me]
+        slot.spent += UInt64(overdraft)
+        counter.merge(BoundedCounter([tx.cluster.me: slot]))
         try write(counter, of: terms.payee, -amount, reason(other: terms.payer), &tx)
         if let payer = terms.payer { try add(amount, to: payer, reason(other: terms.payee), &tx) }
     }

@@ -28,18 +28,14 @@ struct ImportRecord: JSONRecord {
 
     /// An unreadable record still prevents another import.
     static func find(for document: ExportedDocument, in documents: DocumentMap) -> Self? {
-        documents.value(of: document.key.text, in: container(of: document)).map {
+        documents.value(of: document.key.text, in: document.importRecords).map {
             (try? Self(json: JSONValue($0))) ?? Self()
         }
     }
 
     static func add(for document: ExportedDocument, _ tx: inout Transaction) throws {
         let value = Self(importing: document).encoded()
-        try tx.putOrCreate(container(of: document), [.set(field: document.key.text, value: value)])
-    }
-
-    private static func container(of document: ExportedDocument) -> String {
-        DocumentKind.imported.name(Name(document.kind.rawValue))
+        try tx.putOrCreate(document.importRecords, [.set(field: document.key.text, value: value)])
     }
 
     /// For a document of an item that the cluster has: the omission if the export may have changes that the cluster lacks.

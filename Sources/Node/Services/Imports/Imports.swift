@@ -3,13 +3,6 @@ import Engine
 import JSON
 import Kit
 
-extension DocumentKind {
-    /// By kind: an `ImportRecord` for each key that may be imported only once. For queue groups and mailboxes,
-    /// `LOG/KEY` has the stamp of the last event of another cluster's log that was imported into the backlog.
-    /// `imported/coordinator` names the node that imports (Imports+Handover.swift).
-    static let imported = DocumentKind(rawValue: "imported")
-}
-
 extension ExportedDocument {
     /// Whether this part is imported even if the cluster has its item. A ledger changes independently of its budget or execution.
     var isMerged: Bool { kind.rawValue == "ledger" }
