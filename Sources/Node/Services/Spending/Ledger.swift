@@ -131,7 +131,7 @@ struct Ledger: Sendable {
         }
         let refunds = try Self.refunds.entries(in: tx.documents.fields(of: document, prefix: Self.refunds.prefix))
         if let imports { refunded = SpendingOrigins(logs: logs, imports: imports, refunds: refunds).countedTwice }
-        for entry in refunds { refunded = refunded + entry.value }
+        refunded = refunded + (try Self.sum(of: refunds, logs: logs, fields: fields))
         if let (slots, beganMs) = opening {
             let claimed = claims.values.reduce(0, |)
             for (index, slot) in slots.all.enumerated() where claimed >> index & 1 == 0 {
@@ -146,6 +146,20 @@ struct Ledger: Sendable {
         for (node, slots) in claims {
             let stake = Shares.Stake(parts: Int64(slots.nonzeroBitCount) * (Shares.whole / Int64(Slots.count)))
             for unit in Unit.allCases { stakes[unit, default: [:]][node, default: Shares.Stake()] += stake }
+        }
+    }
+
+    /// Adds up refunds, each up to the spending that its node has on record. After damage to a disk, a refund can outlive
+    /// its reservation, and would otherwise cancel the calls of other nodes.
+    private static func sum(of refunds: [Table<Charge>.Entry], logs: [Entry], fields: [DocumentMap.Field])
+        throws(NodeError) -> Charge
+    {
+        guard !refunds.isEmpty else { return Charge() }
+        let (byNode, imports) = (Dictionary(grouping: logs) { Name("\($0.node)") }, try imported.value(in: fields))
+        return refunds.reduce(Charge()) { sum, refund in
+            let own = Charge(spentIn: byNode[refund.key, default: []].flatMap(\.changes))
+            let excess = refund.value - (own + Charge(spentIn: imports?.changes ?? []))
+            return sum + (refund.value - excess)
         }
     }
 

@@ -84,7 +84,7 @@ struct SpendingOrigins {
 }
 
 extension Charge {
-    fileprivate init(spentIn changes: [Ledger.Entry.Change]) {
+    init(spentIn changes: [Ledger.Entry.Change]) {
         func sum(_ unit: Unit) -> UInt64 {
             UInt64(clamping: changes.filter { $0.unit == unit }.reduce(Int64(0)) { $0 &+ $1.stake.spent })
         }
