@@ -9,6 +9,7 @@ import Transport
 /// Runs one node until SIGTERM or until its disk fails, and returns the exit code.
 func serve(_ options: ServeCommand, log: Log) throws -> Int32 {
     signal(SIGPIPE, SIG_IGN)
+    MarkerFile.recordFatalSignals()
     // Keep freed memory in the process. Trimming after each loop iteration can halve fan-out throughput.
     mallopt(M_TRIM_THRESHOLD, 32 << 20)
     mallopt(M_MMAP_THRESHOLD, 4 << 20)

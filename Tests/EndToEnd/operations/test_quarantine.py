@@ -1,5 +1,6 @@
 """A document is quarantined if nodes crash while they process it, and safe mode starts a node without deciders."""
 
+import signal
 import time
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from support.cluster import poll
 from support.events import bus
 from support.executions import Run
-from support.quarantine import BUSY, DOCUMENT, poisoned, quarantined, start
+from support.quarantine import BUSY, DOCUMENT, kill_while_deciding, poisoned, quarantined, start
 from support.readers import EventStream
 from support.world import call, respond
 
@@ -53,6 +54,23 @@ def test_deaths_outside_a_decision_quarantine_nothing(make_cluster):
         cluster[0].kill()
         cluster.start()
     assert cluster[0].get("/api/quarantine").json() == []
+
+
+def test_kills_quarantine_a_document_only_if_they_hit_it_three_times_in_a_row(make_cluster):
+    [node] = cluster = make_cluster(1, durable=True).start()
+    start(node, BUSY)
+
+    def kill(times: int) -> list:
+        for _ in range(times):
+            kill_while_deciding([node], signal.SIGKILL).start()
+            cluster.wait_ready()
+        return quarantined(node)
+
+    for _ in range(2):
+        assert kill(1) == []
+        node.end()
+        cluster.start()
+    assert [kill(2), kill(1)] == [[], [DOCUMENT]]
 
 
 def test_safe_mode_decides_nothing_and_deletes_any_document(make_cluster):

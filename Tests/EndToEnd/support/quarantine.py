@@ -22,13 +22,16 @@ def is_deciding(node):
     return slot[10:10 + int.from_bytes(slot[8:10], "little")] == DOCUMENT.encode()
 
 
-def kill_while_deciding(nodes):
-    """Freezes a node that is deciding the document, kills it if it still is, and returns it."""
+def kill_while_deciding(nodes, number=signal.SIGABRT):
+    """Freezes a node that is deciding the document, ends it with a signal if it still is, and returns it."""
     def attempt():
         for node in filter(is_deciding, nodes):
             node.child.send_signal(signal.SIGSTOP)
             os.waitpid(node.pid, os.WUNTRACED)
             if is_deciding(node):
+                node.child.send_signal(number)
+                node.child.send_signal(signal.SIGCONT)
+                node.child.wait(60)
                 node.kill()
                 return node
             node.child.send_signal(signal.SIGCONT)

@@ -9,13 +9,24 @@ import Transport
 /// process is ended by a trap, the watchdog or the out-of-memory killer.
 ///
 /// The file has slots of a fixed size: an id (8 bytes), the length of a document's name (2 bytes) and the name, in the
-/// machine's byte order. Slot 0 holds the document that is being processed. The others hold the latest crashes, newest
-/// first.
+/// machine's byte order. Slot 0 holds the document that is being processed. The next eight hold the latest crashes, newest
+/// first. The last one holds the document during which the previous process was killed.
+///
+/// A busy node is often processing some document, so a SIGKILL or a power cut says little about that one. It may still
+/// have exhausted the memory, so a kill counts as a crash if the previous process was killed during the same document.
 final class MarkerFile: DecisionMarker, @unchecked Sendable {
-    private static let slots = 9
+    private static let crashSlots = 1...8, killSlot = 9
+    /// The id in slot 0 until the process gets one of the `fatalSignals`.
+    private static let unsignalled = UInt64.max
     private static let headerBytes = 10
     private static let slotBytes = 16 + DocumentMap.maximumNameBytes
-    private static let fileBytes = slots * slotBytes
+    private static let fileBytes = (killSlot + 1) * slotBytes
+
+    /// Those of traps, of invalid accesses and of systemd's watchdog.
+    private static let fatalSignals = [SIGILL, SIGTRAP, SIGABRT, SIGBUS, SIGFPE, SIGSEGV]
+    /// For the signal handler: the memory of the file that was marked last, and the earlier handlers by signal.
+    private nonisolated(unsafe) static var lastMarked: UnsafeMutableRawPointer?
+    private nonisolated(unsafe) static let earlierActions = UnsafeMutablePointer<sigaction>.allocate(capacity: 32)
 
     private let path: String
     private let descriptor: Int32
@@ -38,15 +49,32 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
             throw Problem("\(path) belongs to another user or process, or its file system is full")
         }
         (self.path, self.descriptor, self.memory) = (path, descriptor, memory)
-        if death(in: 0) != nil {
-            memory.storeBytes(of: Entropy.next(), as: UInt64.self)
-            (memory + Self.slotBytes).copyMemory(from: memory, byteCount: Self.fileBytes - Self.slotBytes)
-            end()
+        let mark = death(in: 0)
+        if let mark, mark.id != Self.unsignalled || mark == death(in: Self.killSlot) {
+            (memory + Self.slotBytes).copyMemory(from: memory, byteCount: Self.crashSlots.count * Self.slotBytes)
+            memory.storeBytes(of: Entropy.next(), toByteOffset: Self.slotBytes, as: UInt64.self)
         }
-        deaths = (1..<Self.slots).compactMap(death)
+        (memory + Self.killSlot * Self.slotBytes).copyMemory(from: memory, byteCount: Self.slotBytes)
+        end()
+        memory.storeBytes(of: Self.unsignalled, as: UInt64.self)
+        deaths = Self.crashSlots.compactMap(death)
+    }
+
+    /// Makes fatal signals note themselves in the file, and then take their earlier course. Call it once.
+    static func recordFatalSignals() {
+        var action = sigaction()
+        action.sa_flags = SA_SIGINFO | SA_ONSTACK
+        action.__sigaction_handler.sa_sigaction = { number, info, _ in
+            MarkerFile.lastMarked?.storeBytes(of: 0, as: UInt64.self)
+            sigaction(number, MarkerFile.earlierActions + Int(number), nil)
+            // A fault happens again after the return, with its original context. A signal that was sent does not.
+            if info?.pointee.si_code ?? 0 <= 0 || number == SIGTRAP { raise(number) }
+        }
+        for number in fatalSignals { sigaction(number, &action, earlierActions + Int(number)) }
     }
 
     deinit {
+        if Self.lastMarked == memory { Self.lastMarked = nil }
         munmap(memory, Self.fileBytes)
         Glibc.close(descriptor)
     }
@@ -63,6 +91,7 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
         let name = (Array(kind.prefix.utf8) + key).prefix(DocumentMap.maximumNameBytes)
         UnsafeMutableRawBufferPointer(start: memory + Self.headerBytes, count: name.count).copyBytes(from: name)
         memory.storeBytes(of: UInt16(name.count), toByteOffset: 8, as: UInt16.self)
+        Self.lastMarked = memory
     }
 
     func end() { memory.storeBytes(of: 0, toByteOffset: 8, as: UInt16.self) }
