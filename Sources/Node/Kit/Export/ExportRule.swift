@@ -25,7 +25,7 @@ package struct ExportRule: Sendable {
     package var prepare: (@Sendable (DocumentMap) throws -> Prepare)?
     /// For a key: the name of another item whose selection also selects this one.
     package var selectedWith: (@Sendable (Name) -> String)?
-    /// For the key of an item that was just written: what the operator must still do about it, if anything.
+    /// Returns a warning for the operator about the item with this key, after it was written.
     package var warning: (@Sendable (Name, borrowing Transaction) throws -> String?)?
     package var events: EventRule?
 

@@ -12,8 +12,8 @@ import Transport
 /// machine's byte order. Slot 0 holds the document that is being processed. The next eight hold the latest crashes, newest
 /// first. The last one holds the document during which the previous process was killed.
 ///
-/// A busy node is often processing some document, so a SIGKILL or a power cut says little about that one. It may still
-/// have exhausted the memory, so a kill counts as a crash if the previous process was killed during the same document.
+/// A SIGKILL or a power cut can interrupt any document. It counts as a crash only if the previous process was killed
+/// during the same document, which suggests that the document exhausts the memory.
 final class MarkerFile: DecisionMarker, @unchecked Sendable {
     private static let crashSlots = 1...8, killSlot = 9
     /// The id in slot 0 until the process gets one of the `fatalSignals`.

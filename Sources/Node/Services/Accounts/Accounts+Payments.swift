@@ -27,7 +27,7 @@ struct PaymentTerms: JSONRecord, Equatable {
 ///
 /// There are several if the id had two coordinators, as on both sides of a partition. The first one counts, and the
 /// others are duplicates. A further copy never turns a duplicate into the first one, so a node can act on any subset.
-/// The grant of an import is also a duplicate once a backup has brought the history that it stands for.
+/// The grant of an import also becomes a duplicate when a backup of the exported cluster joins.
 ///
 /// Only the node that made a duplicate reverses it, and it records that together with the movement of the credits. So
 /// no partition or crash can repeat a reversal. If that node leaves the roster, the duty passes to one heir, under the
