@@ -8,7 +8,7 @@ import pytest
 from support.cluster import poll
 from support.events import bus
 from support.executions import Run
-from support.quarantine import BUSY, DOCUMENT, kill_while_deciding, poisoned, quarantined, start
+from support.quarantine import BUSY, DOCUMENT, SLOT_BYTES, kill_while_deciding, poisoned, quarantined, start
 from support.readers import EventStream
 from support.world import call, respond
 
@@ -56,21 +56,35 @@ def test_deaths_outside_a_decision_quarantine_nothing(make_cluster):
     assert cluster[0].get("/api/quarantine").json() == []
 
 
-def test_kills_quarantine_a_document_only_if_they_hit_it_three_times_in_a_row(make_cluster):
+def test_kills_do_not_quarantine_a_document_that_advances_between_them(make_cluster):
+    [node] = cluster = make_cluster(1, durable=True).start()
+    start(node, BUSY | {"steps": [step | {"wait": {"for_ms": 20}} for step in BUSY["steps"]]})
+
+    def writes() -> str:
+        return node.get("/api/executions/poison").headers["Hypha-Clock"]
+
+    for _ in range(3):
+        before = writes()
+        poll(lambda before=before: writes() != before, 20, "the execution advances")
+        # The response to a write shows that the earlier ones are on the disk.
+        call(node, "PUT", "/api/agents/ada", {})
+        kill_while_deciding([node], signal.SIGKILL).start()
+        cluster.wait_ready()
+    assert call(node, "GET", "/api/quarantine") == [] and status(node, "poison") == "running"
+
+
+def test_kills_quarantine_a_document_that_has_not_advanced_since_the_previous_one(make_cluster):
+    """Each restart gets the same mark, as if the document exhausted the memory every time."""
     [node] = cluster = make_cluster(1, durable=True).start()
     start(node, BUSY)
-
-    def kill(times: int) -> list:
-        for _ in range(times):
-            kill_while_deciding([node], signal.SIGKILL).start()
-            cluster.wait_ready()
-        return quarantined(node)
-
-    for _ in range(2):
-        assert kill(1) == []
-        node.end()
+    kill_while_deciding([node], signal.SIGKILL)
+    mark = (node.data / "deciding").read_bytes()[:SLOT_BYTES]
+    for expected in [], [], [DOCUMENT]:
+        node.kill()
+        with (node.data / "deciding").open("r+b") as file:
+            file.write(mark)
         cluster.start()
-    assert [kill(2), kill(1)] == [[], [DOCUMENT]]
+        poll(lambda expected=expected: quarantined(node) == expected, 20, "the kills are counted")
 
 
 def test_safe_mode_decides_nothing_and_deletes_any_document(make_cluster):

@@ -6,6 +6,7 @@ import signal
 from support.cluster import poll
 
 DOCUMENT = "execution/poison"
+SLOT_BYTES = 4_112
 # Many short steps, so that the node is often deciding the execution.
 BUSY = {"id": "poison", "input": {"items": list(range(1_000))}, "steps": [
     {"id": name, "for_each": "{{input.items}}", "max_parallel": 1, "wait": {"for_ms": 5}} for name in "abc"]}

@@ -109,9 +109,9 @@ struct QuarantineTests {
     private final class Marker: DecisionMarker, @unchecked Sendable {
         var current: String?
         var marked: [String] = []
-        func begin(_ kind: DocumentKind, key: [UInt8]) {
-            current = kind.name(Name(bytes: key))
-            marked.append(kind.name(Name(bytes: key)))
+        func begin(_ document: String, version: UInt64) {
+            current = document
+            marked.append(document)
         }
         func end() { current = nil }
     }

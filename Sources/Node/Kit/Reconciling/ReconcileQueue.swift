@@ -147,7 +147,7 @@ package struct ReconcileQueue: Sendable {
             lastTurn = tx.now
             tx.meter.beginUnit()
             tx.meter.charge(steps: Self.stepsPerDocument)
-            tx.settings.marker?.begin(kind, key: key.bytes)
+            tx.beginDeciding(kind.name(key))
             return (key, dueMs)
         }
         return nil

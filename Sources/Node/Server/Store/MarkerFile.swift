@@ -8,18 +8,19 @@ import Transport
 /// A `DecisionMarker` in a shared file mapping. Setting it costs no system call, and the kernel preserves it when the
 /// process is ended by a trap, the watchdog or the out-of-memory killer.
 ///
-/// The file has slots of a fixed size: an id (8 bytes), the length of a document's name (2 bytes) and the name, in the
-/// machine's byte order. Slot 0 holds the document that is being processed. The next eight hold the latest crashes, newest
-/// first. The last one holds the document during which the previous process was killed.
+/// The file has slots of a fixed size: an id (8 bytes), the length of a document's name (2 bytes), the name, and at the end
+/// 4 bytes of its version, in the machine's byte order. Slot 0 holds the document that is being processed. The next eight hold
+/// the latest crashes, newest first. The last one holds the document during which the previous process was killed.
 ///
 /// A SIGKILL or a power cut can interrupt any document. It counts as a crash only if the previous process was killed
-/// during the same document, which suggests that the document exhausts the memory.
+/// during the same version of it. A busy document advances between two kills, and one that exhausts the memory does not.
 final class MarkerFile: DecisionMarker, @unchecked Sendable {
     private static let crashSlots = 1...8, killSlot = 9
     /// The id in slot 0 until the process gets one of the `fatalSignals`.
     private static let unsignalled = UInt64.max
     private static let headerBytes = 10
     private static let slotBytes = 16 + DocumentMap.maximumNameBytes
+    private static let versionOffset = slotBytes - 4
     private static let fileBytes = (killSlot + 1) * slotBytes
 
     /// Those of traps, of invalid accesses and of systemd's watchdog.
@@ -50,7 +51,8 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
         }
         (self.path, self.descriptor, self.memory) = (path, descriptor, memory)
         let mark = death(in: 0)
-        if let mark, mark.id != Self.unsignalled || mark == death(in: Self.killSlot) {
+        let isRepeated = mark == death(in: Self.killSlot) && version(in: 0) == version(in: Self.killSlot)
+        if let mark, mark.id != Self.unsignalled || isRepeated {
             (memory + Self.slotBytes).copyMemory(from: memory, byteCount: Self.crashSlots.count * Self.slotBytes)
             memory.storeBytes(of: Entropy.next(), toByteOffset: Self.slotBytes, as: UInt64.self)
         }
@@ -87,8 +89,13 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
         return CrashRecord(id: start.load(as: UInt64.self), document: String(decoding: name, as: UTF8.self))
     }
 
-    func begin(_ kind: DocumentKind, key: [UInt8]) {
-        let name = (Array(kind.prefix.utf8) + key).prefix(DocumentMap.maximumNameBytes)
+    private func version(in slot: Int) -> UInt32 {
+        memory.load(fromByteOffset: slot * Self.slotBytes + Self.versionOffset, as: UInt32.self)
+    }
+
+    func begin(_ document: String, version: UInt64) {
+        let name = Array(document.utf8).prefix(DocumentMap.maximumNameBytes)
+        memory.storeBytes(of: UInt32(truncatingIfNeeded: version), toByteOffset: Self.versionOffset, as: UInt32.self)
         UnsafeMutableRawBufferPointer(start: memory + Self.headerBytes, count: name.count).copyBytes(from: name)
         memory.storeBytes(of: UInt16(name.count), toByteOffset: 8, as: UInt16.self)
         Self.lastMarked = memory

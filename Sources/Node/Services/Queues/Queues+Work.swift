@@ -107,7 +107,7 @@ extension Queues {
             quarantined.insert(name)
             return false
         }
-        tx.settings.marker?.begin(.group, key: Array(name.utf8))
+        tx.beginDeciding(Self.document(name))
         return true
     }
 

@@ -1,13 +1,23 @@
+import CRDT
+
 /// Records which document a service is processing, in a place that survives a crash of the process.
 ///
 /// A document that crashes one node would also crash every node that takes over, and every restart. The server
 /// implements this protocol. If it finds the marker still set at the next start, it reports a `CrashRecord`, and the
 /// `Quarantine` service isolates the document.
 package protocol DecisionMarker: AnyObject, Sendable {
-    /// Records that processing of a document begins, replacing the previous mark.
-    func begin(_ kind: DocumentKind, key: [UInt8])
+    /// Records that processing of a document begins, replacing the previous mark. See `DocumentMap.version`.
+    func begin(_ document: String, version: UInt64)
     /// Clears the mark.
     func end()
+}
+
+extension Transaction {
+    /// Records a document in the node's `DecisionMarker`, so that a crash can be attributed to it.
+    package func beginDeciding(_ document: @autoclosure () -> String) {
+        guard let marker = settings.marker, case let name = document() else { return }
+        marker.begin(name, version: documents.version(of: name) ?? 0)
+    }
 }
 
 /// A crash of the process while a service was processing a document.
