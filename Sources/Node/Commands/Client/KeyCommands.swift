@@ -96,9 +96,19 @@ struct KeyRotateCommand: AsyncCommand {
         let authority = node.isSecure ? try await ClusterAuthority.Download(from: node).certificate(fingerprint) : nil
         var client = Client(nodes: [node], token: try OperatorToken.make(from: key), trust: .only(authority ?? ""))
         client.retryTimeout = .zero
+        return try await client.members(lackingAllOf: { Array($0.prefix(1)) })
+    }
+}
+
+extension Client {
+    /// The members that confirm none of the selected keys within five seconds. Links are renewed after a change of the
+    /// keys, so one reading could name a healthy member.
+    fileprivate func members(lackingAllOf select: ([JSONValue]) -> [JSONValue]) async throws -> [String] {
         var names: [String] = []
         for _ in 0..<25 {
-            names = try await client.items("/api/cluster/keys").items.first?["missing"]?.elements?.map(\.plain) ?? []
+            let keys = select(try await items("/api/cluster/keys").items)
+            let missing = keys.map { $0["missing"]?.elements?.map(\.plain) ?? [] }
+            names = (missing.first ?? []).filter { name in missing.allSatisfy { $0.contains(name) } }
             if names.isEmpty { break }
             try await Task.sleep(for: .milliseconds(200))
         }
@@ -137,12 +147,10 @@ struct KeyDropCommand: AsyncCommand {
     func execute() async throws {
         let client = try settings.client()
         let keys = try await client.items("/api/cluster/keys").items
-        let others = keys.filter { $0["id"]?.plain != key }
+        let names = try await client.members(lackingAllOf: { $0.filter { $0["id"]?.plain != key } })
         try await client.request(.delete, "/api/cluster/keys/\(key)")
         printOutput("dropped the key \(key)\n")
         warnOfSigning(by: keys.filter { $0["id"]?.plain == key })
-        let missing = others.map { $0["missing"]?.elements?.map(\.plain) ?? [] }
-        let names = (missing.first ?? []).filter { name in missing.allSatisfy { $0.contains(name) } }
         guard !names.isEmpty else { return }
         printError(
             "warning: no other key is confirmed by \(printable(names.prefix(10).joined(separator: ", "))); restart each "
