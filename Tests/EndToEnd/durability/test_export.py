@@ -374,9 +374,10 @@ def test_a_token_logs_in_only_on_request_and_never_after_its_revocation(source, 
     def statuses() -> list[int]:
         return [Client(target[0], client.token).get("/api/access/me").status_code for client in (source.author, source.revoked)]
 
-    assert "--tokens" in load(target, file)["report"] and statuses() == [401, 401]
-    load(target, file, "--tokens")
-    assert statuses() == [200, 401]
+    for _ in range(2):
+        assert "--tokens" in load(target, file)["report"] and statuses() == [401, 401]
+    for flags in ["--tokens"], []:
+        assert "--tokens" not in load(target, file, *flags)["report"] and statuses() == [200, 401]
     target.revoke(source.author)
     assert "was revoked" in load(target, file, "--tokens", "--overwrite")["report"] and statuses() == [401, 401]
 

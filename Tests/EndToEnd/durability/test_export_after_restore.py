@@ -1,6 +1,8 @@
 """A cluster is restored from a backup, and then imports a later export of itself (docs/reference/export.md#after-a-restore)."""
 
+import json
 import uuid
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -8,7 +10,7 @@ from support.callers import Client
 from support.cluster import poll
 from support.commands import succeeded
 from support.durable import data_command
-from support.exports import APPROVAL, back_up, balances, do_task, export, load, outcome, restore, start
+from support.exports import APPROVAL, back_up, balances, do_task, export, load, outcome, restore, start, without
 from support.gateways import HELLO, Gateway
 from support.history import eventually
 from support.provider import Provider
@@ -204,3 +206,105 @@ def test_an_earlier_expiry_of_a_token_applies_unless_it_was_set_again(secured, t
     results = [load(cluster, file) for _ in range(2)]
     assert [result["imported"] for result in results] == [1, 0] and "--tokens" not in results[0]["report"]
     assert {token["subject"]: token["expires_at"][:4] for token in call(node, "GET", "/api/access/tokens")} == {"ada": "2090", "bob": "2095"}
+
+
+def test_an_expired_token_is_imported_without_advice_that_cannot_help(secured, tmp_path):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    client = old.client("ada")
+    soon = datetime.now(UTC) + timedelta(seconds=3)
+    call(old[0], "PATCH", f"/api/access/tokens/{client.token_id}", {"expires_at": soon.isoformat(timespec="milliseconds")})
+    poll(lambda: client.get("/api/access/me").status_code == 401, 30, "the token has expired")
+    result = load(new, export(old, tmp_path / "file", "--only", "access/token/"))
+    assert result["imported"] == 1 and "--tokens" not in result["report"]
+
+
+def test_items_that_were_refused_at_a_limit_arrive_with_a_later_backup(secured, tmp_path):
+    limits = [flag for name in ("chats", "tasks", "votes", "workflows") for flag in ("--limit", f"{name}=16")]
+    cluster = secured(2, durable=True, flags=limits, anonymous="operator")
+    node, older = cluster[0], back_up(cluster, tmp_path / "older")
+
+    def create(id: str) -> list[str]:
+        call(node, "POST", "/api/chats", {"id": id}, "ada")
+        call(node, "POST", "/api/tasks", {"id": id, "description": "d"}, "ada")
+        call(node, "POST", "/api/votes", {"id": id, "question": "?", "options": ["a", "b"]}, "ada")
+        call(node, "PUT", f"/api/workflows/{id}", APPROVAL)
+        return [f"/api/{kind}/{id}" for kind in ("chats", "tasks", "votes", "workflows")]
+
+    call(node, "PUT", "/api/agents/ada", {})
+    paths = create("lost")
+    file, newer = export(cluster, tmp_path / "file"), back_up(cluster, tmp_path / "newer")
+    restore(cluster, older)
+    call(node, "PUT", "/api/agents/ada", {})
+    for number in range(16):
+        create(f"filler{number}")
+    assert load(cluster, file, status=1)["refused"] == len(paths)
+    cluster[1].kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, newer, cluster[1].data))
+    cluster[1].start()
+    eventually(lambda: [path for path in paths if exists(node, path)], paths, "the refusals have deleted nothing")
+
+
+def test_credits_that_have_passed_through_another_cluster_arrive_once(secured, tmp_path):
+    first, second, *targets = (secured(durable=True, anonymous="operator") for _ in range(4))
+    for agent in "ada", "bob":
+        call(first[0], "PUT", f"/api/agents/{agent}", {})
+    call(first[0], "POST", "/api/accounts/ada/grants", {"amount": 100})
+    files = [export(first, tmp_path / "first")]
+    load(second, files[0])
+    call(second[0], "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 30}, "ada")
+    files.append(export(second, tmp_path / "second"))
+    for target, order, expected in zip([*targets, first], (1, -1, 1), ([100, 0], [70, 30], [100, 0]), strict=True):
+        for file in files[::order]:
+            load(target, file)
+        assert balances(target[0], "ada", "bob") == expected
+
+
+def test_the_credits_of_several_clusters_add_up_once_each(secured, tmp_path):
+    east, west, merged, *targets = (secured(durable=True, anonymous="operator") for _ in range(5))
+    for cluster, agent, amount in (east, "ada", 100), (west, "bob", 1_000), (merged, "cy", 500):
+        call(cluster[0], "PUT", f"/api/agents/{agent}", {})
+        call(cluster[0], "POST", f"/api/accounts/{agent}/grants", {"amount": amount})
+    files = [export(east, tmp_path / "east"), export(west, tmp_path / "west")]
+    for file in files:
+        load(merged, file)
+    call(merged[0], "PUT", "/api/agents/dan", {})
+    call(merged[0], "POST", "/api/accounts/ada/transfers", {"to": "dan", "amount": 60}, "ada")
+    files.append(export(merged, tmp_path / "merged"))
+    for target, order, expected in zip(targets, (1, -1), ([100, 1_000, 500, 0], [40, 1_000, 500, 60]), strict=True):
+        for file in files[::order]:
+            load(target, file)
+        assert balances(target[0], "ada", "bob", "cy", "dan") == expected
+
+
+def as_of_the_first_release(file):
+    """That release has written the same lines without these keys."""
+    file.write_text("".join(json.dumps(without(json.loads(line), "supply", "origins")) + "\n" for line in file.read_text().splitlines()))
+    return file
+
+
+def test_an_export_of_the_first_release_creates_no_credits_after_a_restore(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    for agent in "ada", "bob":
+        call(node, "PUT", f"/api/agents/{agent}", {})
+    call(node, "POST", "/api/accounts/ada/grants", {"amount": 100})
+    backup = back_up(cluster, tmp_path / "backup")
+    call(node, "POST", "/api/accounts/ada/transfers", {"to": "bob", "amount": 40}, "ada")
+    file = as_of_the_first_release(export(cluster, tmp_path / "file"))
+    restore(cluster, backup)
+    assert "omitted account/bob" in load(cluster, file)["report"] and balances(node, "ada", "bob") == [100, 0]
+
+
+def test_credits_from_an_export_of_the_first_release_are_named_and_taken_back_when_a_backup_joins(secured, tmp_path):
+    cluster = secured(2, durable=True, anonymous="operator")
+    node, older = cluster[0], back_up(cluster, tmp_path / "older")
+    call(node, "PUT", "/api/agents/ada", {})
+    call(node, "POST", "/api/accounts/ada/grants", {"amount": 70})
+    file, newer = export(cluster, tmp_path / "file"), back_up(cluster, tmp_path / "newer")
+    as_of_the_first_release(file)
+    restore(cluster, older)
+    assert "was exported by 0.2.0" in load(cluster, file)["report"]
+    cluster[1].kill()
+    succeeded(data_command("restore", "--replace", "--key-file", cluster.key_file, newer, cluster[1].data))
+    cluster[1].start()
+    poll(lambda: "reversal" in str(call(node, "GET", "/api/accounts/ada/statement")), 30, "the import's grant is reversed")
+    eventually(lambda: [balances(peer, "ada") for peer in cluster], [[70]] * 2, "the credits exist once")

@@ -180,3 +180,15 @@ def test_an_execution_whose_progress_a_restore_has_lost_keeps_its_spending(secur
     assert all("omitted execution/monday" in load(cluster, file)["report"] for _ in range(2))
     with with_gateways(cluster):
         assert affordable_calls() == 0
+
+
+def test_later_spending_is_added_to_a_budget_whose_amount_has_changed(secured, tmp_path):
+    old, new = (secured(durable=True, anonymous="operator") for _ in range(2))
+    call(old[0], "PUT", BUDGET, TERMS)
+    with with_gateways(old):
+        early, late = export_after(1, old), export_after(2, old)
+    load(new, early)
+    call(new[0], "PUT", BUDGET, {"tokens": 100})
+    for _ in range(2):
+        assert "another version" in load(new, late)["report"]
+        assert call(new[0], "GET", BUDGET)["tokens_left"] == 100 - 3 * CALL_TOKENS

@@ -1,5 +1,7 @@
 """An import never mixes an item with another one that has had the same id (docs/reference/export.md)."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from support.callers import running
@@ -198,3 +200,20 @@ def test_an_agent_that_has_registered_again_rejoins_its_chats(live, tmp_path):
         call(node, "PUT", "/api/agents/eli", {"public_profile": {"motto": motto}})
         assert [load(live, file, *flags)["imported"] for _ in range(2)] == [1, 0]
         assert read_chat(live[1], "hall", "eli")[:3] == before[:3]
+
+
+def test_another_vote_with_the_same_terms_is_named_if_its_ballots_are_omitted(secured, tmp_path):
+    old, other, new = (secured(durable=True, anonymous="operator") for _ in range(3))
+    deadline = (datetime.now(UTC) + timedelta(days=1)).isoformat(timespec="seconds")
+    for cluster, option in (old, "a"), (other, "b"):
+        call(cluster[0], "PUT", "/api/agents/ada", {})
+        call(cluster[0], "POST", "/api/votes", {"id": "monday", "question": "?", "options": ["a", "b"], "deadline_at": deadline}, "ada")
+        call(cluster[0], "POST", "/api/votes/monday/ballots", {"agent_id": "ada", "option": option})
+    file = export(old, tmp_path / "file", "--only", "vote")
+    assert "another vote has this id" in load(other, file)["report"]
+
+    assert load(new, file)["imported"] == 1
+    call(new[0], "PUT", "/api/agents/bob", {})
+    call(new[0], "POST", "/api/votes/monday/ballots", {"agent_id": "bob", "option": "b"})
+    assert load(new, file)["present"] == 1
+    assert "it came from this cluster" in load(old, export(new, tmp_path / "back", "--only", "vote"))["report"]

@@ -245,7 +245,7 @@ struct Importer {
         if line.kind == "item", let name = line.name.dropping(prefix: "access/tenant/") { knownTenants.insert(name) }
         if outcome == .omitted { omittedEvents["\(line.name)\(scope): \(reason)", default: 0] += 1 }
         if omittedEvents.count == Self.maximumTopics { reportOmittedEvents() }
-        if outcome == .imported, !reason.isEmpty { printError(printable("\(line.name)\(scope) \(reason)")) }
+        if outcome != .omitted, !reason.isEmpty { printError(printable("\(line.name)\(scope) \(reason)")) }
     }
 
     mutating func reportOmittedEvents() {

@@ -25,8 +25,8 @@ package struct ExportRule: Sendable {
     package var prepare: (@Sendable (DocumentMap) throws -> Prepare)?
     /// For a key: the name of another item whose selection also selects this one.
     package var selectedWith: (@Sendable (Name) -> String)?
-    /// Returns a warning for the operator about the item with this key, after it was written.
-    package var warning: (@Sendable (Name, borrowing Transaction) throws -> String?)?
+    /// Returns a warning for the operator about an item that is imported or present.
+    package var warning: (@Sendable (ExportedDocument, borrowing Transaction) throws -> String?)?
     package var events: EventRule?
 
     package init(_ kind: DocumentKind, decide: @escaping Decide) { self.init(kind, handling: .imported(decide)) }
@@ -79,6 +79,8 @@ package enum ImportDecision {
     case writeOnce(else: String, Write)
     /// The cluster has it already.
     case present
+    /// The cluster has it with other contents, which stay. The item's merged parts are still written.
+    case differs(reason: String)
     case omitted(reason: String)
 
     /// For a task, an execution or a vote. The cluster deletes only those that have ended.
@@ -92,10 +94,9 @@ package enum ImportDecision {
         if document.contents.contains(where: { $0.stamp == created }) { return .present }
         // An imported copy has the same terms. Unless it is a vote, it also has their original time.
         let terms = OriginalTimes.applied(to: try tx.details(of: document.name)).filter { $0.name.hasPrefix("terms") }
+        let isCopiedVote = document.kind.rawValue == "vote" && document.mayHaveCopy(tx)
         let isCopy = document.contents.contains { field in
-            terms.contains {
-                $0.value == field.value && ($0.wallMs == field.wallMs || document.kind.rawValue == "vote")
-            }
+            terms.contains { $0.value == field.value && ($0.wallMs == field.wallMs || isCopiedVote) }
         }
         return isCopy
             ? .present : .omitted(reason: "another \(document.kind.rawValue) has this id, and is never overwritten")
@@ -130,7 +131,7 @@ package struct ImportOptions: JSONRecord {
     {
         guard exists else { return .write(write) }
         if isSame() { return .present }
-        return overwrites ? .write(write) : .omitted(reason: "the cluster has another version; --overwrite replaces it")
+        return overwrites ? .write(write) : .differs(reason: "the cluster has another version; --overwrite replaces it")
     }
 
     /// The decision for a queue group or a mailbox that exists. If its client has created it again since the export, it

@@ -43,13 +43,27 @@ package struct ExportedDocument: JSONRecord {
         }
     }
 
+    /// The credits that one cluster has created by its grants.
+    package struct Supply: JSONRecord {
+        /// A stamp of that cluster, whose log identifies it.
+        package var origin = HybridTimestamp.never, credits = 0
+
+        package static let fields: [JSONField<Self>] = [
+            .required("origin", \.origin, .stamp), .required("credits", \.credits, .integer(0...Int.max)),
+        ]
+
+        package init() {}
+
+        package init(_ credits: Int, from origin: HybridTimestamp) { (self.origin, self.credits) = (origin, credits) }
+    }
+
     package var name = "", contents: [Field] = []
     /// Set if this is one entry of a document whose entries are imported separately.
     package var entry: String?
     /// If it was imported under `ImportDecision.writeOnce`: one of its stamps in each cluster that has had it before.
     package var origins: [HybridTimestamp] = []
-    /// For an account: the credits of all accounts in its cluster.
-    package var supply: Int?
+    /// For an account: the credits of all accounts in its cluster, by the clusters that have created them.
+    package var supply: [Supply] = []
     private var creator: Name = ""
 
     package static let maximumOrigins = 64
@@ -58,7 +72,7 @@ package struct ExportedDocument: JSONRecord {
         .required("name", \.name, .text(bytes: 1...DocumentMap.maximumNameBytes)), .ifSet("entry", \.entry, .text),
         .field("owner", \.creator, ownerName).omitting(json: "\"\""), .required("fields", \.contents, .record),
         .field("origins", \.origins, .list(of: .stamp, count: 0...maximumOrigins)).omitting(json: "[]"),
-        .ifSet("supply", \.supply, .integer(0...Int.max)),
+        .field("supply", \.supply, .list(of: .record, count: 0...maximumOrigins)).omitting(json: "[]"),
     ]
 
     package init() {}
@@ -119,6 +133,14 @@ package struct ExportedDocument: JSONRecord {
         return compared.allSatisfy { tx.documents.value(of: $0.name, in: name) == $0.value }
             && (entry != nil || tx.documents.fields(of: name).count { !isIgnored($0.name) } == compared.count)
     }
+
+    /// Whether the cluster has imported a document of this name under `ImportDecision.writeOnce`.
+    package func hasImportRecord(_ tx: borrowing Transaction) -> Bool {
+        tx.documents.value(of: key.text, in: importRecords) != nil
+    }
+
+    /// Whether the cluster's document of this name has the same values, or an import has created one of the two.
+    func mayHaveCopy(_ tx: borrowing Transaction) -> Bool { isStored(tx) || hasImportRecord(tx) || !origins.isEmpty }
 
     /// Whether one of its fields with this prefix has the same value as one of these.
     func sharesValue(with fields: [DocumentMap.Field], prefix: String) -> Bool {

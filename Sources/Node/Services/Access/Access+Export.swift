@@ -26,8 +26,9 @@ extension Access {
             }
             return removed.contents.isEmpty ? .present : .write { try removed.write(&$0) }
         }.with {
-            $0.warning = { key, tx in
-                guard let id = key.text.dropping(prefix: Token.prefix), try withheld.value(of: key, tx) == true,
+            $0.warning = { document, tx in
+                guard let id = document.key.text.dropping(prefix: Token.prefix),
+                    try withheld.value(of: document.key, tx) == true,
                     let token = try Token(Name(id), tx.documents), token.revokedMs == nil, token.untilMs <= tx.nowMs
                 else { return nil }
                 return "cannot log in; --tokens makes it as valid as it was in the export"

@@ -8,41 +8,27 @@ extension Accounts {
     private static let exportedCredits = Stored<Int>(
         .account, "credits", .integer(Int.min...1_000 * amounts.upperBound))
 
-    /// The credits that imports have granted, by the log that wrote the oldest document of their cluster.
-    private static let importedCredits = Table<Int>(.imported, "from", .integer(0...Int.max))
+    private typealias Supply = ExportedDocument.Supply
+
+    /// The credits that imports have granted, by the log that identifies the cluster that has created them.
+    private static let importedCredits = Table(.imported, "from", Supply.jsonType)
     private static let importedCreditsKey: Name = "credits"
 
     package static let exports = [
-        ExportRule(.account) { document, _, tx in
-            let credits = try exportedCredits.value(in: document.stored) ?? 0
-            guard credits > 0 else { return credits == 0 ? .present : .omitted(reason: "it is overdrawn") }
-            let reason = "its \(credits) credits have been spent, or other accounts still have them after a restore"
-            let sum = importedCredits["\(document.origins.last?.replica ?? ReplicaID(0))"]
-            let earlier = try sum.value(of: importedCreditsKey, tx) ?? 0
-            // The accounts of two exports overlap if credits were paid in between.
-            if let supply = document.supply, credits > supply - earlier,
-                tx.documents.value(of: document.key.text, in: document.importRecords) == nil
-            {
-                return .omitted(
-                    reason: "other accounts have got its \(credits) credits from another export; repeat the payments, "
-                        + "or import into a new cluster")
-            }
-            return .writeOnce(else: reason) { tx in
-                try grant(credits, to: document, &tx)
-                try tx.set(sum, in: importedCreditsKey, to: earlier + min(credits, Int.max - earlier))
-            }
-        }.with {
+        ExportRule(.account) { try decide(account: $0, $1, $2) }.with {
             $0.selectedWith = { DocumentKind.agent.name($0) }
-            $0.prepare = { documents in
-                let addOrigin = originAdder(for: documents)
-                // An unreadable account is reported when it is exported.
-                let supply = documents.names(prefix: DocumentKind.account.prefix).reduce(Int64(0)) { sum, key in
-                    let account = DocumentKind.account.name(Name(bytes: key))
-                    return sum &+ max(0, (try? credits(exportedWith: account, documents)) ?? 0)
+            $0.warning = { document, _ in
+                guard document.supply.isEmpty, try exportedCredits.value(in: document.stored) ?? 0 > 0 else {
+                    return nil
                 }
+                return "was exported by 0.2.0, so its credits could exist twice if this cluster gets another export "
+                    + "or a backup of that one; in that case, use exports of this release"
+            }
+            $0.prepare = { documents in
+                let (origin, supply) = (oldestStamp(in: documents), try Self.supply(in: documents))
                 return { account in
-                    var summary = addOrigin(try Self.summary(of: account, documents))
-                    summary.supply = Int(max(0, supply))
+                    var summary = try Self.summary(of: account, documents).adding(origin: origin)
+                    summary.supply = supply
                     return [summary]
                 }
             }
@@ -66,28 +52,86 @@ extension Accounts {
             return .write { try document.filter { $0.name == first?.field.name }.write(&$0) }
         }.with {
             $0.prepare = { documents in
-                let addOrigin = originAdder(for: documents)
+                let origin = oldestStamp(in: documents)
                 return { payment in
                     // The grant of an import belongs to this cluster. The next import makes its own.
                     let isOfImport = try PaymentRecord.copies.entries(in: payment.stored)
                         .contains { !$0.value.origins.isEmpty }
-                    return isOfImport ? [] : [addOrigin(payment)]
+                    return isOfImport ? [] : [payment.adding(origin: origin)]
                 }
             }
         },
     ]
 
-    /// Adds the stamp of the cluster's oldest document to `ExportedDocument.origins`.
+    private static func decide(account: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction) throws
+        -> ImportDecision
+    {
+        let credits = try exportedCredits.value(in: account.stored) ?? 0
+        guard credits > 0 else { return credits == 0 ? .present : .omitted(reason: "it is overdrawn") }
+        // Release 0.2.0 has exported no supply. Then only the log of the account's last write identifies its cluster.
+        let supply =
+            account.supply.isEmpty
+            ? account.contents.map { Supply(Int.max, from: HybridTimestamp(time: 1, replica: $0.stamp.replica)) }
+            : account.supply
+        let (sums, uncovered) = try draw(credits, from: supply.filter { !options.applied.covers($0.origin) }, tx)
+        // `writeOnce` compares these with the cluster's copy.
+        let isKnown =
+            account.hasImportRecord(tx) || options.isFromThisCluster(account)
+            || account.origins.contains { options.applied.covers($0) }
+        guard uncovered == 0 || isKnown else {
+            return .omitted(
+                reason:
+                    "its \(credits) credits would exceed those of its cluster, because other accounts have them from "
+                    + "another export or from a backup; repeat the later payments and grants, or import into a new cluster"
+            )
+        }
+        let reason = "its \(credits) credits have been spent, or other accounts of this cluster still have them"
+        return .writeOnce(else: reason) { tx in
+            try grant(credits, to: account.key, origins: account.origins + sums.map(\.origin), &tx)
+            for sum in sums { try tx.set(importedCredits["\(sum.origin.replica)"], in: importedCreditsKey, to: sum) }
+        }
+    }
+
+    /// Takes credits from the parts of a supply that earlier imports have left. The accounts of two exports overlap if
+    /// credits were paid in between, so only these sums keep an import from creating credits.
+    ///
+    /// - Returns: The new entries of `importedCredits`, and the credits for which nothing was left.
+    private static func draw(_ credits: Int, from supply: [Supply], _ tx: borrowing Transaction) throws
+        -> (sums: [Supply], uncovered: Int)
+    {
+        var (sums, rest) = ([Supply](), credits)
+        for part in supply where rest > 0 {
+            var sum =
+                try importedCredits["\(part.origin.replica)"].value(of: importedCreditsKey, tx)
+                ?? Supply(0, from: part.origin)
+            guard case let amount = min(rest, part.credits - sum.credits), amount > 0 else { continue }
+            sum.credits += amount
+            rest -= amount
+            sums.append(sum)
+        }
+        return (sums, rest)
+    }
+
+    /// The credits of all accounts. Those that no import has brought count as this cluster's own, and come last.
+    private static func supply(in documents: DocumentMap) throws -> [Supply] {
+        guard let own = oldestStamp(in: documents) else { return [] }
+        // An unreadable account is reported when it is exported.
+        let total = documents.names(prefix: DocumentKind.account.prefix).reduce(Int64(0)) { sum, key in
+            let account = DocumentKind.account.name(Name(bytes: key))
+            return sum &+ max(0, (try? credits(exportedWith: account, documents)) ?? 0)
+        }
+        let sums = try importedCredits.entries(in: documents.fields(of: DocumentKind.imported.name(importedCreditsKey)))
+        let imported = sums.map(\.value).filter { $0.origin.replica != own.replica }.sorted { $0.origin < $1.origin }
+            .prefix(ExportedDocument.maximumOrigins - 1)
+        return Array(imported) + [Supply(imported.reduce(Int(max(0, total))) { max(0, $0 - $1.credits) }, from: own)]
+    }
+
+    /// Identifies the cluster in `ExportedDocument.origins`.
     ///
     /// After a restore, the cluster may lack all writes of an account or a payment. It still has those credits where they
     /// came from, so it must recognize such a document as its own.
-    private static func originAdder(for documents: DocumentMap) -> (ExportedDocument) -> ExportedDocument {
-        let oldest = documents.names(prefix: "").compactMap { documents.created(Name(bytes: $0).text) }.min()
-        return { document in
-            var document = document
-            if let oldest { document.origins = (document.origins + [oldest]).suffix(ExportedDocument.maximumOrigins) }
-            return document
-        }
+    private static func oldestStamp(in documents: DocumentMap) -> HybridTimestamp? {
+        documents.names(prefix: "").compactMap { documents.created(Name(bytes: $0).text) }.min()
     }
 
     /// They include the reserved rewards, which the import of each task reserves again.
@@ -117,13 +161,22 @@ extension Accounts {
     }
 
     /// The grants have fixed ids, so one of two imports in a partition is reversed like any duplicate payment.
-    private static func grant(_ credits: Int, to account: ExportedDocument, _ tx: inout Transaction) throws(NodeError) {
-        let agent = account.key
+    private static func grant(_ credits: Int, to agent: Name, origins: [HybridTimestamp], _ tx: inout Transaction)
+        throws(NodeError)
+    {
         for granted in stride(from: 0, to: credits, by: amounts.upperBound) {
             let terms = PaymentTerms(payee: agent, amount: min(credits - granted, amounts.upperBound), note: "import")
             let id = UUID(digestOf: ["import", agent.text, "\(granted)"])
             try add(terms.amount, to: agent, Reason(.grant, other: nil, terms, id: id), &tx)
-            try remember(id, terms, origins: account.origins, &tx)
+            try remember(id, terms, origins: origins, &tx)
         }
+    }
+}
+
+extension ExportedDocument {
+    fileprivate func adding(origin: HybridTimestamp?) -> Self {
+        var document = self
+        if let origin { document.origins = (origins + [origin]).suffix(Self.maximumOrigins) }
+        return document
     }
 }

@@ -184,7 +184,7 @@ extension Imports {
         } else if line.comparison == nil, line.documentBytes > Self.atomicBytes {
             switch try decide(document, options, &tx) {
             case .present: return nil
-            case .omitted(let reason): return .omitted("\(document.name): \(reason)")
+            case .differs(let reason), .omitted(let reason): return .omitted("\(document.name): \(reason)")
             case .writeSeparately:
                 separate.append(document)
                 return nil

@@ -142,12 +142,15 @@ package struct Imports: Service {
             documents.compactMap { ImportRecord.divergence(of: $0, in: documents[0], options, tx) }.first
         }
         var (writes, recorded, isPresent) = ([ImportDecision.Write](), [ExportedDocument](), false)
+        var difference: ImportResult?
         for document in documents where !isPresent || document.isMerged {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
             case .present:
                 if writes.isEmpty { isPresent = true }
-            case .omitted(let reason): return .omit(reason: writes.isEmpty ? reason : "\(document.name): \(reason)")
+            case .differs(let reason) where writes.isEmpty: (isPresent, difference) = (true, .omitted(reason))
+            case .differs(let reason), .omitted(let reason):
+                return .omit(reason: writes.isEmpty ? reason : "\(document.name): \(reason)")
             case .write(let write), .writeSeparately(let write): writes.append(write)
             case .writeOnce(let reason, let write):
                 guard ImportRecord.find(for: document, in: tx.documents) == nil, !options.isFromThisCluster(document),
@@ -161,7 +164,7 @@ package struct Imports: Service {
                 recorded.append(document)
             }
         }
-        return isPresent ? .merge(writes, divergence: divergence(tx)) : .write(writes, recorded: recorded)
+        return isPresent ? .merge(writes, divergence: difference ?? divergence(tx)) : .write(writes, recorded: recorded)
     }
 
     func importItem(
@@ -174,7 +177,7 @@ package struct Imports: Service {
         case .merge(let parts, let divergence): (writes, recorded, omission) = (parts, [], divergence)
         case .write(let all, let once): (writes, recorded, omission) = (all, once, nil)
         }
-        guard !writes.isEmpty else { return omission ?? .present }
+        guard !writes.isEmpty else { return try omission ?? result(.present, of: documents[0], tx) }
         for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
         let new = documents.filter { !tx.documents.exists($0.name) }
         do {
@@ -189,10 +192,13 @@ package struct Imports: Service {
         for document in recorded { try ImportRecord.add(for: document, &tx) }
         audit.count += 1
         if audit.names.last != documents[0].name { audit.names.append(documents[0].name) }
-        let rule = rules.first { $0.kind == documents[0].kind }
-        let warning = try rule?.warning?(documents[0].key, tx)
-        return omission ?? ImportResult(status: .imported, reason: warning)
+        return try omission ?? result(.imported, of: documents[0], tx)
     }
+
+    /// The result for an item that the cluster now has, with the warning of its rule.
+    private func result(_ status: ImportResult.Status, of root: ExportedDocument, _ tx: borrowing Transaction) throws
+        -> ImportResult
+    { ImportResult(status: status, reason: try rules.first { $0.kind == root.kind }?.warning?(root, tx)) }
 
     func decide(
         _ document: ExportedDocument, _ options: ImportOptions, _ tx: inout Transaction
