@@ -43,7 +43,7 @@ package struct ExportedDocument: JSONRecord {
         }
     }
 
-    /// The credits that one cluster has created by its grants.
+    /// The credits that were first granted in one cluster.
     package struct Supply: JSONRecord {
         /// A stamp of that cluster, whose log identifies it.
         package var origin = HybridTimestamp.never, credits = 0
