@@ -46,11 +46,13 @@ func module(
         resources: files.map { .embedInCode($0) }, swiftSettings: strict + settings + embedding)
 }
 
-let kit: [Target.Dependency] = ["CRDT", "Gossip", "JSON", "Engine", "Kit"]
+let kit: [Target.Dependency] = ["CRDT", "Gossip", "JSON", "Engine", "ServiceKit"]
 
 /// A feature with routes of its own (docs/internals/services.md).
-func service(_ name: String, uses others: [Target.Dependency] = [], embeds files: [String] = []) -> Target {
-    module(name, "Services/\(name)", uses: kit + others, embeds: files)
+func service(_ name: String, in group: String, uses others: [Target.Dependency] = [], embeds files: [String] = [])
+    -> Target
+{
+    module(name, "Services/\(group)/\(name)", uses: kit + others, embeds: files)
 }
 
 /// The protocol of another product. Only `NodeCore` and other adapters import it.
@@ -63,29 +65,30 @@ let consoleModules = [
     "execution", "graph", "tasks", "approvals", "agents", "chats", "events", "signals", "groups", "context", "costs",
     "usage", "cluster", "blobs", "journal", "steps", "conversation",
 ]
+let consoleFiles = ["Page/console.html", "Page/console.css"] + consoleModules.map { "Page/\($0).js" }
 
 let features: [Target] = [
-    service("Access"),
-    service("Quarantine"),
-    service("Imports"),
-    service("Blobs"),
-    service("Events"),
-    service("Queues", uses: ["Access", "Events"]),
-    service("Graph"),
-    service("Context", uses: ["Search"]),
-    service("Batch", uses: ["Context", "Graph", "Events"]),
-    service("Replies", uses: ["Events"]),
-    service("Console", embeds: ["Page/console.html", "Page/console.css"] + consoleModules.map { "Page/\($0).js" }),
-    service("Mailboxes"),
-    service("Accounts"),
-    service("Tasks", uses: ["Accounts", "Spending"]),
-    service("Votes", uses: ["Chats"]),
-    service("Spending", uses: ["ModelAPI"]),
-    service("Workflows", uses: ["Access", "Agents", "Tasks", "Spending", "ModelAPI"]),
-    service("Models", uses: ["ModelAPI", "Spending", "Tasks", "Workflows"]),
-    service("Retention", uses: ["Access", "Queues", "Mailboxes", "Workflows"]),
-    service("Chats"),
-    service("Agents", uses: ["Chats", "Tasks", "Mailboxes"]),
+    service("Agents", in: "Swarm", uses: ["Chats", "Tasks", "Mailboxes"]),
+    service("Chats", in: "Swarm"),
+    service("Votes", in: "Swarm", uses: ["Chats"]),
+    service("Events", in: "Messaging"),
+    service("Queues", in: "Messaging", uses: ["Access", "Events"]),
+    service("Mailboxes", in: "Messaging"),
+    service("Replies", in: "Messaging", uses: ["Events"]),
+    service("Context", in: "State", uses: ["Search"]),
+    service("Graph", in: "State"),
+    service("Batch", in: "State", uses: ["Context", "Graph", "Events"]),
+    service("Blobs", in: "State"),
+    service("Tasks", in: "Work", uses: ["Accounts", "Spending"]),
+    service("Workflows", in: "Work", uses: ["Access", "Agents", "Tasks", "Spending", "ModelAPI"]),
+    service("Accounts", in: "Work"),
+    service("Models", in: "Models", uses: ["ModelAPI", "Spending", "Tasks", "Workflows"]),
+    service("Spending", in: "Models", uses: ["ModelAPI"]),
+    service("Access", in: "Operations"),
+    service("Retention", in: "Operations", uses: ["Access", "Queues", "Mailboxes", "Workflows"]),
+    service("Imports", in: "Operations"),
+    service("Quarantine", in: "Operations"),
+    service("Console", in: "Operations", embeds: consoleFiles),
     adapter("MCP", uses: ["PartFormats"]),
     adapter("A2A", uses: ["PartFormats"]),
     adapter("NATS"),
@@ -130,19 +133,21 @@ let package = Package(
         // Headers of glibc that Swift's Glibc module leaves out (epoll, signalfd); no C is compiled.
         .systemLibrary(name: "CEpoll", path: "Sources/Transport/CEpoll"),
         .target(name: "Transport", dependencies: ["CEpoll"], exclude: ["CEpoll"], swiftSettings: strict + [inlinable]),
-        module("JSON", "Kit/JSON", uses: ["CRDT"], settings: [optimised]),
-        module("Search", "Kit/Search", uses: ["CRDT", "Gossip", "JSON"]),
-        module("ModelAPI", "Kit/ModelAPI", uses: ["CRDT", "JSON"]),
-        module("PartFormats", uses: ["CRDT", "JSON"]),
+        module("JSON", uses: ["CRDT"], settings: [optimised]),
+        module("Search", "ServiceKit/Search", uses: ["CRDT", "Gossip", "JSON"]),
+        module("ModelAPI", "Services/Models/ModelAPI", uses: ["CRDT", "JSON"]),
+        module("PartFormats", "Adapters/PartFormats", uses: ["CRDT", "JSON"]),
         module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
-        module("Kit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["JSON", "Search", "ModelAPI"]),
-        module("NodeCore", "Core", uses: parts, settings: [importingFeatures]),
-        module("HyphaClient", "Client", uses: system),
-        module("CLISupport", uses: system + ["HyphaClient"], embeds: ["Libraries/hypha.mjs", "Libraries/hypha.d.mts"]),
-        module("Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
-        module("Runner", uses: system + ["HyphaClient", "CLISupport", "PartFormats"]),
-        module("Bridge", uses: system + ["HyphaClient", "CLISupport"]),
-        module("Commands", uses: system + programs),
+        module("ServiceKit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["Search"]),
+        module("NodeCore", uses: parts, settings: [importingFeatures]),
+        module("HyphaClient", "Tools/Client", uses: system),
+        module(
+            "CLISupport", "Tools/CLISupport", uses: system + ["HyphaClient"],
+            embeds: ["Libraries/hypha.mjs", "Libraries/hypha.d.mts"]),
+        module("Gateway", "Tools/Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
+        module("Runner", "Tools/Runner", uses: system + ["HyphaClient", "CLISupport", "PartFormats"]),
+        module("Bridge", "Tools/Bridge", uses: system + ["HyphaClient", "CLISupport"]),
+        module("Commands", "Tools/Commands", uses: system + programs),
         .executableTarget(
             name: "Server",
             dependencies: kit + [

@@ -3,8 +3,8 @@ import Chats
 import Context
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// The invariants of turns, claims, batches and accounts that are checked during a run.
 extension Cluster {

@@ -5,9 +5,9 @@ import Chats
 import Context
 import Engine
 import JSON
-import Kit
 import Mailboxes
 import NodeCore
+import ServiceKit
 import Tasks
 
 /// The final invariants of agents, chats, turns, tasks and shared context: all nodes return identical responses, no

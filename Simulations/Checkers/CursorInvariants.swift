@@ -3,8 +3,8 @@ import Engine
 import Events
 import Gossip
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// The invariants of resuming clients, across all of their connections: a client receives every matching event exactly
 /// once, receives causes before their effects, and is notified of a gap when events are no longer available.

@@ -4,8 +4,8 @@ import Events
 import Gossip
 import Graph
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// The responses of one node at the end of a run.
 struct FinalState: Sendable {

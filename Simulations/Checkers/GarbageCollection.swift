@@ -4,8 +4,8 @@ import Events
 import Gossip
 import Graph
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// Checks that an idle cluster collects its garbage: it retires the logs of departed writers, drops tombstones, and
 /// compacts signal operations. None of that may change the result of a read.

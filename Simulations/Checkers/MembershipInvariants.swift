@@ -4,8 +4,8 @@ import Events
 import Gossip
 import Graph
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// One entry of a node's membership list.
 struct MemberView: Equatable, Sendable {

@@ -3,8 +3,8 @@ import Engine
 import Events
 import Graph
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// Checks that a node's read endpoints are consistent with each other. Lists by scope and by trace, and single events,
 /// signals and graph nodes must match the full lists, and the metrics must match the history of the run.

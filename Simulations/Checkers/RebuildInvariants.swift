@@ -6,8 +6,8 @@ import Gossip
 import Graph
 import JSON
 import Mailboxes
-import Kit
 import NodeCore
+import ServiceKit
 import Soorma
 import SoormaMemory
 import SoormaRegistry

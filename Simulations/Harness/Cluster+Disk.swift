@@ -3,8 +3,8 @@ import Engine
 import Events
 import Gossip
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// Connects durable nodes to their virtual disks, and checks that no write becomes visible before it is synced.
 extension Cluster {

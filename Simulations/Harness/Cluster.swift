@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// One simulated cluster: its machines, the network between them, the clients, and the virtual clock.
 ///

@@ -4,8 +4,8 @@ import Events
 import Gossip
 import Graph
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// `simulate flips`: checks that a node never silently serves corrupted data.
 ///

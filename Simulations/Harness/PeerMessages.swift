@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// `simulate messages`: records samples of a release's frames and datagrams, and checks that this build reads them.
 ///

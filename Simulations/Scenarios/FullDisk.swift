@@ -3,8 +3,8 @@ import Events
 import Gossip
 import Graph
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// The disk of one of three durable nodes fills up under load, and later gets free space again.
 struct FullDisk: Scenario {

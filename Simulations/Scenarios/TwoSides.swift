@@ -3,8 +3,8 @@ import Engine
 import Events
 import Gossip
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 /// Building blocks for scenarios with a partition: set up agents and chats, isolate some nodes, heal, and check.
 extension Cluster {

@@ -1,12 +1,12 @@
-import Kit
 import Access
 import Blobs
 import CRDT
 import Engine
 import Gossip
 import JSON
-import NodeCore
 import NATS
+import NodeCore
+import ServiceKit
 import Transport
 
 /// The target for `NodeCore.handle`. An input is a script for the clients of two nodes, one action on each line.

@@ -94,18 +94,19 @@ enum Rules {
     // MARK: One-way imports
 
     private static let base: Set = ["CRDT", "Gossip", "JSON"]
-    private static let kit = base.union(["Engine", "Kit"])
+    private static let kit = base.union(["Engine", "ServiceKit"])
     private static let system: Set = ["JSON", "Transport", "CEpoll", "Glibc", "Synchronization"]
     private static let programs: Set = ["HyphaClient", "CLISupport", "Gateway", "Runner", "Bridge"]
 
     /// The services and adapters that `Package.swift` declares, with the other modules that each uses.
     private static let features: [(name: String, directory: String, uses: Set<String>)] = {
         let manifest = (try? String(contentsOf: root.appending(path: "Package.swift"), encoding: .utf8)) ?? ""
-        let line = /(service|adapter)\("(\w+)"(?:, "(.*?)")?(?:, uses: \[(.*?)\])?/
+        let line = /(service|adapter)\("(\w+)"(?:, (?:in: )?"(.*?)")?(?:, uses: \[(.*?)\])?/
         return manifest.matches(of: line).map { found in
-            let folder = found.1 == "service" ? "Services" : "Adapters"
+            let folder =
+                found.1 == "service" ? "Services/\(found.3 ?? "")/\(found.2)" : "Adapters/\(found.3 ?? found.2)"
             let uses = (found.4 ?? "").matches(of: /\w+/).map { String($0.0) }
-            return (String(found.2), "Sources/Node/\(folder)/\(found.3 ?? found.2)/", Set(uses))
+            return (String(found.2), "Sources/Node/\(folder)/", Set(uses))
         }
     }()
 
@@ -121,19 +122,19 @@ enum Rules {
         ("Sources/CRDT/", []),
         ("Sources/Gossip/", ["CRDT"]),
         ("Sources/Transport/", ["CEpoll", "Glibc", "Synchronization"]),
-        ("Sources/Node/Kit/JSON/", ["CRDT"]),
-        ("Sources/Node/Kit/Search/", base),
-        ("Sources/Node/Kit/ModelAPI/", ["CRDT", "JSON"]),
-        ("Sources/Node/PartFormats/", ["CRDT", "JSON"]),
+        ("Sources/Node/JSON/", ["CRDT"]),
+        ("Sources/Node/ServiceKit/Search/", base),
+        ("Sources/Node/Services/Models/ModelAPI/", ["CRDT", "JSON"]),
+        ("Sources/Node/Adapters/PartFormats/", ["CRDT", "JSON"]),
         ("Sources/Node/Engine/", base),
-        ("Sources/Node/Kit/", base.union(["Engine"])),
-        ("Sources/Node/Core/", parts),
-        ("Sources/Node/Client/", system),
-        ("Sources/Node/CLISupport/", system.union(["HyphaClient"])),
-        ("Sources/Node/Gateway/", system.union(["CRDT", "HyphaClient", "CLISupport", "ModelAPI"])),
-        ("Sources/Node/Runner/", system.union(["HyphaClient", "CLISupport", "PartFormats"])),
-        ("Sources/Node/Bridge/", system.union(["HyphaClient", "CLISupport"])),
-        ("Sources/Node/Commands/", system.union(programs)),
+        ("Sources/Node/ServiceKit/", base.union(["Engine"])),
+        ("Sources/Node/NodeCore/", parts),
+        ("Sources/Node/Tools/Client/", system),
+        ("Sources/Node/Tools/CLISupport/", system.union(["HyphaClient"])),
+        ("Sources/Node/Tools/Gateway/", system.union(["CRDT", "HyphaClient", "CLISupport", "ModelAPI"])),
+        ("Sources/Node/Tools/Runner/", system.union(["HyphaClient", "CLISupport", "PartFormats"])),
+        ("Sources/Node/Tools/Bridge/", system.union(["HyphaClient", "CLISupport"])),
+        ("Sources/Node/Tools/Commands/", system.union(programs)),
         (
             "Sources/Node/Server/",
             kit.union(system).union([
@@ -174,7 +175,7 @@ enum Rules {
             guard let module = importedModule(line.text), !row.modules.contains(module) else { return nil }
             let instead =
                 module.hasPrefix("Foundation")
-                ? "use the standard library; JSON, dates and numbers for the hot path are ours (Sources/Node/Kit/JSON)"
+                ? "use the standard library; JSON, dates and numbers for the hot path are ours (Sources/Node/JSON)"
                 : "\(row.directory) may import \(row.modules.isEmpty ? "nothing" : row.modules.sorted().joined(separator: ", "))"
                     + "; hand in what is needed as a value, or move the code to where the arrow allows it"
             return Violation(file: page.path, line: line.number, found: "imports \(module)", instead: instead)
@@ -200,7 +201,7 @@ enum Rules {
     /// Directories whose code is a function of its inputs, in the node and in the simulator alike.
     static let pure =
         ["Sources/CRDT/", "Sources/Gossip/", "Simulations/"]
-        + ["Engine", "Kit", "Services", "Adapters", "Core"].map {
+        + ["JSON", "Engine", "ServiceKit", "Services", "Adapters", "NodeCore"].map {
             "Sources/Node/\($0)/"
         }
 
@@ -265,7 +266,7 @@ enum Rules {
                 refuse(line.number, "writes a schema", "declare a `JSONRecord`, from which the schema follows")
             }
         }
-        guard isIn("Engine", "Kit", "Services") else { return found }
+        guard isIn("JSON", "Engine", "ServiceKit", "Services") else { return found }
         for (index, line) in page.lines.enumerated() {
             for name in adapterNames where strstr(line.lowercased(), name) != nil {
                 refuse(index + 1, "names the adapter \(name)", "move this to the adapter, or use a neutral name")

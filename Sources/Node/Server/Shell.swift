@@ -1,13 +1,13 @@
 import Access
-import CRDT
 import CLISupport
+import CRDT
 import Commands
 import Engine
 import Glibc
 import Gossip
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// The server around the core, and the only part of a node that performs I/O.

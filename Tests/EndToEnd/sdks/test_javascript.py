@@ -15,7 +15,7 @@ from support.cluster import ROOT, Process, clean_environment
 from support.journal import Holder, begin
 from support.painter import painter
 
-LIBRARIES = ROOT / "Sources/Node/CLISupport/Libraries"
+LIBRARIES = ROOT / "Sources/Node/Tools/CLISupport/Libraries"
 FILES = ["hypha.mjs", "hypha.d.mts"]
 PRELUDE = """
 import assert from "node:assert/strict";

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 package struct Notes: Service {
     static let kind = DocumentKind(rawValue: "note"), topic = "hypha.notes"

@@ -1,6 +1,6 @@
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// A poll is a document with one ballot for each agent.
 package struct Polls: Service {

@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 import Testing
 
 @testable import MCP

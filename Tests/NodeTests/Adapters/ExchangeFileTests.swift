@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 import Testing
 
 @Suite("Blobs in the messages of adapters")

@@ -1,6 +1,6 @@
 import Testing
 
-import Kit
+import ServiceKit
 @testable import Engine
 @testable import Gossip
 @testable import NodeCore

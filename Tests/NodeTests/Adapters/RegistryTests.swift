@@ -2,7 +2,6 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
@@ -10,6 +9,7 @@ import Testing
 @testable import Mailboxes
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 
 @Suite("The registry")
 struct RegistryTests {

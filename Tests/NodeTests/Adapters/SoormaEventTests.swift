@@ -3,9 +3,9 @@ import Foundation
 import Gossip
 import Testing
 @testable import Context
-@testable import Kit
 @testable import Graph
 @testable import Mailboxes
+@testable import ServiceKit
 @testable import Soorma
 
 @testable import Agents

@@ -2,11 +2,11 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaEvents
 @testable import Tasks
 

@@ -1,11 +1,11 @@
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 @testable import Soorma
 @testable import SoormaMemory
 @testable import SoormaRegistry

@@ -1,13 +1,13 @@
 import Gossip
 import Testing
 @testable import Context
-@testable import Kit
 @testable import Events
 @testable import Graph
 @testable import JSON
 @testable import Mailboxes
 @testable import Queues
 @testable import Replies
+@testable import ServiceKit
 @testable import Soorma
 @testable import SoormaEvents
 @testable import Tasks

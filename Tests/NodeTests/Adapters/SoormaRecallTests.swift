@@ -2,13 +2,13 @@ import Foundation
 import Testing
 
 @testable import CRDT
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import NodeCore
 @testable import Search
+@testable import ServiceKit
 @testable import Soorma
 @testable import SoormaMemory
 @testable import Tasks

@@ -3,7 +3,6 @@ import Foundation
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
@@ -12,6 +11,7 @@ import Testing
 @testable import Mailboxes
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import Soorma
 @testable import SoormaMemory
 @testable import SoormaRegistry

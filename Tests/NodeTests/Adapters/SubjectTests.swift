@@ -2,12 +2,12 @@ import Foundation
 import Soak
 import Testing
 
-import Kit
+import ServiceKit
 @testable import Engine
 @testable import Events
 @testable import JSON
-@testable import NodeCore
 @testable import NATS
+@testable import NodeCore
 
 extension NodeWorld {
     mutating func connect(_ session: UInt64, at i: Int, _ change: (inout SubjectClient) -> Void = { _ in }) {

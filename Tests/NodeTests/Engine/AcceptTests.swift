@@ -1,13 +1,13 @@
 import CRDT
 import Testing
-@testable import NodeCore
 @testable import Events
+@testable import NodeCore
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 @testable import SoormaRegistry
 

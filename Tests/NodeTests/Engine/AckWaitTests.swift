@@ -1,16 +1,16 @@
 import CRDT
 import Soak
 import Testing
-@testable import Graph
 @testable import Events
+@testable import Graph
 
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("Writes that wait for an acknowledgement level")
 struct AckWaitTests {

@@ -2,11 +2,11 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import JSON
-@testable import Kit
 @testable import Engine
 @testable import Events
+@testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("Posts that arrive in one burst")
 struct BurstTests {

@@ -3,13 +3,13 @@ import Foundation
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 @testable import SoormaEvents
 @testable import SoormaMemory
 @testable import Tasks

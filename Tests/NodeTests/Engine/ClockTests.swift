@@ -1,17 +1,17 @@
 import CRDT
 import Soak
 import Testing
-@testable import Graph
 @testable import Events
+@testable import Graph
 
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaTracker
 @testable import Tasks
 

@@ -2,15 +2,15 @@ import CRDT
 import Gossip
 import Soak
 import Testing
-@testable import Graph
 @testable import Events
+@testable import Graph
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 
 @Suite("The parsed view of an event")
 struct EventViewTests {

@@ -1,12 +1,12 @@
-import JSON
 import CRDT
 import Gossip
+import JSON
 import Soak
 import Testing
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import ServiceKit
 @testable import SoormaMemory
 
 @Suite("An index of filters")

@@ -2,15 +2,15 @@ import CRDT
 import Foundation
 import Gossip
 import Testing
-@testable import JSON
 @testable import Graph
+@testable import JSON
 
-@testable import Kit
 @testable import Access
 @testable import Chats
 @testable import Engine
 @testable import Events
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("Reports after a partition") struct HealingTests {
     /// Three nodes, the third of which was partitioned until each side declared the other dead.

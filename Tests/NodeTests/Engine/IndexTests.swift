@@ -2,14 +2,14 @@ import CRDT
 import Soak
 import Testing
 
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Events
+@testable import Gossip
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 @testable import SoormaRegistry
 

@@ -3,8 +3,8 @@ import Testing
 
 @testable import Engine
 @testable import Gossip
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 
 extension NodeWorld {
     /// A network of empty nodes. Each element of `seeds` has the indexes of one node's seeds.

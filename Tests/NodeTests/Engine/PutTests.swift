@@ -1,9 +1,9 @@
 import CRDT
 import Testing
 
-@testable import Kit
 @testable import Engine
 @testable import JSON
+@testable import ServiceKit
 
 @Suite("A put")
 struct PutTests {

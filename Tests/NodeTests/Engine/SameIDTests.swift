@@ -3,11 +3,11 @@ import Gossip
 import Testing
 @testable import NodeCore
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Events
 @testable import JSON
+@testable import ServiceKit
 
 @Suite("A repeated event id")
 struct SameIDTests {

@@ -4,13 +4,13 @@ import Testing
 @testable import Events
 @testable import Graph
 
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 @testable import Tasks
 

@@ -4,11 +4,11 @@ import Soak
 import Testing
 @testable import Graph
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("A flipped bit on disk") struct StoreFlipTests {
     /// The result of starting a node on a damaged directory.

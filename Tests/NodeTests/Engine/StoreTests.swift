@@ -4,11 +4,11 @@ import Testing
 @testable import Events
 @testable import Graph
 
-@testable import Kit
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
 @testable import Replies
+@testable import ServiceKit
 @testable import Tasks
 
 @Suite("A durable node") struct StoreTests {

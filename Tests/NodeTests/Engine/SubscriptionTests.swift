@@ -1,14 +1,14 @@
-import JSON
 import Gossip
+import JSON
 import Testing
 @testable import Events
 @testable import NodeCore
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Mailboxes
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaRegistry
 
 @Suite("A scope pattern")

@@ -3,10 +3,10 @@ import Testing
 @testable import Events
 @testable import NodeCore
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
+@testable import ServiceKit
 @testable import SoormaMemory
 @testable import SoormaRegistry
 

@@ -1,14 +1,14 @@
-import JSON
 import CRDT
 import Gossip
+import JSON
 import Testing
 
-@testable import Kit
 @testable import Access
 @testable import Context
 @testable import Engine
 @testable import Events
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("Grants")
 struct GrantTests {

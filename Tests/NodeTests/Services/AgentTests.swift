@@ -3,7 +3,6 @@ import Gossip
 import Soak
 import Testing
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
@@ -11,6 +10,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaEvents
 @testable import Tasks
 

@@ -2,14 +2,14 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
-@testable import NodeCore
 @testable import JSON
 @testable import Mailboxes
+@testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 
 @Suite("Attention")

@@ -2,12 +2,12 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Access
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("No authority by default")
 struct AuthorityTests {

@@ -10,8 +10,8 @@ import Testing
 @testable import Events
 @testable import Graph
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 
 /// The body of a batch.
 private func batch(_ writes: [String]) -> String { #"{"writes":[\#(writes.joined(separator: ","))]}"# }

@@ -3,13 +3,13 @@ import Foundation
 import Soak
 import Testing
 
-@testable import Gossip
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("Chats under faults")
 struct ChatFaultTests {

@@ -2,15 +2,15 @@ import CRDT
 import Foundation
 import Testing
 
-@testable import Gossip
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
 @testable import Events
+@testable import Gossip
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 
 @Suite("Streams of messages in chats")
 struct ChatStreamTests {

@@ -2,14 +2,14 @@ import CRDT
 import Foundation
 import Testing
 
-@testable import Gossip
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore
+@testable import ServiceKit
 @testable import SoormaMemory
 
 @Suite("Chats")

@@ -6,8 +6,8 @@ import Testing
 @testable import Engine
 @testable import Events
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 
 extension NodeWorld {
     fileprivate mutating func set(

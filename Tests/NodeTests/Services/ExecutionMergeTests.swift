@@ -1,5 +1,5 @@
 import CRDT
-import Kit
+import ServiceKit
 import Testing
 
 @testable import Engine

@@ -4,8 +4,8 @@ import Testing
 
 @testable import Engine
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 
 /// More than a 64th of the nodes' memory, so a task with this result moves without a delay.
 private let large = "\"" + String(repeating: "x", count: 20_000) + "\""

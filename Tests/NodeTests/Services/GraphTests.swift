@@ -4,8 +4,8 @@ import Testing
 @testable import Engine
 @testable import Graph
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("The graph")
 struct GraphTests {

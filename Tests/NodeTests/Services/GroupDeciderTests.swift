@@ -2,10 +2,10 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 
 private let ada = ReplicaID(0xa)

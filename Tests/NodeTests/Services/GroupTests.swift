@@ -3,13 +3,13 @@ import Gossip
 import Soak
 import Testing
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 
 @Suite("A queue group")
 struct GroupTests {

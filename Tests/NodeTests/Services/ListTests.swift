@@ -2,12 +2,12 @@ import CRDT
 import Gossip
 import Testing
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 @Suite("Lists of events")
 struct ListTests {

@@ -1,11 +1,11 @@
 import CRDT
 import Foundation
 import Testing
-@testable import Kit
+@testable import ServiceKit
 
-@testable import Gossip
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore

@@ -4,8 +4,8 @@ import Testing
 @testable import Accounts
 @testable import Engine
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 @testable import Tasks
 @testable import Votes
 

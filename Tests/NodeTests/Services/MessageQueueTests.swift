@@ -2,7 +2,7 @@ import CRDT
 import Testing
 
 @testable import JSON
-@testable import Kit
+@testable import ServiceKit
 @testable import Tasks
 
 @Suite("Messages for tasks")

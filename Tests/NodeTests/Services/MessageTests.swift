@@ -1,12 +1,12 @@
 import CRDT
 import Foundation
 import Testing
-@testable import Kit
+@testable import ServiceKit
 
-@testable import Gossip
 @testable import Agents
 @testable import Engine
 @testable import Events
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore

@@ -3,8 +3,8 @@ import Testing
 
 @testable import Engine
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 @testable import Workflows
 
 @Suite("Executions whose version of the workflow is missing")

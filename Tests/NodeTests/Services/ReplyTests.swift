@@ -4,14 +4,14 @@ import Soak
 import Testing
 @testable import Events
 
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore
 @testable import Replies
+@testable import ServiceKit
 
 private let waiting = #"requests_waiting{route="request"}"#
 

@@ -2,7 +2,7 @@ import Testing
 
 @testable import Engine
 @testable import JSON
-@testable import Kit
+@testable import ServiceKit
 @testable import Tasks
 
 private func entry(_ fields: String, named name: String = "a") throws -> JournalEntry {

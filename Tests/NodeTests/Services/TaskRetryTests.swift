@@ -3,7 +3,7 @@ import Testing
 @testable import CRDT
 @testable import Engine
 @testable import JSON
-@testable import Kit
+@testable import ServiceKit
 @testable import Tasks
 
 private let ada = ReplicaID(0xa), bob = ReplicaID(0xb)

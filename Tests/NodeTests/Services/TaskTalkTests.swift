@@ -3,8 +3,8 @@ import Testing
 
 @testable import Engine
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 @testable import Tasks
 @testable import Workflows
 

@@ -5,8 +5,8 @@ import Testing
 @testable import Engine
 @testable import Events
 @testable import JSON
-@testable import Kit
 @testable import NodeCore
+@testable import ServiceKit
 @testable import Tasks
 
 private func claim(_ agent: String) -> String { "{\"agent_id\":\"\(agent)\"}" }

@@ -1,12 +1,12 @@
 import Testing
 
 @testable import CRDT
-@testable import Kit
 @testable import Chats
 @testable import Engine
-@testable import NodeCore
 @testable import JSON
+@testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 
 private let ada = ReplicaID(0xa)

@@ -3,13 +3,13 @@ import Gossip
 import Testing
 @testable import NodeCore
 
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
 @testable import Events
 @testable import JSON
 @testable import Queues
+@testable import ServiceKit
 @testable import SoormaMemory
 @testable import SoormaRegistry
 

@@ -1,7 +1,7 @@
 import Access
 import CRDT
 import Gossip
-import Kit
+import ServiceKit
 import Soak
 import Testing
 

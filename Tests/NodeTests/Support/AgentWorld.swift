@@ -1,11 +1,11 @@
 import CRDT
-@testable import JSON
-@testable import Kit
-@testable import NodeCore
-@testable import Gossip
 @testable import Agents
 @testable import Engine
 @testable import Events
+@testable import Gossip
+@testable import JSON
+@testable import NodeCore
+@testable import ServiceKit
 
 extension NodeWorld {
     /// Writes an active agent's manifest directly, and replicates it.

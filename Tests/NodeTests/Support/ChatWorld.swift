@@ -2,14 +2,14 @@ import CRDT
 import Foundation
 import Testing
 
-@testable import JSON
-@testable import Gossip
-@testable import Kit
 @testable import Agents
 @testable import Chats
 @testable import Engine
 @testable import Events
+@testable import Gossip
+@testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 extension NodeWorld {
     /// The messages that a session received, parsed as JSON objects, starting at index `start`.

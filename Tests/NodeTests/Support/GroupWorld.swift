@@ -2,12 +2,12 @@ import Foundation
 import Gossip
 import Testing
 
-@testable import JSON
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import JSON
 @testable import NodeCore
 @testable import Queues
+@testable import ServiceKit
 
 /// One delivery of an event to a consumer.
 struct ReceivedEvent: Equatable {

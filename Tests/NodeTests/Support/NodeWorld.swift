@@ -4,13 +4,13 @@ import Soak
 import Testing
 @testable import Events
 
-@testable import Gossip
-@testable import Kit
 @testable import Chats
 @testable import Engine
+@testable import Gossip
 @testable import JSON
 @testable import Mailboxes
 @testable import NodeCore
+@testable import ServiceKit
 @testable import SoormaEvents
 @testable import Tasks
 

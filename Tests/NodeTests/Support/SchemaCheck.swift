@@ -1,6 +1,6 @@
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 
 extension Request {
     /// The first way in which a response differs from the route's declaration; nil if it conforms. `NodeWorld` checks

@@ -4,11 +4,11 @@ import Testing
 @testable import Events
 @testable import Graph
 
-@testable import Kit
 @testable import Chats
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
+@testable import ServiceKit
 
 /// A data directory in memory.
 struct MemoryDirectory: DataDirectory {

@@ -1,7 +1,7 @@
 @testable import CRDT
 @testable import Engine
 @testable import JSON
-@testable import Kit
+@testable import ServiceKit
 @testable import Tasks
 
 /// Enumerates all runs of one strict task on three nodes, up to a number of decisions. The production `TaskDecider`

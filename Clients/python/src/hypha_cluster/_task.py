@@ -56,7 +56,7 @@ def current_task() -> Task | AsyncTask | None:
 def models_only(token: str | None) -> str | None:
     """The form of an issued token that can only call models, for an SDK that may send its API key to its vendor.
 
-    Other kinds of credential have none. Sources/Node/CLISupport/IssuedToken.swift describes the derivation.
+    Other kinds of credential have none. Sources/Node/Tools/CLISupport/IssuedToken.swift describes the derivation.
     """
     if not (parts := re.match(r"(hyt_[^_]+_)([^.]*)", token or "")):
         return None

@@ -1,6 +1,6 @@
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 extension A2A {
     private static let tag = Tag("Other protocols", label: "a2a", readsAgentQuery: true)

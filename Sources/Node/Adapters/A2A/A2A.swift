@@ -1,6 +1,6 @@
 import JSON
-import Kit
 import PartFormats
+import ServiceKit
 
 /// The Agent2Agent protocol over JSON-RPC, in the versions 1.0 and 0.3 (docs/guides/a2a.md).
 ///

@@ -1,6 +1,6 @@
 import JSON
-import Kit
 import PartFormats
+import ServiceKit
 
 /// Handles one A2A request by calling the routes of tasks.
 struct A2ARequest: Sendable {

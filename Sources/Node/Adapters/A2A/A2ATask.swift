@@ -1,6 +1,6 @@
 import JSON
-import Kit
 import PartFormats
+import ServiceKit
 
 /// A task of the cluster and its events, in the shapes of A2A.
 struct A2ATask: Sendable {

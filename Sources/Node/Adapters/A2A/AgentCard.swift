@@ -1,6 +1,6 @@
 import CRDT
 import JSON
-import Kit
+import ServiceKit
 
 /// Builds agent cards (A2A 1.0, section 8).
 ///

@@ -2,7 +2,7 @@ import Agents
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Tasks
 import Workflows
 

@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
+import ServiceKit
 import Workflows
 
 /// Pushes executions and logs to dashboards.

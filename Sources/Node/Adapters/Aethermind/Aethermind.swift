@@ -1,9 +1,9 @@
 import Engine
 import Gossip
 import JSON
-import Kit
-import Tasks
+import ServiceKit
 import Spending
+import Tasks
 import Workflows
 
 /// The API of Aethermind, an agent platform with a dashboard (docs/compatibility/aethermind.md).

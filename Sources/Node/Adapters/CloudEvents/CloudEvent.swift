@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// An event of CloudEvents 1.0.2, and its conversions from and to the modes of the HTTP binding and to bus events.
 ///

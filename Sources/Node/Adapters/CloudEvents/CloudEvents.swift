@@ -1,6 +1,6 @@
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// Publishes and reads bus events as CloudEvents over HTTP (docs/guides/cloudevents.md). `hypha forward` pushes them.
 package struct CloudEvents: Service {

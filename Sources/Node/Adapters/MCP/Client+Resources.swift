@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 
 /// Resources, subscriptions to them, and prompts.
 extension MCP.Client {

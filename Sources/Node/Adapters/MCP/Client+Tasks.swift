@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 
 /// The extension `io.modelcontextprotocol/tasks` of revision 2026-07-28. A long call returns a handle, which the client
 /// can poll at any node.

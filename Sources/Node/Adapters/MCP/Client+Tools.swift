@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 
 extension MCP.Client {
     static let tools = [

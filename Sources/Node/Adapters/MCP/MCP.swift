@@ -1,6 +1,6 @@
 import CRDT
 import JSON
-import Kit
+import ServiceKit
 
 /// An MCP server at `/mcp` that offers the cluster as tools, resources and prompts (docs/guides/mcp.md).
 ///

@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 
 /// The described skills in an overview. Many clients give a model no access to resources, so a search shows whole schemas.
 struct SkillList {

@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 
 /// A tool for models. The record of its arguments yields both its input schema and the checks of a call.
 struct Tool: Sendable {

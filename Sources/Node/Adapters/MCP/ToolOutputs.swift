@@ -1,7 +1,7 @@
 import CRDT
 import JSON
-import Kit
 import PartFormats
+import ServiceKit
 
 /// As much of a text as fits into one result, and the cursor with which `read_more` continues it.
 ///

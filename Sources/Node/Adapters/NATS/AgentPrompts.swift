@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// Offers the cluster's agents to clients of Synadia's agent protocol over NATS (core protocol 0.3). Each agent is listed as
 /// a service, and a prompt to it becomes a task.

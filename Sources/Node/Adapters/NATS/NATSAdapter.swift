@@ -1,6 +1,6 @@
 import CRDT
 import JSON
-import Kit
+import ServiceKit
 
 /// The subjects that a node handles itself (docs/guides/nats.md): its HTTP API, SEMP events, direct messages, and
 /// Synadia's agent protocol.

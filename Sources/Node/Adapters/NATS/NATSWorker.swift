@@ -1,6 +1,6 @@
 import CRDT
 import JSON
-import Kit
+import ServiceKit
 
 /// Makes the agents of Synadia's agent protocol members of the cluster. A heartbeat registers an agent, and its tasks become
 /// prompts. The reply subject of a prompt names the task, so any node can receive the response.

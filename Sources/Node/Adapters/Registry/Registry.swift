@@ -1,8 +1,8 @@
 import Agents
 import Engine
 import JSON
-import Kit
 import Mailboxes
+import ServiceKit
 
 /// An agent registry for clients that expect agents as `AgentInfo` records. It has no state: a registration is another
 /// view of an agent's manifest (docs/reference/agents.md).

@@ -1,8 +1,8 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// Executes the steps of protocol adapters: sends their requests to the core on behalf of their clients, and sends the

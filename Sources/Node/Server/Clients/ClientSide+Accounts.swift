@@ -1,7 +1,7 @@
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// Charges connections, buffers and processor time to callers.

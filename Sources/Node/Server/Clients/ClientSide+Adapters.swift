@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Transport
 
 /// Requests for protocol adapters.

@@ -1,8 +1,8 @@
 import Engine
 import JSON
-import Kit
 import ModelAPI
 import NodeCore
+import ServiceKit
 import Transport
 
 /// The requests and responses of model calls.

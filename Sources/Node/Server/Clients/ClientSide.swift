@@ -2,9 +2,9 @@ import CLISupport
 import Engine
 import Gossip
 import JSON
-import Kit
 import ModelAPI
 import NodeCore
+import ServiceKit
 import Transport
 
 /// The client-facing side of the server: turns client messages into inputs for the core, and the core's effects into

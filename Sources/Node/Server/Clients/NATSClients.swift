@@ -2,8 +2,8 @@ import CLISupport
 import CRDT
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// Reads and writes the NATS protocol for the node's clients.

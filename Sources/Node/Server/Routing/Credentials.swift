@@ -1,11 +1,11 @@
 import Access
-import CRDT
 import CLISupport
+import CRDT
 import Commands
 import Engine
 import Gossip
 import JSON
-import Kit
+import ServiceKit
 import Transport
 
 /// Extracts and checks the credentials of requests. Secrets never reach the core: it gets the id of a key, the digest

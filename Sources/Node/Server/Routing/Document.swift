@@ -1,8 +1,8 @@
 import CLISupport
 import Console
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// A static file that the server serves from memory. Each is built when it is first requested.

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Transport
 
 /// Parses the request headers that a node uses.

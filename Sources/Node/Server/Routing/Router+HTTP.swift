@@ -1,7 +1,7 @@
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// The reason why the server refuses a request before the core sees it.

@@ -1,6 +1,6 @@
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Testing
 import Transport
 

@@ -1,4 +1,4 @@
-import Kit
+import ServiceKit
 @testable import Engine
 import Foundation
 import NodeCore
@@ -8,7 +8,7 @@ import Testing
 @testable import Server
 
 // Foundation has an `Operation`, too.
-private typealias Operation = Kit.Operation
+private typealias Operation = ServiceKit.Operation
 
 /// The root of the repository.
 private let root = URL(filePath: #filePath).absoluteURL.deletingLastPathComponent().deletingLastPathComponent()

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// Converts between events and NATS messages.
 ///

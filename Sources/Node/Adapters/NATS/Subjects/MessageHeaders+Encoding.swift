@@ -1,4 +1,4 @@
-import Kit
+import ServiceKit
 
 extension MessageHeaders {
     /// Encodes the header block (NATS ADR-4). Fields with invalid names are omitted, and control characters in values

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// The grants that NATS clients need (docs/guides/nats.md). Subjects count as topics, except for inboxes and `$HYPHA.`.
 ///

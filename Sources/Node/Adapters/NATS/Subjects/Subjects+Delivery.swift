@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
+import ServiceKit
 
 /// The byte ranges of a message's parts. An absent part has an empty range.
 struct SubjectMessage {

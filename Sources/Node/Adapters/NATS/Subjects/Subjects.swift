@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
+import ServiceKit
 
 /// Core NATS: subscriptions, queue groups and at-most-once delivery across the cluster (docs/guides/nats.md).
 ///

@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 import Queues
+import ServiceKit
 import Soorma
 
 /// Soorma's event service (docs/compatibility/soorma.md): publishing, and streams on which the clients of one agent

@@ -1,6 +1,6 @@
 import CRDT
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// Runs tasks on workers of Soorma's SDK, which only handle events. A task becomes an event of a type that the worker

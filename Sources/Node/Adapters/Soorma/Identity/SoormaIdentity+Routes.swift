@@ -1,7 +1,7 @@
 import Access
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 extension SoormaIdentity {

@@ -2,7 +2,7 @@ import Access
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// Soorma's identity service, as used by SDK 0.9.1: tenants, principals and tokens. The tokens are cluster tokens

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// The owner of a route's data, which determines the required grants.

@@ -1,6 +1,6 @@
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 private struct CorrelationPath: JSONRecord {

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// The deletion of all that the memory service has of one user. It takes several turns if the tenant has much data.

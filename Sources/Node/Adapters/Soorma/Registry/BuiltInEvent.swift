@@ -1,7 +1,7 @@
 import Agents
 import Chats
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// The registry's entries for one of the events that nodes publish. They are derived from the event's declaration, so

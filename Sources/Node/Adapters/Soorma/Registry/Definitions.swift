@@ -1,6 +1,6 @@
 import Agents
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// An agent, event type or schema that an SDK registers. Unknown fields are kept.

@@ -1,7 +1,7 @@
 import Agents
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 extension SoormaRegistry {

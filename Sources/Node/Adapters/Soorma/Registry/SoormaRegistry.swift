@@ -3,7 +3,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// Soorma's registry (docs/compatibility/soorma-registry.md). Agents are shared with all other protocols; event types

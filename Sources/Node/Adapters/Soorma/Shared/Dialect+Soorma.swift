@@ -1,5 +1,5 @@
 import JSON
-import Kit
+import ServiceKit
 
 extension Dialect {
     /// The conventions of Soorma's services, which use FastAPI. Its SDKs read the reason of an error from `detail`.

@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 /// An inverted index over the documents of one kind. It maps each term, which a `Reader` extracts from the fields, to
 /// its documents in creation order. It is derived only from documents, so nodes that have indexed the same documents

@@ -1,7 +1,7 @@
 import Access
 import Engine
 import JSON
-import Kit
+import ServiceKit
 
 extension DocumentKind {
     /// A user or service of a tenant, by id.

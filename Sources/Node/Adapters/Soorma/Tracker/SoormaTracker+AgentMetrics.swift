@@ -1,7 +1,7 @@
 import CRDT
 import Engine
 import JSON
-import Kit
+import ServiceKit
 import Soorma
 
 /// Agent metrics, computed from recently published events.

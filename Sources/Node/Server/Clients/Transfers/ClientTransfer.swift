@@ -1,8 +1,8 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// The common part of an `Upload` and a `Download`: a sequence of steps, each of which waits for the core, for the

@@ -1,8 +1,8 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Synchronization
 import Transport
 

@@ -1,8 +1,8 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import NodeCore
+import ServiceKit
 import Transport
 
 /// `GET /api/blobs/{digest}`: sends the file once the core has replied that the caller may read it and that it is here.

@@ -1,8 +1,8 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import Search
+import ServiceKit
 import Soorma
 
 /// A piece of knowledge: the document `knowledge/<tenant>/<id>`.

@@ -1,8 +1,8 @@
 import CRDT
 import Engine
 import JSON
-import Kit
 import Search
+import ServiceKit
 import Soorma
 
 /// An instruction or example for an agent: the document `procedure/<tenant>/<id>`. The id is derived from all fields

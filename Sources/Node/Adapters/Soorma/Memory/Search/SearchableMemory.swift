@@ -2,8 +2,8 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import Kit
 import Search
+import ServiceKit
 import Soorma
 
 /// The searchable part of the memory service: knowledge, procedures and conversations.

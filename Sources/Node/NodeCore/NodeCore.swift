@@ -1,0 +1,647 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// A whole node as a deterministic state machine: the engine, and the services that follow its log.
+///
+/// The server and the simulator both pass inputs and the current time to `handle`, and execute the effects in order.
+/// Time, randomness, sockets and name resolution come from outside.
+///
+/// Each input is first dispatched to the engine or to a route's handler. The services then apply the resulting changes
+/// to their indexes and run their due work, so they are up to date for the next input. Finally the core requests one
+/// wake-up for the earliest deadline. On a durable node, effects that reveal a write are held back until it is on the
+/// disk.
+///
+/// A *turn* is one iteration of the server's event loop. Its inputs share the same `now`, one budget for background
+/// work, and one commit to the disk.
+package struct NodeCore: ~Copyable, Sendable {
+    package var engine: Engine
+    var services: ServiceSet
+    /// Requests that wait until this node has applied the writes named in their `Hypha-Clock` header, or until their
+    /// service has indexed earlier writes (`earlyLists`).
+    private var waiting: [RequestID: Waiting] = [:]
+    /// Streams that start once this node has found its cluster, in request order.
+    private var earlyStreams: [RequestID] = []
+    /// List requests that wait until their service has indexed all earlier writes. `round` is the value of
+    /// `Reconciler.backlog` when the request arrived.
+    private var earlyLists: [(id: RequestID, round: Int, owner: Owner)] = []
+    private var postponed = PostponedInputs()
+    var gate = BlobGate()
+    /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
+    private var changes: [Change] = []
+    private var occurrences: [Occurrence] = []
+
+    /// The steps of background work in the current turn. All inputs with the same `now` belong to one turn.
+    private var background = (turn: Instant(microseconds: 0), steps: 0)
+
+    /// The limit for each of `earlyStreams` and `earlyLists`.
+    private static let maximumEarly = 4_096
+
+    private struct Waiting: Sendable {
+        let request: Request
+        let claim: Claim
+        let ack: AckLevel
+        let body: [UInt8]
+        var unmet = Engine.UnmetToken()
+    }
+
+    private init(_ engine: consuming Engine, _ router: Router) {
+        services = ServiceSet(router)
+        self.engine = engine
+    }
+
+    /// Starts an in-memory node. `rng` must be seeded with 256 random bits, because event ids come from it.
+    package init(
+        _ settings: NodeSettings, wallMilliseconds: UInt64, now: Instant, rng: SeededRandom, router: Router = .standard
+    ) {
+        self.init(
+            Engine(settings, router.declarations, wallMilliseconds: wallMilliseconds, now: now, rng: rng), router)
+    }
+
+    /// Opens a durable node from its data directory (`Engine.open`).
+    package static func open(
+        _ settings: NodeSettings, _ directory: inout some DataDirectory, _ opening: Engine.Opening,
+        wallMilliseconds: UInt64, now: @autoclosure () -> Instant, rng: SeededRandom,
+        progress: (_ done: UInt64, _ of: UInt64) -> Void
+    ) throws(StoreError) -> NodeCore {
+        NodeCore(
+            try Engine.open(
+                settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds,
+                now: now(), rng: rng, progress: progress), .standard)
+    }
+
+    /// Traps if an invariant is violated. The simulator calls it after every input.
+    package mutating func checkInvariants() {
+        engine.checkInvariants()
+        var effects = Effects()
+        var reaction = Reaction(now: background.turn, taking: &effects)
+        services.checkInvariants(&engine, &reaction)
+    }
+
+    /// A copy of a service, for tests and the simulator to inspect.
+    package func service<Owner: Service>(_ type: Owner.Type) -> Owner { services.directory[type].service }
+
+    /// Calls `work` with a transaction, as if it were a service. For tests and the simulator.
+    package mutating func withTransaction<Result>(
+        _ reaction: inout Reaction, _ work: (inout Transaction) throws -> Result
+    ) throws -> Result {
+        defer { services.due = nil }
+        return try engine.withTransaction(services.directory, &reaction, work)
+    }
+
+    package var prices: ClusterPrices { services.directory[Spending.self].service.clusterPrices }
+    package var pricesVersion: Int { prices.version }
+
+    /// The NATS client addresses of the cluster's nodes, this one first.
+    package var natsAddresses: [String] {
+        let own = engine.settings.pubSubAddress
+        func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
+        // Omit other nodes' loopback addresses, unless this node listens on loopback too.
+        let others = service(Subjects.self).addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
+        return [own] + others.sorted()
+    }
+
+    // MARK: - Entry point
+
+    /// The core's entry point. `bytes` belong to the input and are borrowed; effects are appended to `effects`.
+    package mutating func handle(_ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout Effects) {
+        if case .processorTime(let owner, let microseconds) = input {
+            return services.access.rates.charge(
+                microseconds: microseconds, to: owner, inTenant: engine.settings.tenant != nil, now: now)
+        }
+        var reaction = Reaction(now: now, taking: &effects)
+        if engine.isDurable { handleDurably(input, bytes, &reaction) } else { react(input, bytes, &reaction) }
+        reaction.finish(into: &effects)
+    }
+
+    /// A durable node holds back an input's effects until its writes are on disk.
+    private mutating func handleDurably(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        switch input {
+        case .turnEnded: engine.endTurn(&reaction)
+        case .disk(let result):
+            engine.receive(result, &reaction)
+            services.schedule(&engine)
+            engine.finish(.earliest(services.wake, gate.wake), &reaction)
+        case .request(let id, let request, let claim, _, _) where request.isAboutNode:
+            // Respond to a status request at once: it does not depend on unsynced writes, and must work while the disk
+            // is stuck. Do no other work here, because its effects would overtake those that still wait for the disk.
+            respond(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
+        default:
+            var cutOff: SessionID?
+            if case .sessionOverran(let session, _) = input { cutOff = session }
+            var held = engine.takeHeldEffects(cutOff: cutOff)
+            let start = held.list.count
+            var inner = Reaction(now: reaction.now, taking: &held)
+            react(input, bytes, &inner)
+            inner.finish(into: &held)
+            engine.holdOrRelease(&held, from: start, &reaction)
+        }
+        engine.checkReading()
+    }
+
+    /// Whether client inputs are postponed: during a snapshot merge, and afterwards until the queue has drained.
+    package var postponesClients: Bool { engine.postponesClients || !postponed.isEmpty }
+
+    /// Hands an input to the engine or to a service. `mayRefer` is false if its bytes have no reference to a blob.
+    @inline(__always)
+    mutating func dispatch(_ input: Input, _ bytes: RawSpan, mayRefer: Bool, _ reaction: inout Reaction) {
+        switch input {
+        case .request(let id, let request, let claim, let token, let ack):
+            admit(id, request, claim, after: token, ack, mayRefer ? .new : .plain, bytes, &reaction)
+        case .burst(let request, let claim, let items, let ack):
+            if case .local = ack {
+                respond(request, by: claim, items, mayRefer ? .new : .plain, bytes, &reaction)
+            } else {
+                respond(request, by: claim, items, ack: ack, mayRefer ? .new : .plain, bytes, &reaction)
+            }
+        case .requestAbandoned(let id):
+            waiting[id] = nil
+            earlyStreams.removeAll { $0 == id }
+            earlyLists.removeAll { $0.id == id }
+            engine.abandoned(id, &reaction)
+        case .requestClosing(let id): engine.noteClosing(id)
+        case .sessionOpened(let session, let claim): open(session, claim, &reaction)
+        case .sessionAuthenticated(let session, let credential, let ref):
+            authenticate(session, credential, ref, &reaction)
+        case .sessionText(let session): perform(session, bytes, mayRefer: mayRefer, &reaction)
+        case .sessionBinary(let session): services.take(binary: bytes, from: session, &engine, &reaction)
+        case .subjects(let input): services.take(input, bytes, &engine, &reaction)
+        case .sessionClosed(let session): engine.closed(session, &reaction)
+        case .sessionEmptied(let session): engine.emptied(session, &reaction)
+        case .sessionOverran(let session, let mark): engine.overran(session, mark: mark, &reaction)
+        case .tick: engine.tick(&reaction)
+        case .datagram(let from): engine.receive(.datagram(from: from), bytes, &reaction)
+        case .reached(let address): engine.receive(.reached(at: address), bytes, &reaction)
+        case .linkOpened(let link, let dialled, let key):
+            engine.receive(.linkOpened(link, dialled: dialled, key: key), bytes, &reaction)
+        case .dialFailed(let address, let isRefused):
+            engine.receive(.dialFailed(address, isRefused: isRefused), bytes, &reaction)
+        case .linkFrame(let link): engine.receive(.linkFrame(link), bytes, &reaction)
+        case .linkDrained(let link): engine.receive(.linkDrained(link), bytes, &reaction)
+        case .linkClosed(let link): engine.receive(.linkClosed(link), bytes, &reaction)
+        case .leave: engine.requestLeave(&reaction)
+        case .removed(let node): engine.removeMembers(of: node, &reaction)
+        case .hosts(let roster):
+            engine.follow(roster)
+            engine.adopt(ClusterVersion(active: roster.clusterVersion), &reaction)
+        case .prices(let prices): services.directory[Spending.self].service.clusterPrices = prices
+        case .neighbours(let bytes, let blobBytes): engine.setNeighbourBytes(bytes, ofBlobs: blobBytes)
+        case .keys(let ring): engine.follow(ring, &reaction)
+        case .seeds(let addresses):
+            engine.settings.seeds = addresses
+            engine.receive(.seeds(addresses), bytes, &reaction)
+        case .settings(let clusterSize, let clockWaitMs, let ackTimeoutMs, let isKeyOptional):
+            engine.setKeyOptional(isKeyOptional, &reaction)
+            engine.settings.clusterSize = clusterSize
+            (engine.settings.clockWaitMs, engine.settings.ackTimeoutMs) = (clockWaitMs, ackTimeoutMs)
+        case .signers(let source, let signers): services.trust(signers, from: source, &engine, &reaction)
+        case .authenticationFailed(let host, let reason):
+            services.noteFailedAuthentication(from: host, reason, reaction.now)
+        case .archive(let result):
+            engine.receive(result, &reaction)
+            services.due = nil
+        case .blob(let result):
+            engine.receive(result, &reaction)
+            gate.noteProgress(now: reaction.now)
+        // Only a durable node has a disk.
+        case .turnEnded, .disk: break
+        case .processorTime, .backgroundWork: break
+        }
+    }
+
+    /// Queues the input of a client. Returns false for an input that must be handled at once.
+    @inline(never) private mutating func postpone(_ input: Input, _ bytes: RawSpan, now: Instant) -> Bool {
+        let owner = sender(of: input, now: now)
+        return postponed.keep(input, bytes, of: owner)
+    }
+
+    /// The owner to charge for a client's input; nil if it has no valid credential.
+    mutating func sender(of input: Input, now: Instant) -> Owner? {
+        switch input {
+        case .request(_, _, let claim, _, _), .burst(_, let claim, _, _), .sessionOpened(_, let claim):
+            owner(of: claim.credential, now: now)
+        case .subjects(.opened(_, _, let credential)): owner(of: credential, now: now)
+        case .subjects(let input): service(Subjects.self).caller(of: input.session)?.owner
+        case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
+        default: nil
+        }
+    }
+
+    /// Handles client inputs that were queued during a snapshot merge. While the merge lasts, it handles only those
+    /// that exceed the queue's limit; afterwards, as many as the work budget allows.
+    private mutating func resumeClients(_ reaction: inout Reaction) {
+        let slice = engine.meter.slice()
+        while postponed.isOverfull || !postponed.isEmpty && !engine.postponesClients && !engine.meter.isOver(slice) {
+            let (input, bytes) = engine.postponesClients ? postponed.evict() : postponed.removeFirst()
+            accept(input, bytes.span.bytes, &reaction)
+            follow(&reaction)
+        }
+    }
+
+    /// Computes the effects of an input. The caller decides when to release them.
+    private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        if case .turnEnded = input { return }
+        engine.noteStall(now: reaction.now)
+        engine.meter.begin(allowing: Meter.stepsPerUnit)
+        if !postponesClients || !postpone(input, bytes, now: reaction.now) { accept(input, bytes, &reaction) }
+        services.dispatcher.isPaused = !postponed.isEmpty
+        if background.turn != reaction.now { background = (reaction.now, 0) }
+        let before = engine.meter.total
+        defer { background.steps += engine.meter.total - before }
+        engine.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
+        follow(&reaction)
+        if !engine.postponesClients { respondToWaiters(&reaction) }
+        if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
+        if let due = gate.wake, due <= reaction.now { openGate(&reaction) }
+        engine.advance(&reaction)
+        services.schedule(&engine)
+        if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
+        follow(&reaction)
+        if !postponed.isEmpty {
+            resumeClients(&reaction)
+            services.dispatcher.isPaused = !postponed.isEmpty
+        }
+        if !earlyLists.isEmpty, !engine.postponesClients { respondToEarlyLists(&reaction) }
+        if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
+        engine.advanceSessions(&reaction)
+        follow(&reaction)
+        if engine.owesHandover { services.handOver(&engine, &reaction) }
+        services.schedule(&engine)
+        var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
+        if !earlyLists.isEmpty || !postponed.isEmpty {
+            wake = .earliest(wake, reaction.now.advanced(milliseconds: 1))
+        }
+        engine.finish(.earliest(wake, gate.wake), &reaction)
+    }
+
+    private mutating func openEarlyStreams(_ reaction: inout Reaction) {
+        for id in exchange(&earlyStreams, with: []) {
+            guard let kept = waiting.removeValue(forKey: id) else { continue }
+            respond(kept, id, Engine.UnmetToken(), &reaction)
+            follow(&reaction)
+        }
+    }
+
+    private mutating func addEarlyList(_ id: RequestID, round: Int) throws(NodeError) {
+        let (owner, quota) = (engine.currentRequest.caller.owner, Quota(Self.maximumEarly))
+        if let refusal = quota.refusal(to: owner, held: earlyLists.count { $0.owner == owner }, total: earlyLists.count)
+        {
+            throw .poolIsFull(
+                "too many lists are waiting for an index", quota.describe(refusal, to: owner, unit: "requests"))
+        }
+        earlyLists.append((id, round, owner))
+    }
+
+    /// Responds to list requests whose index now includes all earlier writes, until the meter is exhausted.
+    private mutating func respondToEarlyLists(_ reaction: inout Reaction) {
+        while let at = earlyLists.firstIndex(where: { id, round, _ in
+            waiting[id].flatMap { services.backlog(for: $0.request) }.map { $0 >= round + 2 } ?? true
+        }) {
+            let id = earlyLists.remove(at: at).id
+            guard let kept = waiting.removeValue(forKey: id) else { continue }
+            respond(
+                id, kept.request, kept.request.traits, kept.claim, kept.ack, kept.unmet, .afterBacklog, RawSpan(),
+                &reaction)
+            if engine.meter.isExhausted { return }
+        }
+    }
+
+    /// Passes applied changes, occurrences and private events to the services, in log order. This includes writes that
+    /// the services make meanwhile.
+    ///
+    /// Services could react to their own writes forever. Once the meter is exhausted, they therefore only update their
+    /// indexes, and their background work waits for the next event loop iteration.
+    mutating func follow(_ reaction: inout Reaction) {
+        var hasAdvanced = false
+        while !engine.notifications.isEmpty {
+            services.schedule(&engine)
+            engine.notifications.take(&changes, &occurrences)
+            var concernsServices = !occurrences.isEmpty
+            for change in changes {
+                if services.follow(change, &engine, &reaction) { concernsServices = true }
+                if case .event(let event) = change, event.isLive, event.kind.isPrivate {
+                    services.deliver(event, &engine, &reaction)
+                }
+            }
+            for occurrence in occurrences { services.notice(occurrence, &engine, &reaction) }
+            guard concernsServices else { continue }
+            engine.meter.charge(steps: 8 * (changes.count + occurrences.count))
+            if hasAdvanced, engine.meter.isExhausted {
+                services.checkConnections(&engine, &reaction)
+                services.postpone(from: reaction.now)
+            } else {
+                services.advance(&engine, &reaction)
+                hasAdvanced = true
+            }
+        }
+    }
+
+    /// Discards the services' derived state and rebuilds it from the log. For checkers and tests.
+    package mutating func rebuild(now: Instant, into effects: inout Effects) {
+        var reaction = Reaction(now: now, taking: &effects)
+        engine.noteEverything()
+        engine.meter.begin(allowing: .max / 2)
+        follow(&reaction)
+        reaction.finish(into: &effects)
+    }
+
+    private mutating func leave(_ reaction: inout Reaction) {
+        services.notice(.stopping(why: "this node is leaving the cluster"), &engine, &reaction)
+        services.advance(&engine, &reaction)
+        engine.leave(&reaction)
+        openGate(&reaction)
+        follow(&reaction)
+        respondToWaiters(&reaction)
+    }
+
+    // MARK: - Requests
+
+    private mutating func admit(
+        _ id: RequestID, _ request: Request, _ claim: Claim, after token: CompactVector?, _ ack: AckLevel,
+        _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) {
+        let traits = request.traits
+        // A client may send an ack level with any request, but it has no meaning for a read.
+        let ack = traits.isWrite ? ack : .local
+        guard token != nil else {
+            return respond(id, request, traits, claim, ack, Engine.UnmetToken(), stage, bytes, &reaction)
+        }
+        // Only an authorised request may wait. It is checked again afterwards.
+        defer { engine.currentRequest.caller = .nobody }
+        do throws(NodeError) {
+            try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
+        } catch {
+            return refuse(id, request, error, &reaction)
+        }
+        switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
+        case .respond(let unmet): respond(id, request, traits, claim, ack, unmet, .afterClock, bytes, &reaction)
+        case .wait: waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
+        case .refused: return
+        }
+    }
+
+    private mutating func respond(
+        _ request: Request, by claim: Claim, _ items: [BurstItem], _ stage: Stage, _ bytes: RawSpan,
+        _ reaction: inout Reaction
+    ) {
+        let (traits, unmet) = (request.traits, Engine.UnmetToken())
+        engine.beginBurst()
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
+        for (id, body) in items {
+            guard !engine.meter.isOver(slice) else {
+                refuseOverWorkLimit(id, &reaction)
+                continue
+            }
+            respond(id, request, traits, claim, .local, unmet, stage, bytes.extracting(body), &reaction)
+        }
+        engine.endBurst(&reaction)
+    }
+
+    /// Handles a burst whose responses wait for other nodes. It has its own loop so that plain posts do not pay for
+    /// ordering the responses.
+    @inline(never) private mutating func respond(
+        _ request: Request, by claim: Claim, _ items: [BurstItem], ack: AckLevel, _ stage: Stage, _ bytes: RawSpan,
+        _ reaction: inout Reaction
+    ) {
+        let (traits, unmet) = (request.traits, Engine.UnmetToken())
+        engine.beginAckBurst()
+        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
+        for (id, body) in items {
+            let start = reaction.effects.count
+            if engine.meter.isOver(slice) {
+                refuseOverWorkLimit(id, &reaction)
+            } else {
+                respond(id, request, traits, claim, ack, unmet, stage, bytes.extracting(body), &reaction)
+            }
+            engine.keepInOrder(id, from: start, &reaction)
+        }
+        engine.endAckBurst(&reaction)
+    }
+
+    private mutating func refuseOverWorkLimit(_ id: RequestID, _ reaction: inout Reaction) {
+        let message = "earlier posts used up the work limit of this loop iteration; send it again"
+        engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
+    }
+
+    /// Responds to the requests whose wait for their `Hypha-Clock` is over.
+    private mutating func respondToWaiters(_ reaction: inout Reaction) {
+        while let (id, unmet) = engine.nextWaiter(&reaction) {
+            guard let kept = waiting.removeValue(forKey: id) else { continue }
+            respond(kept, id, unmet, &reaction)
+            follow(&reaction)
+        }
+    }
+
+    private mutating func respond(
+        _ kept: Waiting, _ id: RequestID, _ unmet: Engine.UnmetToken, _ reaction: inout Reaction
+    ) {
+        respond(
+            id, kept.request, kept.request.traits, kept.claim, kept.ack, unmet, .afterClock, kept.body.span.bytes,
+            &reaction)
+    }
+
+    /// Which waits a request has already been through: the one for its `Hypha-Clock`, and the one for its service's
+    /// index. This keeps a resumed request from being charged to its caller's rate limits again, or from waiting twice.
+    private enum Stage {
+        /// A new request whose body is known to have no reference to a blob.
+        case plain
+        case new, afterClock, afterBacklog
+
+        var hasWaited: Bool { self == .afterClock || self == .afterBacklog }
+    }
+
+    private mutating func respond(
+        _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
+        _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) {
+        let before = engine.ownHead
+        var goal: AckWaits.Goal?
+        let isWrite = traits.isWrite
+        if isWrite { engine.beginRequest() }
+        let work = engine.meter.beginRequest()
+        defer { services.endRequest(work, &engine) }
+        do throws(NodeError) {
+            try services.admit(claim, request, bodyBytes: stage.hasWaited ? nil : bytes.byteCount, &engine, reaction)
+            goal = try engine.goal(of: ack)
+            if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
+            if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
+                try addEarlyList(id, round: round)
+                waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: [], unmet: unmet)
+                return
+            }
+            engine.currentRequest.isHandlingClient = !traits.frees
+            defer { engine.currentRequest.isHandlingClient = false }
+            do throws(NodeError) {
+                engine.currentRequest.beginWrite()
+                if stage != .plain, isWrite { try engine.admitReferences(in: bytes, now: reaction.now) }
+                if let handler = request.directHandler {
+                    try services.run(direct: handler, request.parameters, bytes, for: .request(id), &engine, &reaction)
+                } else {
+                    try run(request, for: .request(id), bytes, &reaction)
+                }
+            } catch {
+                throw services.denied(error, engine, reaction)
+            }
+            if let error = engine.currentRequest.partialDenial.take() { _ = services.denied(error, engine, reaction) }
+        } catch {
+            if traits.kind == .stream, error.status == 503, request.dialect.streamsToBrowsers {
+                if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
+                    earlyStreams.append(id)
+                    waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
+                } else {
+                    engine.postpone(id, error, &reaction)
+                }
+            } else {
+                refuse(id, request, error, &reaction)
+            }
+        }
+        engine.complete(id, traits, goal, unmet, after: before, &reaction)
+        if isWrite { engine.endRequest(&reaction) }
+    }
+
+    /// Runs the handler of a request's route.
+    @inline(never) private mutating func run(
+        _ request: Request, for client: Call.Client, _ body: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) {
+        var call = Call(client: client, startedAt: reaction.now)
+        call.attachment = request.attachment
+        switch request.route {
+        case .failure(let refusal): throw refusal.error
+        case .success(let endpoint):
+            switch endpoint.target {
+            case .service(let handler, _):
+                var parameters = request.parameters
+                let caller = engine.currentRequest.caller
+                var changed: [UInt8]?
+                if let key = parameters.headers.removeValue(forKey: IdempotencyKey.header) {
+                    changed = try IdempotencyKey.body(body, withIDFrom: key, endpoint, parameters, caller)
+                    call.hasIdempotencyKey = true
+                }
+                let (source, bytes) = (Job.Source.route(endpoint, parameters), changed ?? [])
+                try services.run(
+                    handler, parameters, source, call, changed == nil ? body : bytes.span.bytes, &engine, &reaction)
+            case .node(let handler):
+                services.due = nil
+                var decision = try Decision(handler(&self, request, body, &reaction))
+                endpoint.linkNextPage(&decision.head, of: request.parameters)
+                reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }
+            case .exchange, .server:
+                throw NodeError(.notImplemented, "\(request.description.shown) is available only over HTTP")
+            }
+        }
+    }
+
+    private mutating func refuse(_ id: RequestID, _ request: Request, _ error: NodeError, _ reaction: inout Reaction) {
+        let (head, body) = request.dialect.response(to: error)
+        engine.counters.refused += 1
+        engine.noteIfUnreadable(error)
+        reaction.reply(id, head) { $0 += body }
+    }
+
+    /// Gives a session on `/ws` the rights of its new credential.
+    private mutating func authenticate(
+        _ session: SessionID, _ credential: Credential, _ ref: [UInt8]?, _ reaction: inout Reaction
+    ) {
+        guard let old = engine.sessions[session]?.caller else { return }
+        defer { engine.currentRequest.caller = .nobody }
+        do throws(NodeError) {
+            try services.admit(Claim(old.agent, credential), &engine, reaction)
+            let new = engine.currentRequest.caller
+            guard engine.change(session, to: new, &reaction) else { return }
+            let name = new.rights.subject
+            engine.send("authenticated", to: session, ref: ref, &reaction) { out in
+                out.append(constant: ",\"subject\":")
+                out.append(json: name)
+            }
+        } catch {
+            engine.counters.refused += 1
+            engine.send("error", to: session, ref: ref, &reaction) { error.appendFields(to: &$0) }
+        }
+    }
+
+    /// Authenticates a client that has connected to `/ws`, and opens or refuses its session.
+    private mutating func open(_ session: SessionID, _ claim: Claim, _ reaction: inout Reaction) {
+        defer { engine.currentRequest.caller = .nobody }
+        do throws(NodeError) {
+            try services.admit(claim, &engine, reaction)
+            engine.opened(session, .webSocket, agent: claim.agent, &reaction)
+        } catch {
+            engine.counters.refused += 1
+            // 1008 tells a client that its token is invalid, and 1013 that it should try again.
+            let code: UInt16 = error.status == 503 ? 1_013 : 1_008
+            reaction.effects.append(.close(session, code: code, reason: String(error.message.prefix(120))))
+        }
+    }
+
+    /// Runs a read immediately and without side effects, including writes that are not on disk yet. For checkers and
+    /// tests. `blobs` returns the contents of a blob that the request needs.
+    package mutating func look(
+        _ request: Request, now: Instant, blobs: (BlobDigest) -> [UInt8]? = { _ in nil }
+    ) -> (status: UInt16, body: [UInt8]) {
+        let store = engine.blobs
+        defer { engine.blobs = store }
+        var response = lookOnce(request, now: now)
+        while response.status == 503, engine.blobs.loadAwaited(from: blobs, now: now) {
+            response = lookOnce(request, now: now)
+        }
+        return response
+    }
+
+    private mutating func lookOnce(_ request: Request, now: Instant) -> (status: UInt16, body: [UInt8]) {
+        guard !request.traits.isWrite, !request.traits.needsState || engine.allows(.read) else {
+            return (503, [])
+        }
+        var effects = Effects()
+        var reaction = Reaction(now: now, taking: &effects)
+        engine.currentRequest.caller = .node
+        let work = engine.meter.beginRequest()
+        defer { services.endRequest(work, &engine) }
+        do throws(NodeError) {
+            try run(request, for: .none, RawSpan(), &reaction)
+        } catch {
+            return (error.status, [])
+        }
+        for case .reply(_, let reply, let body) in reaction.effects {
+            return (reply.status, Array(reaction.bytes[body]))
+        }
+        return (503, [])
+    }
+
+    /// Handles a command on `/ws`.
+    private mutating func perform(_ session: SessionID, _ bytes: RawSpan, mayRefer: Bool, _ reaction: inout Reaction) {
+        // A client can send frames before the server has closed a session that the core refused or ended.
+        guard let caller = engine.sessions[session]?.caller else { return }
+        engine.currentRequest.caller = caller
+        let work = engine.meter.beginRequest()
+        defer {
+            engine.currentRequest.isHandlingClient = false
+            services.endRequest(work, &engine)
+        }
+        engine.beginRequest()
+        do throws(NodeError) {
+            try services.charge(bytes: bytes.byteCount, engine, reaction)
+            let command = try services.dispatcher.router.command(for: bytes)
+            // Extract the command's `ref`, which the reply repeats. Handlers on the hot path (`.direct`) skip this,
+            // because they find it while they scan the message.
+            var ref: [UInt8]?
+            if case .parsed = command.handler {
+                ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
+            }
+            try engine.check(command.signature.needs)
+            engine.currentRequest.beginWrite()
+            if mayRefer { try engine.admitReferences(in: bytes, now: reaction.now) }
+            engine.currentRequest.isHandlingClient = !command.signature.traits.frees
+            let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
+            try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)
+        } catch {
+            engine.counters.refused += 1
+            engine.noteIfUnreadable(error)
+            let ref = try? CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
+            engine.send(
+                error: services.denied(error, engine, reaction).json.encoded(), to: session, ref: ref, &reaction)
+        }
+        engine.endRequest(&reaction)
+    }
+}

@@ -1,0 +1,322 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// Random bytes for a new key of the cluster, which the server attaches to the request.
+package struct KeyMaterial: Sendable {
+    let bytes: [UInt8]
+    let fingerprint: @Sendable (Cluster.Secrets) -> String?
+
+    /// `bytes` must be 36 random bytes. `fingerprint` identifies the certificate authority that signs.
+    package init(_ bytes: [UInt8], fingerprint: @escaping @Sendable (Cluster.Secrets) -> String? = { _ in nil }) {
+        (self.bytes, self.fingerprint) = (bytes, fingerprint)
+    }
+}
+
+/// The measurements that need clocks and sockets, which the server attaches to `/health` and `/metrics`.
+package struct ServerStatus: Sendable {
+    let connections: Int
+    /// The longest event loop iteration of the last ten seconds.
+    let longestTurnMicroseconds: UInt64
+    /// The data that a tenant's core still lacks, or a disk fault that it has found. The node's own core notices such a
+    /// fault only when it writes.
+    let tenantProblem: HealthProblem?
+    /// The levels of the server's own limits.
+    let levels: [Level]
+    /// The warnings of the node and of all its tenants.
+    let warnings: [HealthWarning]
+    let writeMetrics: @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
+
+    package init(
+        connections: Int, longestTurnMicroseconds: UInt64, tenantProblem: HealthProblem?, levels: [Level],
+        warnings: [HealthWarning],
+        writeMetrics: @escaping @Sendable (borrowing Cluster, inout MetricsWriter) -> Void
+    ) {
+        (self.connections, self.longestTurnMicroseconds) = (connections, longestTurnMicroseconds)
+        (self.tenantProblem, self.writeMetrics) = (tenantProblem, writeMetrics)
+        (self.levels, self.warnings) = (levels, warnings)
+    }
+}
+
+/// The routes for the node's health, metrics, members, keys and presence. They need the engine itself, to which
+/// services have no access.
+extension NodeCore {
+    typealias Entry = (Operation, Endpoint.Target)
+
+    static func route<Input: JSONRecord, Output>(
+        _ method: Method, _ path: String, _ summary: String, about: String = "", label: String, needs: [Need],
+        statuses: KeyValuePairs<Int, String> = [:], with change: (inout Operation) -> Void = { _ in },
+        _ handler: @escaping @Sendable (inout NodeCore, Input, Request, inout Reaction) throws -> Response<Output>
+    ) -> Entry {
+        let layout = RequestLayout<Input>(method, path)
+        var operation = Operation(
+            method, path, summary, about: about, tag: Tag("Cluster and node", label: label, readsAgent: false),
+            needs: needs, traits: RequestTraits(.status, isList: Output.self is any Sequence.Type, needsState: false),
+            statuses: statuses, input: layout, output: Output.self)
+        change(&operation)
+        let target = Endpoint.Target.node { (core, request, body, reaction) throws(NodeError) in
+            let input = try layout.read(request.parameters, body: body, .strict)
+            do { return try handler(&core, input, request, &reaction).outcome } catch { throw NodeError(error) }
+        }
+        return (operation, target)
+    }
+
+    static var statusRoutes: [(Operation, Endpoint.Target)] {
+        [health("/health"), health("/api/health")] + memberRoutes + keyRoutes + [metrics, usageRoute] + presenceRoutes
+    }
+
+    mutating func audit(_ type: String, _ subject: String, _ reaction: inout Reaction) throws {
+        try withTransaction(&reaction) { $0.audit(type, ["name": .string(subject)] as JSONValue) }
+    }
+
+    // MARK: - Health and metrics
+
+    package var readings: Readings { engine.readings(levels: services.levels(engine)) }
+
+    private struct Health: JSONView {
+        let engine: EngineHealth, groups: Int, server: ServerStatus?, warnings: [HealthWarning]
+
+        static let schemaName: String? = "Health"
+        static let fields: [JSONField<Self>] = [
+            .inline(computed: \.engine), .computed("groups", \.groups, .count),
+            .computed("connections", { $0.server?.connections ?? 0 }, .count),
+            .computed("loop_lag_ms", { Double($0.server?.longestTurnMicroseconds ?? 0) / 1_000 }, .number),
+            .computed(
+                "warnings", \.warnings, JSONType<[HealthWarning]>.record,
+                "Conditions that need an operator, but do not change `status`. Details need `read cluster status`."),
+        ]
+    }
+
+    private static func health(_ path: String) -> Entry {
+        route(.get, path, "Check the node's health", label: "health", needs: []) {
+            $0.attachment = ServerStatus.self
+            $0.respond(503, "The node should not receive traffic; `status` gives the reason.", Health.self)
+        } _: { (core, _: NoInput, request, reaction) -> Response<Health> in
+            let server = request.attachment as? ServerStatus
+            let engine = EngineHealth(core.engine, now: reaction.now, problem: server?.tenantProblem)
+            let warnings = server?.warnings.visible(
+                to: core.engine.currentRequest.caller, in: core.engine.settings.tenant)
+            let health = Health(
+                engine: engine, groups: core.service(Queues.self).count, server: server, warnings: warnings ?? [])
+            return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
+        }
+    }
+
+    /// The Prometheus text format 0.0.4.
+    private struct Exposition: TextBody {
+        static let mediaType = "text/plain"
+        static let content = Reply.Content.metrics
+        let bytes: [UInt8]
+    }
+
+    private static var metrics: Entry {
+        route(.get, "/metrics", "Get the Prometheus metrics", label: "metrics", needs: [.read(.cluster, "status")]) {
+            $0.attachment = ServerStatus.self
+        } _: { (core, _: NoInput, request, reaction) -> Response<Exposition> in
+            var out = MetricsWriter()
+            core.engine.measure(now: reaction.now, into: &out)
+            core.services.measure(into: &out, &core.engine, &reaction)
+            let server = request.attachment as? ServerStatus
+            let levels = core.readings.levels + (server?.levels ?? [])
+            out.family("limit_used", .gauge, "The used amount of a limit.")
+            for level in levels { out.sample(["limit": level.name], level.used) }
+            out.family("limit_size", .gauge, "The size of a limit.")
+            for level in levels { out.sample(["limit": level.name], level.limit) }
+            server?.warnings.writeMetrics(in: core.engine.settings.tenant, into: &out)
+            server?.writeMetrics(core.engine.cluster, &out)
+            return .ok(Exposition(bytes: out.bytes)).changingHead { $0.namesAccount = true }
+        }
+    }
+
+    // MARK: - Members
+
+    static let forOperator = "The operator's token is required; `hypha key show --token` prints it."
+
+    private struct NamedMember: JSONRecord {
+        var name = ""
+        var isForced = false
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .text, "The member's name or replica id."),
+            .field("force", \.isForced, .bool, "Remove the member although this node reaches no majority.").inQuery,
+        ]
+    }
+
+    private struct Founded: JSONView {
+        let id: ClusterID
+
+        static let fields: [JSONField<Self>] = [.computed("cluster_id", \.id.description, .text)]
+    }
+
+    private struct GivenUpDisk: JSONView {
+        let successor: String
+
+        static let fields: [JSONField<Self>] = [.computed("successor", \.successor, .text)]
+    }
+
+    private static var memberRoutes: [Entry] {
+        let list = route(.get, "/api/cluster", "List the members", label: "cluster", needs: [.read(.cluster, "status")])
+        {
+            (core, _: NoInput, _, _) in .ok(MemberList(core.engine))
+        }
+        let found = route(
+            .post, "/api/cluster", "Found a cluster",
+            about: """
+                Makes this empty node the first voter of a new cluster, which other nodes can then join. Send it once, \
+                to one node. Two clusters never merge.
+                """, label: "cluster", needs: [.manage("members")],
+            statuses: [201: "The cluster is founded.", 401: forOperator, 409: "The node already belongs to a cluster."]
+        ) { (core, _: NoInput, _, reaction) -> Response<Founded> in
+            let id = try core.engine.found(&reaction)
+            try core.audit("cluster.founded", id.description, &reaction)
+            return .created(Founded(id: id))
+        }
+        let remove = route(
+            .delete, "/api/cluster/members/{name}", "Remove a dead member",
+            about: """
+                The member no longer counts toward `ack=majority` and strict requests, and another node takes over \
+                its shares of credits and budgets. If it has already spent them, accounts can be overdrawn. If it \
+                returns, its writes are merged, but it accepts no new ones. A removal with `force` is cancelled if the \
+                unreachable voters turn out to be a running majority, or have removed a member themselves. Without a \
+                majority, `force` and the name of a running replacement give up the disk that it has replaced.
+                """, label: "cluster", needs: [.manage("members")],
+            statuses: [
+                200: "The earlier disk of `successor` is given up, and that node stays a member.",
+                204: "The member is removed.",
+                401: forOperator, 403: "The request is for a tenant.", 404: "There is no such member.",
+                409: "The member is alive, several dead members have this name, or this node reaches no majority.",
+            ]
+        ) { (core, member: NamedMember, _, reaction) -> Response<GivenUpDisk> in
+            let successor = try core.engine.remove(member: member.name, force: member.isForced, &reaction)
+            try core.audit("member.removed", member.name, &reaction)
+            guard let successor else { return .noContent() }
+            return .ok(GivenUpDisk(successor: successor))
+        }
+        return [list, found, remove] + upgradeRoutes
+    }
+
+    // MARK: - Keys
+
+    private struct Rotation: JSONRecord {
+        var evicted: String?
+        var revokes = false
+        var isForced = false
+        static let fields: [JSONField<Self>] = [
+            .field(
+                "evict", \.evicted, .optional(.text(bytes: 1...Int.max)),
+                "The name or replica id of a member to evict. It does not get the new key. Implies `revoke`."
+            ).inQuery,
+            .field(
+                "revoke", \.revokes, .bool,
+                "Drop all older keys at once, and replace the certificate authority and the data key."
+            ).inQuery,
+            .field("force", \.isForced, .bool, "Evict or revoke although this node reaches no majority.").inQuery,
+        ]
+    }
+
+    private struct NewKey: JSONView {
+        let key: ClusterKey, fingerprint: String?
+        static let fields: [JSONField<Self>] = [
+            .computed("id", { "\($0.key.id)" }, .text), .computed("key", \.key.text, .text),
+            .computed("fingerprint", \.fingerprint, .optional(.text), "Identifies the certificate authority.")
+                .omittingNull,
+        ]
+    }
+
+    private struct NamedKey: JSONRecord {
+        var id = ""
+        static let fields: [JSONField<Self>] = [.required("id", \.id, .text, "The key's id.")]
+    }
+
+    private static var keyRoutes: [Entry] {
+        let (needs, noKeys) = (
+            [Need.manage("keys")], "The cluster has no key, or the keys cannot be changed at the moment."
+        )
+        let list = route(
+            .get, "/api/cluster/keys", "List the cluster's keys and the members that have them", label: "keys",
+            needs: needs,
+            statuses: [401: forOperator, 409: noKeys]
+        ) { (core, page: Page<Int>, _, _) in
+            try page.response(ranking: core.engine.listKeys(), core.engine.meter) { $0 }
+        }
+        let rotate = route(
+            .post, "/api/cluster/keys", "Create a new key",
+            about:
+                "Members switch to the new key as soon as all linked peers have it. They accept the old key until it "
+                + "is dropped.",
+            label: "keys", needs: needs,
+            statuses: [
+                201: "The new key. A machine that is offline when the old key is dropped must be given it by hand.",
+                401: forOperator,
+                404: "There is no such member.",
+                409: noKeys + " `evict` and `revoke` also need a majority, or `force`.",
+            ]
+        ) {
+            $0.attachment = KeyMaterial.self
+        } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
+            guard rotation.evicted != nil || rotation.revokes || !rotation.isForced else {
+                throw NodeError.invalid(
+                    field: "force",
+                    "only an eviction or a revocation can be forced; add `evict` or `revoke`, or omit `force`")
+            }
+            guard let material = request.attachment as? KeyMaterial else {
+                throw NodeError.unavailable("this node has no source of random bytes")
+            }
+            // A node whose disk has an entry, such as the audit event below, does not found a cluster by itself.
+            try core.engine.checkJoined()
+            let key = try core.engine.rotateKey(
+                random: material.bytes, evicting: rotation.evicted, revokes: rotation.revokes, force: rotation.isForced,
+                &reaction)
+            try core.audit(
+                rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
+            if rotation.revokes || rotation.evicted != nil { try core.audit("authority.replaced", "", &reaction) }
+            return .created(NewKey(key: key, fingerprint: core.engine.cluster.secrets.flatMap(material.fingerprint)))
+        }
+        let drop = route(
+            .delete, "/api/cluster/keys/{id}", "Drop a key",
+            about: "An offline member that has no other key must then be given a new one by hand.", label: "keys",
+            needs: needs,
+            statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys]
+        ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
+            try core.engine.checkJoined()
+            try core.engine.dropKey(key.id, &reaction)
+            try core.audit("key.dropped", key.id, &reaction)
+            return .noContent()
+        }
+        return [list, rotate, drop]
+    }
+
+    // MARK: - Presence
+
+    private struct NamedAgent: JSONRecord {
+        var agent: Name = ""
+        static let fields: [JSONField<Self>] = [.required("agent_id", \.agent, .anyName, "The agent.")]
+    }
+
+    private static var presenceRoutes: [Entry] {
+        let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)])
+        { (core, page: Page<Name>, _, reaction) -> Response<[AgentPresence]> in
+            let caller = core.engine.currentRequest.caller
+            let agents = Dictionary(AgentPresence.all(core.engine, now: reaction.now).map { ($0.agent, $0) }) {
+                $1
+            }
+            return try page.response(sorting: agents.keys, core.engine.meter) {
+                caller.may(.read, .agent, $0) ? agents[$0] : nil
+            }
+        }
+        let one = route(
+            .get, "/api/presence/{agent_id}", "Show where an agent is connected", label: "presence",
+            needs: [.read(.agent, "{agent_id}")], statuses: [404: "The agent is not connected to any node."]
+        ) { (core, named: NamedAgent, _, reaction) -> Response<AgentPresence> in
+            guard
+                let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })
+            else {
+                throw NodeError.notFound(
+                    "agent \(named.agent.shown) is not connected to any known node")
+            }
+            return .ok(found)
+        }
+        return [list, one]
+    }
+}

@@ -1,0 +1,354 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// The input of a request to take messages from a mailbox, over HTTP or on `/ws`.
+protocol TakeInput: JSONRecord {
+    var type: Name? { get }
+    var most: Int { get }
+    var waitMs: Int { get }
+    /// The mailbox's key. Called only on the node that received the request.
+    func mailbox(_ tx: borrowing Transaction) throws(NodeError) -> Name
+}
+
+/// Taking messages from a mailbox, at any node.
+///
+/// A take has two steps. First, the mailbox's coordinator reserves messages for the client. Then the client's node
+/// marks them as taken in the mailbox's document, and responds. The write is therefore in that node's log before the
+/// client gets the messages, and messages that were reserved for a lost client or node become available again.
+///
+/// As long as all nodes agree on the coordinator, no message is taken twice. During a partition there may be two
+/// coordinators, and both may hand out the same message.
+extension Mailboxes {
+    /// The data that the client's node attaches to a take request when it forwards it to the coordinator.
+    private struct Context: JSONRecord {
+        var agent: Name = ""
+        /// For each log, the last entry before those that the client's node still has. The coordinator may still hold
+        /// such entries, but must not reserve them.
+        var dropped: [EntryName] = []
+
+        static let fields: [JSONField<Self>] = [
+            .required("agent", \.agent, .name), .required("dropped", \.dropped, entryNames),
+        ]
+
+        /// Returns the context of the current request; nil if no coordinator was chosen for it.
+        static func of(_ tx: borrowing Transaction) throws(NodeError) -> Context? {
+            guard let json = tx.call.attachment as? JSONValue else { return nil }
+            return try Context(json: json, .stored)
+        }
+    }
+
+    /// Entries as sequence numbers by log: `{"<log>": [3, 4]}`.
+    private static let entryNames = JSONType<[Name: [UInt64]]>.map(of: .list(of: .integer(1...1 << 62 - 1))).converting(
+        read: { logs -> [EntryName] in
+            try logs.flatMap { text, sequences in
+                let log = try JSONType<ReplicaID>.replica.read(.name(text))
+                return sequences.map { EntryName(log: log, sequence: $0) }
+            }
+        }, write: { Dictionary(grouping: $0) { Name($0.log.description) }.mapValues { $0.map(\.sequence) } })
+
+    /// The messages that the coordinator selects for a client.
+    private struct Selection {
+        /// All waiting messages, copies included.
+        let waiting: [Mailbox.Entry]
+        let chosen: [Mailbox.Entry]
+        /// The oldest messages of an overfull mailbox.
+        let excess: [Mailbox.Entry]
+    }
+
+    static func coordination<Input: TakeInput>() -> Coordination<Self, Input, Messages> {
+        Coordination(by: { try $0.locate($1, &$2) }, confirm: { try $0.confirm($1, $2, &$3) })
+    }
+
+    /// Finds the coordinator for a take. Returns nil on the client's node if a long poll must keep waiting, and on a
+    /// peer that is not ready to decide.
+    private mutating func locate(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Coordinator? {
+        var context = Context()
+        if let known = try Context.of(tx) { context.agent = known.agent } else { context.agent = try input.mailbox(tx) }
+        let (agent, subject) = (context.agent, "the mailbox of \(context.agent.shown)")
+        if case .peer = tx.call.client {
+            guard tx.cluster.allows(.coordinate), index.mailbox(of: agent, tx) != nil else { return nil }
+            return Coordinator(coordinator(of: agent, tx), of: subject)
+        }
+        // Open the mailbox only on the first run of the request, so that one that is closed during a long poll stays
+        // closed.
+        if tx.now == tx.call.startedAt { try open(agent, &tx) }
+        guard !mustWait(input, for: agent, tx) else { return nil }
+        guard index.mailbox(of: agent, tx) != nil else {
+            throw NodeError(
+                .limitReached,
+                "the limit of agents in this node's mailbox index is reached; use another node, or restart this one")
+        }
+        let node = coordinator(of: agent, tx)
+        guard node != tx.cluster.me || !tx.cluster.allows(.coordinate) else {
+            return Coordinator(node, of: subject, attachment: context.json)
+        }
+        // Before it decides, the coordinator must have replicated this node's writes and the messages that are waiting
+        // here.
+        var read = VersionVector()
+        read.advance(tx.cluster.myLog, to: tx.events.head(of: tx.cluster.myLog))
+        let waiting = Self.names(of: index.waiting(for: agent, tx), tx)
+        for name in waiting { read.advance(name.log, to: name.sequence) }
+        context.dropped = tx.events.lastDropped.compactMap { last in
+            let kept = waiting.reduce(last.sequence + 1) { $1.log == last.log ? min($0, $1.sequence) : $0 }
+            return kept > 1 ? EntryName(log: last.log, sequence: kept - 1) : nil
+        }
+        return Coordinator(node, of: subject, attachment: context.json, after: read, guarantee: "nothing was taken")
+    }
+
+    /// Takes messages for a client of this node, or reserves them for a client of a peer.
+    mutating func take(_ input: some TakeInput, _ tx: inout Transaction) throws(NodeError) -> Response<Messages> {
+        guard let context = try Context.of(tx) else { return Self.wait(input, for: try input.mailbox(tx)) }
+        let agent = context.agent
+        if case .peer(let peer, let number) = tx.call.client {
+            return reserve(input, context, for: Reservations.Request(peer: peer, number: number), &tx)
+        }
+        // This node is not the coordinator, or the long poll has nothing to take. That happens when a forwarded request
+        // is retried and `locate` returns nil. The handler cannot start waiting at that point, so return an empty
+        // reservation, for which `confirm` waits.
+        guard coordinator(of: agent, tx) == tx.cluster.me, !mustWait(input, for: agent, tx) else {
+            return .proposed([:])
+        }
+        let found = select(input.most, of: input.type, for: agent, tx)
+        return try hand(found, of: agent, &tx)
+    }
+
+    private mutating func reserve(
+        _ input: some TakeInput, _ context: Context, for request: Reservations.Request, _ tx: inout Transaction
+    ) -> Response<Messages> {
+        let agent = context.agent
+        var entries = reservations.entries(of: agent, for: request) ?? []
+        if entries.isEmpty {
+            var dropped = VersionVector()
+            for entry in context.dropped { dropped.advance(entry.log, to: entry.sequence) }
+            let found = select(input.most, of: input.type, for: agent, except: dropped, tx)
+            entries = Self.names(of: found.chosen, tx)
+            // Drop the oldest messages if the mailbox is overfull. `settle` also names this node as the coordinator in
+            // the mailbox's document, so that all nodes learn of it.
+            settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
+        }
+        if !entries.isEmpty {
+            // Hold the reservation for twice the time that the peer waits for the response.
+            let until = tx.now.advanced(milliseconds: tx.settings.ackTimeoutMs * 2)
+            reservations.add(
+                Reservations.Reservation(request: request, entries: entries, until: until), of: agent, now: tx.now)
+        }
+        return .proposed((try? JSONValue(Self.entryNames.encoded(entries))) ?? [:])
+    }
+
+    /// The second step of a take, on the client's node: takes the messages that the coordinator has reserved. Returns
+    /// nil until this node has replicated them.
+    private mutating func confirm(
+        _ input: some TakeInput, _ proposal: JSONValue, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Messages>? {
+        let reserved = Set(try Self.entryNames.read(proposal))
+        guard let agent = try Context.of(tx)?.agent, tx.cluster.allows(.coordinate),
+            reserved.allSatisfy({ tx.events.hasRead($0) })
+        else { return nil }
+        // Go back to waiting if nothing was reserved, or if the client of a long poll is disconnecting and would lose
+        // the messages. That releases any reservation, and the wait ends at once if the client has closed or timed out.
+        guard !reserved.isEmpty, !(input.waitMs > 0 && tx.call.isClosing) else { return Self.wait(input, for: agent) }
+        let waiting = index.waiting(for: agent, tx)
+        // Keep the reserved messages that are still waiting. Another client may have taken some in the meantime, or
+        // retention may have dropped them from the log.
+        let chosen = Self.inOrder(waiting, of: agent, nil, tx).filter {
+            reserved.contains(tx.events.name(ofEntryAt: $0.position))
+        }
+        guard chosen.isEmpty else {
+            return try hand(Selection(waiting: waiting, chosen: chosen, excess: []), of: agent, &tx)
+        }
+        // All reserved messages are gone. After a partition, the coordinator may not know yet that they were taken, so
+        // retry until the timeout.
+        guard tx.now < tx.call.startedAt.advanced(milliseconds: UInt64(input.waitMs) + tx.settings.ackTimeoutMs) else {
+            throw .unavailable(
+                "the coordinator of the mailbox of \(agent.shown) offers only messages that no longer exist; nothing "
+                    + "was taken. Retry in a moment")
+        }
+        return .restart
+    }
+
+    /// Marks the chosen messages as taken, and responds with them.
+    private mutating func hand(
+        _ found: Selection, of agent: Name, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Messages> {
+        // The client may have lost its access while it waited. Taking messages for it would lose them.
+        let key = agent.bytes
+        guard tx.caller.may(.act, .agent, key.span.bytes) else {
+            throw .forbidden("the grant `act agent \(agent.shown)` is needed to take these messages; nothing was taken")
+        }
+        // Copy the messages before marking them as taken. That appends to the log, which may then drop its oldest
+        // entries, including these messages.
+        let messages = Self.messages(found.chosen.map(\.position), tx)
+        for message in found.chosen { latencies.taken.observe(Self.ageUs(at: message.position, tx)) }
+        settle(agent, found.waiting, taken: found.chosen, dropped: found.excess, &tx)
+        return messages
+    }
+
+    private static func names(of messages: [Mailbox.Entry], _ tx: borrowing Transaction) -> [EntryName] {
+        messages.map { tx.events.name(ofEntryAt: $0.position) }
+    }
+
+    // MARK: - Waiting
+
+    /// Whether a long poll must keep waiting: no message matches, or the client may have disconnected, in which case
+    /// taken messages would be lost.
+    private mutating func mustWait(_ input: some TakeInput, for agent: Name, _ tx: borrowing Transaction) -> Bool {
+        guard input.waitMs > 0 else { return false }
+        return tx.call.isClosing || Self.inOrder(index.waiting(for: agent, tx), of: agent, input.type, tx).isEmpty
+    }
+
+    private static func wait(_ input: some TakeInput, for agent: Name) -> Response<Messages> {
+        .wait(for: arrival(for: agent), arrival(for: MailboxIndex.broadcastName), ms: input.waitMs, else: .ok([]))
+    }
+
+    static func arrival(for receiver: Name) -> WaitKey { .condition("mail", receiver) }
+
+    // MARK: - Deciding
+
+    /// The node that assigns a mailbox's messages to clients.
+    private mutating func coordinator(of agent: Name, _ tx: borrowing Transaction) -> ReplicaID {
+        tx.cluster.coordinator(of: agent.text, preferred: index.mailbox(of: agent, tx)?.coordinator)
+    }
+
+    /// A successor would not know this node's reservations, so it has to wait until their messages are taken.
+    package mutating func delaysHandover(_ tx: borrowing Transaction) -> Bool {
+        // A leaving node still names itself as the coordinator.
+        let hasStopped = !tx.cluster.allows(.coordinate)
+        for agent in reservations.mailboxes where hasStopped || coordinator(of: agent, tx) != tx.cluster.me {
+            reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
+            let reserved = reservations.entries(of: agent)
+            if Self.names(of: index.waiting(for: agent, tx), tx).contains(where: reserved.contains) { return true }
+        }
+        return false
+    }
+
+    /// The messages that a client may take, by highest priority and then oldest first. Excludes those that a full
+    /// mailbox is about to drop.
+    static func inOrder(
+        _ waiting: [Mailbox.Entry], of agent: Name, _ type: Name?, _ tx: borrowing Transaction
+    ) -> [Mailbox.Entry] {
+        let (dropped, type) = (Set(excess(waiting, of: agent, tx).map(\.position)), type.map(MessageType.init))
+        return waiting.filter { $0.isOffered && !dropped.contains($0.position) }
+            .filter { type == nil || $0.type == type }
+            .sorted { $0.priority > $1.priority }
+    }
+
+    /// Selects up to `most` waiting messages that are not reserved for another client. Skips the log entries up to
+    /// `dropped`, which retention has already removed at the client's node.
+    private mutating func select(
+        _ most: Int, of type: Name?, for agent: Name, except dropped: VersionVector = VersionVector(),
+        _ tx: borrowing Transaction
+    ) -> Selection {
+        let waiting = index.waiting(for: agent, tx)
+        reservations.remove(of: agent) { $0.until <= tx.now || !tx.cluster.isPresent($0.request.peer) }
+        let reserved = reservations.entries(of: agent)
+        func isFree(_ entry: Mailbox.Entry) -> Bool {
+            guard !reserved.isEmpty else { return true }
+            // A message is also reserved if one of its duplicates is. A duplicate with an earlier timestamp may have
+            // arrived and replaced the copy that was reserved.
+            let copies = entry.hasCopies ? tx.events.copies(of: entry.position) : []
+            return !([entry.position] + copies).contains { reserved.contains(tx.events.name(ofEntryAt: $0)) }
+        }
+        let excess = Self.excess(waiting, of: agent, tx).filter(isFree)
+        var (chosen, bytes) = ([Mailbox.Entry](), 0)
+        for entry in Self.inOrder(waiting, of: agent, type, tx) where isFree(entry) {
+            let name = tx.events.name(ofEntryAt: entry.position)
+            guard name.sequence > dropped[name.log] else { continue }
+            bytes += tx.events.byteCount(at: entry.position)
+            guard chosen.count < most, chosen.isEmpty || bytes < Self.maximumTakenBytes else { break }
+            chosen.append(entry)
+        }
+        return Selection(waiting: waiting, chosen: chosen, excess: excess)
+    }
+
+    /// Records taken and dropped messages in the mailbox's document. `waiting` must list all waiting messages.
+    private mutating func settle(
+        _ agent: Name, _ waiting: [Mailbox.Entry], taken: [Mailbox.Entry], dropped: [Mailbox.Entry],
+        _ tx: inout Transaction
+    ) {
+        let name = DocumentKind.mailbox.name(agent)
+        var changes: [DocumentMap.Change] = []
+        if coordinator(of: agent, tx) == tx.cluster.me,
+            index.mailbox(of: agent, tx)?.coordinator != tx.cluster.me
+        {
+            changes.append(Self.setCoordinator(tx.cluster.me))
+        }
+        if !taken.isEmpty || !dropped.isEmpty {
+            let receipts = Receipts(in: name, prefix: Mailbox.settledPrefix)
+            var gone = Set((taken + dropped).map(\.position))
+            for entry in taken + dropped where entry.hasCopies { gone.formUnion(tx.events.copies(of: entry.position)) }
+            let finished = Dictionary(grouping: gone.map { tx.events.name(ofEntryAt: $0) }, by: \.log)
+            let open = Dictionary(
+                grouping: Self.names(of: waiting.filter { !gone.contains($0.position) }, tx), by: \.log)
+            for (log, entries) in finished.sorted(by: { $0.key < $1.key }) {
+                let sequences = entries.map(\.sequence)
+                var settled = receipts.own(for: log, tx)
+                // Mark this log's entries as done from the mailbox's opening through `end`, except the messages that
+                // still wait. Earlier entries stay unmarked, because another node may have opened the mailbox earlier.
+                let inLog = tx.events.firstSequence(of: log, from: index.mailbox(of: agent, tx)?.opened ?? 0)
+                // Pinned messages are older than the log.
+                let opened = Self.names(of: waiting, tx).reduce(inLog) { $1.log == log ? min($0, $1.sequence) : $0 }
+                let first = settled.through == 0 ? opened : min(opened, settled.through + 1)
+                var known = Settled()
+                let end = sequences.reduce(settled.through, max)
+                for sequence in (open[log] ?? []).map(\.sequence).sorted() where sequence <= end {
+                    known.tried(sequence, attempt: 0, from: first)
+                }
+                known.pass(end, from: first)
+                // Also mark each taken or dropped message individually, because it can precede `first`: merging a
+                // peer's state can move the recorded start of a log past entries that this node still stores.
+                for sequence in sequences { known.pass(sequence, from: sequence) }
+                settled.merge(known)
+                changes += receipts.changes(storing: settled, for: log, tx)
+            }
+            changes += receipts.expire(&tx).changes
+        }
+        if !dropped.isEmpty {
+            changes.append(Self.countingDrops(dropped.count, for: agent, tx))
+            let key = agent.bytes
+            do {
+                try tx.retention.announceDrop(
+                    of: dropped.count, kind: "mailbox", name: Name(canonical: key.span.bytes) ?? agent)
+            } catch {
+                tx.report(error, while: "announcing dropped messages")
+            }
+        }
+        counters.taken += taken.count
+        counters.dropped += dropped.count
+        if !changes.isEmpty { put(agent, changes, &tx) }
+    }
+
+    /// Gives a receipt to each copy that has arrived after its message was taken. Without one, the copy would wait again as
+    /// soon as retention has removed the taken copy, and with it the knowledge that the two are one message.
+    mutating func settleLateCopies(_ tx: inout Transaction) {
+        for (agent, position) in index.takeLateCopies(tx) {
+            let entry = tx.events.name(ofEntryAt: position)
+            let receipts = Receipts(in: DocumentKind.mailbox.name(agent), prefix: Mailbox.settledPrefix)
+            var (settled, copy) = (receipts.own(for: entry.log, tx), Settled())
+            copy.pass(entry.sequence, from: entry.sequence)
+            guard settled.merge(copy) else { continue }
+            put(agent, receipts.changes(storing: settled, for: entry.log, tx), &tx)
+        }
+    }
+
+    /// Drops the oldest messages of the overfull mailboxes that this node coordinates.
+    mutating func dropExcess(_ tx: inout Transaction) {
+        for agent in index.takeOverfull() where coordinator(of: agent, tx) == tx.cluster.me {
+            let found = select(0, of: nil, for: agent, tx)
+            if !found.excess.isEmpty {
+                settle(agent, found.waiting, taken: [], dropped: found.excess, &tx)
+            }
+        }
+    }
+}
+
+extension DocumentMap.Change {
+    /// Sets a field to the bytes that `write` appends.
+    static func set(field: String, _ write: (inout [UInt8]) -> Void) -> DocumentMap.Change {
+        var value: [UInt8] = []
+        write(&value)
+        return .set(field: field, value: value)
+    }
+}

@@ -1,0 +1,282 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+extension Access {
+    static let maximumRoles = 1_000
+    /// The traits of routes that revoke or remove access. These routes work even while the node refuses other writes
+    /// because its storage is full or too slow, since the client that is being locked out could be the cause.
+    private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
+    private static let tag = Tag("Access")
+    private static let manage = [Need.manage("access")]
+    private static let unknown = "The name is unknown."
+
+    package static let routes: [Route<Self>] = [
+        Route(.get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: []) {
+            (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))
+        },
+        Route(
+            .post, "/api/access/me/renew", "Renew the caller's token",
+            about:
+                "From now on, the token is valid for as long as it was at its creation. Its secret and grants stay the same.",
+            tag: tag, needs: [], traits: .end,
+            statuses: [
+                200: "The token.", 403: "The token is not renewable.", 409: "The credential is not an issued token.",
+            ]
+        ) { (_, _: NoInput, tx) in try renewOwnToken(&tx) },
+        Route(
+            .get, "/api/access/check", "Check a grant",
+            about: "Checking another `subject` requires the grant `manage cluster access`.",
+            tag: tag, needs: [], statuses: [404: "The subject has no valid token."]
+        ) { .ok(try $0.check($1, $2)) },
+        Route(
+            .get, "/api/access/tokens", "List the tokens",
+            about: "Includes tokens that expired or were revoked in the last week. Secrets are never shown.", tag: tag,
+            needs: manage
+        ) { (_, page: Page<Name>, tx) in
+            try page.response(sorting: names(Token.prefix, tx.documents), tx.meter) { try Token($0, tx.documents) }
+        },
+        Route(
+            .post, "/api/access/tokens", "Create a token",
+            about:
+                "A node accepts the token as soon as it has replicated it. With `ack=mem:3`, the response waits until "
+                + "three nodes have.", tag: tag,
+            needs: manage,
+            statuses: [
+                201: "The token. It cannot be shown again.", 404: "There is no such role.",
+                409: "`expires_at` has passed.",
+            ]
+        ) { try $0.createToken($1, &$2) }.with { $0.attachment = NewToken.self },
+        Route(
+            .patch, "/api/access/tokens/{id}", "Change the expiry of a token",
+            about: "The secret stays the same. A token that has expired within the last week becomes valid again.",
+            tag: tag,
+            needs: manage,
+            statuses: [
+                200: "The token.", 404: unknown,
+                409: "The token is revoked, `expires_at` has passed, or another field differs.",
+            ]
+        ) { (access, renewal: Renewal, tx) -> Response<Token> in
+            let token = try knownToken(renewal.path.id, tx)
+            try renewal.fixed.check(against: token.json, advice: "create another token")
+            return try renewal.untilMs.map { try access.renew(token.id, untilMs: $0, &tx) } ?? .ok(token)
+        }.with { $0.body?.isRequired = true }.example(#"{"expires_at":"2099-01-01T00:00:00Z"}"#),
+        Route(
+            .delete, "/api/access/tokens/{id}", "Revoke a token",
+            about: "Each node closes the token's streams and waiting requests when it receives the revocation.",
+            tag: tag,
+            needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
+        ) { (access, path: TokenPath, tx) -> Response<NoContent> in
+            let token = try knownToken(path.id, tx)
+            return .noContent(stamp: token.revokedMs == nil ? try access.revoke(sparingSuccessorOf: token, &tx) : nil)
+        },
+        Route(
+            .get, "/api/access/roles", "List the roles", about: "Includes the built-in roles.", tag: tag,
+            needs: manage
+        ) {
+            (_, page: Page<Name>, tx) in
+            try page.response(sorting: Role.standard.map(\.name) + names(Role.prefix, tx.documents), tx.meter) {
+                try Role($0, tx.documents)
+            }
+        },
+        Route(
+            .put, "/api/access/roles/{name}", "Define a role", tag: tag, needs: manage,
+            statuses: [200: "The role.", 201: "A new role.", 409: "The role is built in."]
+        ) { try $0.setRole($1, &$2) },
+        Route(
+            .delete, "/api/access/roles/{name}", "Remove a role", about: "Tokens with this role lose its grants.",
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "The role is removed.", 404: unknown]
+        ) { (_, role: RolePath, tx) -> Response<NoContent> in
+            guard tx.documents.exists(Role.document(role.name)) else {
+                throw NodeError.notFound("there is no role \(role.name.shown); `hypha role list` shows the roles")
+            }
+            let stamp = try tx.put(Role.document(role.name), [.remove])
+            tx.audit("role.removed", role)
+            return .noContent(stamp: stamp)
+        },
+        Route(.get, "/api/access/tenants", "List the tenants", tag: tag, needs: manage) {
+            (_, page: Page<Name>, tx) in
+            try page.response(sorting: Tenant.all(tx.documents).map(\.name), tx.meter) { Tenant(name: $0) }
+        },
+        Route(
+            .put, "/api/access/tenants/{name}", "Create a tenant",
+            about: "Tenants share only the nodes: each has its own events, agents and documents.", tag: tag,
+            needs: manage,
+            statuses: [
+                200: "The tenant already exists.", 201: "The tenant is created. Every node will serve it shortly.",
+                409: "The cluster has no key.",
+            ]
+        ) { try $0.create($1, &$2) },
+        Route(
+            .delete, "/api/access/tenants/{name}", "Remove a tenant",
+            about:
+                "The tenant's tokens stop working. Its files stay on the nodes' disks, and a new tenant of the same "
+                + "name starts empty.",
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "The tenant is removed.", 404: unknown]
+        ) { try $0.remove($1, &$2) },
+    ]
+
+    // MARK: - Shapes
+
+    private static let grantForm = "`[not] VERB KIND PATTERN`, as in `write topic jobs.>`."
+    /// The JSON schema of a grant. `Grant.init` does the actual validation. See docs/reference/access.md for the
+    /// syntax.
+    private static let grantText = JSONType.text(
+        bytes: 1...Name.maximumBytes,
+        pattern: "^(not )?(\(Grant.Verb.allCases.map(\.rawValue).joined(separator: "|"))) "
+            + "(\(Grant.Kind.allCases.map(\.rawValue).joined(separator: "|"))) "
+            + "(\\*|[!-)+-\\-/-=?-~]+)(\\.(\\*|[!-)+-\\-/-=?-~]+)){0,8}(\\.>)?$")
+    private static let grantTexts = JSONType.distinct(grantText, count: 0...256)
+    private static let roleName = JSONType.name(bytes: 1...128)
+
+    private struct Identity: JSONView {
+        let caller: Caller
+
+        static let fields: [JSONField<Self>] = [
+            .computed("subject", \.caller.subject, .optional(.text), "The caller's name; null without a credential."),
+            .computed("agent_id", \.caller.agent, .optional(.anyName), "The agent that the caller acts as."),
+            .computed(
+                "grants", { $0.caller.grants?.all.map(\.description) ?? ["everything"] }, .list(of: .text),
+                "`everything`, or the list of grants."),
+        ]
+    }
+
+    private struct Check: JSONRecord {
+        var grant = "", subject: Name?
+
+        static let fields: [JSONField<Self>] = [
+            .required("grant", \.grant, grantText, grantForm),
+            .field("subject", \.subject, .optional(.anyName), "The token holder to check. By default the caller."),
+        ]
+    }
+
+    private struct Verdict: JSONView {
+        struct OfToken: JSONView {
+            let id: Name, isAllowed: Bool
+            static let fields: [JSONField<Self>] = [
+                .computed("id", \.id, .anyName), .computed("allowed", \.isAllowed, .bool),
+            ]
+        }
+
+        let isAllowed: Bool, tokens: [OfToken]
+
+        static let fields: [JSONField<Self>] = [
+            .computed("allowed", \.isAllowed, .bool),
+            .computed("tokens", \.tokens, .record, "The result for each valid token of `subject`.").omitting(
+                json: "[]"),
+        ]
+    }
+
+    private struct TokenRequest: JSONRecord {
+        var subject: Name = "", roles: [Name] = [], grants: [String] = [], untilMs: UInt64?, isRenewable = true
+
+        static let fields: [JSONField<Self>] = [
+            .required("subject", \.subject, .name(bytes: 1...LogEntry.maximumByBytes), "The token's holder."),
+            .field(
+                "roles", \.roles, .distinct(roleName, count: 0...16),
+                "`agent`, `reader`, `gateway`, `operator`, or your own. Without roles and grants, it is `agent`."),
+            .field("grants", \.grants, grantTexts, "Additional grants: \(grantForm)"),
+            .field("expires_at", \.untilMs, .optional(.time), "By default, the token does not expire."),
+            .field("renewable", \.isRenewable, .bool, "Whether its holder may renew it before it expires."),
+        ]
+    }
+
+    private struct IssuedToken: JSONView {
+        let id: Name, subject: Name, text: String, modelKey: String?
+
+        static let fields: [JSONField<Self>] = [
+            .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName),
+            .computed("token", \.text, .text),
+            .computed("model_key", \.modelKey, .optional(.text), "A form of the token that can only call models.")
+                .omittingNull,
+        ]
+    }
+
+    private struct TokenPath: JSONRecord {
+        var id: Name = ""
+        static let fields: [JSONField<Self>] = [.required("id", \.id, .anyName, "The token's id, as in `hyt_ID_…`.")]
+    }
+
+    private struct Renewal: JSONRecord {
+        var path = TokenPath(), untilMs: UInt64?, fixed = FixedFields()
+
+        static let requestSchemaName: String? = "TokenRenewal"
+        static let fields: [JSONField<Self>] = [
+            .inline(\.path), .field("expires_at", \.untilMs, .optional(.time), "Without it, the token stays as it is."),
+            .fixed(["subject", "roles", "grants", "audience", "renewable"], \.fixed), .readOnly(Token.fieldNames),
+        ]
+    }
+
+    private struct RolePath: JSONRecord {
+        var name: Name = ""
+        static let fields: [JSONField<Self>] = [.required("name", \.name, roleName, "The role's name.")]
+    }
+
+    private struct RoleRequest: JSONRecord {
+        var path = RolePath(), grants: [String] = [], limits: Role.Limits?
+
+        static let fields: [JSONField<Self>] = [
+            .inline(\.path), .required("grants", \.grants, grantTexts, grantForm + " `{me}` is the caller's own name."),
+            .field("limits", \.limits, .optional(.record), "Limits for each caller at each node."),
+        ]
+    }
+
+    // MARK: - Handlers
+
+    private mutating func check(_ query: Check, _ tx: borrowing Transaction) throws -> Verdict {
+        if query.subject != nil { try tx.check(Self.manage) }
+        let wanted: Grant
+        do throws(NodeError) { wanted = try Grant(query.grant) } catch {
+            throw NodeError.badQuery("grant", error.problem)
+        }
+        func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
+        guard let subject = query.subject else { return Verdict(isAllowed: allows(tx.caller.grants), tokens: []) }
+        let tokens = try self.tokens.valid(of: subject, tx).map { token in
+            let rights = try Self.rights(subject, roles: token.roles, more: token.grants, tx.documents)
+            return Verdict.OfToken(id: token.id, isAllowed: allows(rights.grants))
+        }
+        guard !tokens.isEmpty else { throw NodeError.notFound("\(subject.shown) has no valid token") }
+        return Verdict(isAllowed: tokens.contains(where: \.isAllowed), tokens: tokens)
+    }
+
+    private mutating func createToken(_ body: TokenRequest, _ tx: inout Transaction) throws(NodeError) -> Response<
+        IssuedToken
+    > {
+        if let until = body.untilMs, until <= tx.nowMs { throw .conflict("expires_at has passed") }
+        guard try tokens.valid(of: body.subject, tx).allSatisfy({ $0.principal == nil }) else {
+            throw .conflict("a tenant has issued a token for \(body.subject.shown); revoke it, or choose another name")
+        }
+        let (new, roles) = (
+            tx.call.attachment as? NewToken, body.roles.isEmpty && body.grants.isEmpty ? ["agent"] : body.roles
+        )
+        let text = try issue(
+            new, subject: body.subject, roles: roles, grants: body.grants, untilMs: body.untilMs,
+            isRenewable: body.isRenewable, &tx)
+        let id = Name(new?.id ?? "")
+        return .created(
+            IssuedToken(id: id, subject: body.subject, text: text, modelKey: new?.modelKey?.text),
+            stamp: tx.documents.created(Token.document(id)))
+    }
+
+    private func setRole(_ body: RoleRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Role> {
+        let name = body.path.name
+        guard !Role.standard.contains(where: { $0.name == name }) else {
+            throw .conflict("the role \(name) is built in; choose another name")
+        }
+        for grant in body.grants { _ = try Grant(grant, me: "somebody") }
+        let isNew = !tx.documents.exists(Role.document(name))
+        guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
+            throw NodeError(.limitReached, "the limit of \(Self.maximumRoles) roles is reached; remove one")
+        }
+        let stamp = try tx.putOrCreate(
+            Role.document(name),
+            [Role.storedGrants.set(body.grants), body.limits.map(Role.storedLimits.set) ?? Role.storedLimits.unset])
+        tx.audit("role.set", ["name": .string(name.text), "grants": .texts(body.grants)] as JSONValue)
+        guard let role = try Role(name, tx.documents) else {
+            throw .conflict("the role \(name.shown) has been removed")
+        }
+        return .with(Reply(status: isNew ? 201 : 200, stamp: stamp), role)
+    }
+}

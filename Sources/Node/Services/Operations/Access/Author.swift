@@ -1,0 +1,138 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+/// The identity on whose behalf background work, such as a workflow execution or a schedule, continues after the
+/// request that started it has ended.
+///
+/// An author is stored with the work. It records the credential and its roles instead of the resulting rights, so every
+/// later step runs with the roles' current grants (`Authors`). Revoking the credential stops the work. Expiry does not:
+/// work may outlive a short-lived token.
+package struct Author: Hashable, JSONRecord {
+    /// The caller's name; empty for an operator without a credential.
+    package private(set) var subject: Name = "unknown"
+    package private(set) var agent: Name?
+    package private(set) var isAuthenticated = false
+    fileprivate var roles: [Name] = []
+    fileprivate var grants: [String] = []
+    /// The token whose revocation ends the author's access. Report it in `Access.tokensInUse`, or it is deleted.
+    package private(set) var token: Name?
+    /// The ids of the signers that vouched for a JSON Web Token, a certificate or an anonymous agent. The author loses
+    /// access if any of them is no longer trusted (see `SignerRecord`).
+    fileprivate var signers: [String]?
+
+    /// The stored form. Clients see only `name`.
+    package static let fields: [JSONField<Self>] = [
+        .field("subject", \.subject, .anyName), .field("roles", \.roles, .list(of: .anyName)),
+        .field("agent", \.agent, .optional(.anyName)).omittingNull,
+        .field("proven", \.isAuthenticated, .bool).omitting(json: "false"),
+        .field("grants", \.grants, .list(of: .text)).omitting(json: "[]"),
+        .field("token", \.token, .optional(.anyName)).omittingNull,
+        .field("signers", \.signers, .optional(.list(of: .text))).omittingNull,
+    ]
+
+    /// An unknown author, who has no rights.
+    package init() {}
+
+    /// The author of work started by this caller's request.
+    package init(_ caller: Caller, _ tx: borrowing Transaction) {
+        (subject, agent, isAuthenticated) = (Name(caller.rights.subject), caller.agent, caller.isAuthenticated)
+        switch caller.credential {
+        case .loopback: roles = Access.roles(tx.settings.anonymous)
+        case .network: roles = Access.roles(tx.settings.networkAnonymous)
+        case .key: roles = Access.roles(.operator)
+        case .token:
+            guard let found = Access.token(of: caller, tx) else { return }
+            (token, roles, grants) = (found.id, found.roles, found.grants)
+        case .statement(let statement): (signers, roles) = (statement.signers, statement.roles.map { Name($0) })
+        case .tenant, nil: break
+        }
+        if let signer = caller.credential.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
+            signers = [signer]
+        }
+    }
+
+    package var name: Name { subject.isEmpty ? "operator" : subject }
+
+    /// Whether a caller is the same subject, with any credential. No caller is the same as an operator.
+    package func isSame(as caller: Caller) -> Bool {
+        account == Name(caller.rights.account) && subject == Name(caller.rights.subject)
+    }
+
+    /// Whether the author is an operator whose access cannot be revoked.
+    package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
+
+    /// Whether some node has stopped trusting one of its signers, so that nodes may disagree about its rights.
+    package func isDisputed(_ tx: borrowing Transaction) -> Bool {
+        (signers ?? []).contains { SignerRecord.isRemovedAnywhere($0, tx) }
+    }
+
+    /// The author's verified name, as in `Rights.account`. It is empty for anonymous clients,
+    /// and nil for an operator.
+    package var account: Name? { roles.contains("operator") ? nil : isAuthenticated ? subject : "" }
+
+    /// The account that the author's work is charged to.
+    package var owner: Owner {
+        roles.contains("operator") ? .operator : Owner(subject: subject.text, isAuthenticated: isAuthenticated)
+    }
+}
+
+/// Looks up the current rights of authors, and caches them until a token, role or key changes.
+package struct Authors: Sendable {
+    private var known = Cache<Author, Result<Caller, NodeError>>(maximumCount: 4_096)
+
+    package init() {}
+
+    /// Clears the cache if the change affects access. Returns whether any cached rights were discarded.
+    package mutating func note(_ change: Change) -> Bool {
+        switch change {
+        case .document(.access, _), .everything:
+            defer { known.removeAll() }
+            return !known.isEmpty
+        case .document, .event: return false
+        }
+    }
+
+    /// Returns the author as a caller with its current rights.
+    ///
+    /// - Throws: 403 if its access was revoked.
+    package mutating func caller(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Caller {
+        guard !author.isPermanentOperator else { return .node(as: author.agent) }
+        if let found = known[author] { return try found.get() }
+        let found = Result { () throws(NodeError) in
+            guard try !Self.isRevoked(author, tx) else {
+                throw NodeError(
+                    .forbidden,
+                    "the access of its author \(author.name.shown) was revoked; put the workflow or schedule again with a valid token"
+                )
+            }
+            let rights = try Access.rights(
+                author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,
+                tx.documents)
+            return Caller(author.agent, credential: nil, rights: rights)
+        }
+        known[author] = found
+        return try found.get()
+    }
+
+    private static func isRevoked(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        if let signers = author.signers { return signers.contains { SignerRecord.isRemoved($0, tx) } }
+        guard let id = author.token else { return false }
+        // A token is kept while work depends on it (`TokenIndex`). Nothing shows that a missing one was not revoked.
+        guard let token = try Token(id, tx.documents), token.revokedMs == nil || token.isSuperseded else { return true }
+        guard token.isOver(atMs: tx.nowMs) else { return false }
+        // The token expired before any revocation, so its work continues. To let operators stop that work, it counts as
+        // revoked once the subject's newer tokens have all been revoked.
+        let all = try Token.all(tx.documents)
+        tx.meter.charge(steps: 100 * all.count)
+        let own = all.filter { $0.subject == author.subject }
+        guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= token.endMs else { return false }
+        return !own.contains { $0.revokedMs == nil && $0.untilMs > revokedMs }
+    }
+}
+
+extension Access {
+    /// The roles of a client without a credential.
+    static func roles(_ role: AnonymousRole) -> [Name] { role == .none ? [] : [Name(role.rawValue)] }
+}

@@ -1,0 +1,57 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+/// The value of a signal in an export. It does not follow from the exported events, because it outlives them.
+struct ExportedSignal: JSONRecord {
+    var scope: Name = "", pattern: Name = "", strength = 0.0, atMs: UInt64 = 0
+    var alpha: Double?, lambda: Double?
+
+    /// A weaker signal is deleted.
+    private static let weakest = 0.01
+
+    static let fields: [JSONField<Self>] = [
+        .required("scope", \.scope, .name), .required("pattern", \.pattern, .name),
+        .required("strength", \.strength, .number(0...1)), .required("read_at", \.atMs, .time),
+        .ifSet("alpha", \.alpha, .number(0.001...1_000)), .ifSet("lambda", \.lambda, .number(0.001...0.995)),
+    ]
+
+    static func all(in signals: SignalMap, atMs: UInt64) -> [Self] {
+        // Rates are stored in single precision. Widened, they could leave their ranges.
+        func asWritten(_ rate: Double?) -> Double? { rate.flatMap { Double(Float($0).description) } }
+        return signals.entries(scope: nil, pattern: nil, minimumStrength: 0, atMs: atMs).map { entry in
+            let (scope, pattern) = (entry.scope, entry.pattern)
+            let rates = signals.rates(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
+            return Self(
+                scope: Name(canonical: scope.span.bytes) ?? "", pattern: Name(canonical: pattern.span.bytes) ?? "",
+                strength: entry.reading.strength, atMs: atMs, alpha: asWritten(rates?.alpha),
+                lambda: asWritten(rates?.lambda))
+        }
+    }
+
+    /// Creates a missing signal with the strength to which it would have decayed by now.
+    func write(_ tx: inout Transaction) throws(NodeError) -> ImportResult {
+        let (scopeText, patternText, nowMs) = (scope.canonical, pattern.canonical, tx.cluster.stampMs)
+        guard
+            tx.events.signals.reading(scope: scopeText.span.bytes, pattern: patternText.span.bytes, atMs: nowMs) == nil
+        else { return .present }
+        var (rest, factor, minutes) = (
+            strength, lambda ?? tx.events.signals.lambda, (nowMs - min(nowMs, atMs)) / 60_000
+        )
+        while minutes > 0 {
+            if minutes % 2 == 1 { rest *= factor }
+            (factor, minutes) = (factor * factor, minutes / 2)
+        }
+        guard rest >= Self.weakest else { return .omitted("it has faded since the export") }
+        try tx.posting.adjustSignal(pattern.text, in: scope.text, by: rest, trace: "import")
+        guard alpha != nil || lambda != nil else { return .imported }
+        let payload = JSONValue.members(["pattern": .name(pattern), "alpha": json["alpha"], "lambda": json["lambda"]])
+        let event = JSONValue.members([
+            "type": "ready", "scope": .name(scope), "trace_id": "import", "agent_id": .string(tx.settings.name),
+            "payload": payload,
+        ]).encoded()
+        _ = try tx.posting.post(event.span.bytes)
+        return .imported
+    }
+}

@@ -1,0 +1,25 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+extension Contexts {
+    package static let exports: [ExportRule] = [
+        ExportRule(.context) { document, options, tx in
+            guard document.contents.count == 1, let stored = try entries.entries(in: document.stored).first else {
+                throw NodeError.invalid("expected one key; export it again")
+            }
+            let (key, entry) = (Key(document.key, stored.key), stored.value)
+            guard entry.untilMs ?? .max > tx.nowMs else { return .omitted(reason: "it has expired") }
+            let old = try key.entry(tx)
+            return options.decide(exists: old != nil, isSame: old?.value == entry.value) { tx in
+                if key.stamp(tx) == nil { try tx.with(Self.self) { try $0.checkCapacity(for: key, $1) } }
+                try document.write(&tx)
+                if let untilMs = entry.untilMs { try note(key, expiresAt: untilMs, &tx) }
+                try publish(.set, key, from: old?.value, to: entry.value, by: entry.agent, &tx)
+            }
+        }.preparing { $0.split { $0.dropping(bytes: entries.prefix.utf8.count) } },
+        // The import of each key writes its expiry.
+        .whole(.contextExpiry).preparing { _ in [] },
+    ]
+}

@@ -1,0 +1,251 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// Shared context (docs/reference/shared-state.md). A namespace is a document, and each key is a field with the value
+/// `{value, agent_id, at}`. Every change is published on the namespace's topic, and these events form its history.
+///
+/// Conditional writes go to the key's coordinator. All other writes run on the node that received the request.
+package struct Contexts: Service {
+    var expiries = ReconcileQueue(.contextExpiry)
+
+    package static let reconcilers = [Reconciler<Self>(\.expiries, decide: { try $0.expire($1, &$3) })]
+    package static let declarations = Declarations(
+        containerKinds: [.context, .contextExpiry], erasableKinds: [.context],
+        reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],
+        limits: [CountLimit("namespaces", 10_000, of: [.context], remedy: "delete all keys of an unused one")])
+
+    static let maximumValueBytes = 512 << 10
+    /// A change event omits a larger value, which would otherwise be stored three times.
+    static let maximumPublishedBytes = 16 << 10
+    /// The maximum nesting of a value. A change event adds two levels, and JSON is limited to 128.
+    static let maximumDepth = 100
+    static let entries = Table<Entry>(.context, "key", .record)
+
+    /// The limit per namespace. Adding a key takes time linear in the number of keys.
+    var maximumKeys = 10_000
+
+    private var names: Set<Name> = []
+    /// Set when the node's whole state was replaced, for example by a snapshot, so that the next request reloads
+    /// `names`.
+    private var isStale = true
+    private var search = ContextSearch()
+    /// Writes refused because there are too many namespaces, or too many keys in one.
+    private var refused = 0
+
+    package init() {}
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        switch change {
+        case .document(.context, let key):
+            let document = DocumentKind.context.name(key)
+            if tx.documents.exists(document) {
+                names.insert(key)
+            } else {
+                names.remove(key)
+                search.remove(document)
+            }
+        case .everything: (isStale, search) = (true, ContextSearch())
+        case .document, .event: break
+        }
+    }
+
+    package func measure(into out: inout MetricsWriter) {
+        out.gauge("context_namespaces", "Namespaces of shared context.", names.count)
+        out.gauge("context_search_bytes", "Memory used by the search indexes of namespaces.", search.byteCount)
+        out.counter("context_refused_total", "Context writes refused at a limit.", refused)
+    }
+
+    /// The topic on which a namespace's changes are published.
+    package static func topic(of namespace: Name) -> String { SystemTopic.contextPrefix + namespace.text }
+
+    // MARK: - Reading
+
+    mutating func namespaces(_ page: Page<Name>, _ tx: borrowing Transaction) throws -> Response<[NamespaceView]> {
+        readNames(tx)
+        return try page.response(sorting: names.filter { tx.may(.read, .context, $0) }, tx.meter) {
+            NamespaceView(name: $0, keyCount: tx.documents.fieldCount(of: DocumentKind.context.name($0)))
+        }
+    }
+
+    /// The candidates for a page of keys. Expired keys that have not been removed yet do not count towards its size.
+    private static func keys(for query: ListQuery, _ tx: borrowing Transaction) -> [Name] {
+        let document = DocumentKind.context.name(query.namespace)
+        let fields = tx.documents.fieldNames(
+            of: document, prefix: entries.prefix + query.prefix.text,
+            after: query.page.cursor.map { entries.prefix + $0.text }, isAscending: query.order == .ascending,
+            limit: query.page.lookahead + expiredCount(in: query.namespace, tx))
+        tx.meter.charge(steps: tx.documents.fieldCount(of: document) / 2 + 4 * fields.count)
+        return fields.map { Name($0.dropping(bytes: entries.prefix.utf8.count)) }
+    }
+
+    mutating func list(_ query: ListQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[EntryView]> {
+        readNames(tx)
+        let (document, prefix, page) = (DocumentKind.context.name(query.namespace), Self.entries.prefix, query.page)
+        var keys: [Name] = []
+        if let words = query.words {
+            keys = try search.find(words, in: document, prefix: prefix, tx.documents, tx.meter)
+                .filter { $0.text.utf8.starts(with: query.prefix.text.utf8) }
+            if query.order == .descending { keys.reverse() }
+            if let last = page.cursor {
+                guard let rank = keys.firstIndex(of: last) else {
+                    throw .gone("the results have changed since the previous page; repeat the search without a cursor")
+                }
+                keys.removeFirst(rank + 1)
+            }
+        } else {
+            keys = Self.keys(for: query, tx)
+        }
+        return try page.response(of: keys, tx.meter, position: \.self) { name in
+            try Key(query.namespace, name).entry(tx).map { EntryView(key: name, entry: $0, hasValue: query.hasValues) }
+        }
+    }
+
+    mutating func read(_ request: KeyRequest, _ tx: borrowing Transaction) throws(NodeError) -> Response<EntryView> {
+        readNames(tx)
+        let key = request.key
+        guard let entry = try key.entry(tx) else { throw key.unknown }
+        let stamp = key.stamp(tx)
+        try request.condition.check(key.name, stamp, isRead: true)
+        guard try !request.condition.isKnown(stamp) else { return .notModified(tag: stamp) }
+        return .with(Reply(status: 200, tag: stamp), EntryView(key: key.name, entry: entry))
+    }
+
+    func history(_ query: HistoryQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[HistoryEntry]> {
+        let (topic, key) = (JSONText.canonical(Self.topic(of: query.namespace)), query.key?.canonical)
+        // Look up a key's changes in the index of correlation ids: each change event has its key as the correlation id.
+        // Without a key, look up all events on the namespace's topic.
+        let lookup: SearchKey = key.map { .correlation($0) } ?? .address(.bus, topic)
+        let found = try tx.search(lookup, before: query.page.cursor, most: query.page.lookahead) { view, json in
+            view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
+        }
+        return try query.page.response(of: found, tx) { change in
+            guard let event = tx.events.read(change, for: tx.caller, { $0.array }) else { return nil }
+            tx.meter.charge(steps: Meter.steps(toParse: event.span.bytes))
+            return try HistoryEntry.jsonType.read(stored: event, at: "of a change of context")
+        }
+    }
+
+    // MARK: - Writing
+
+    /// The kinds of changes in a history.
+    package enum Action: String, CaseIterable, Sendable { case set, update, delete, expire }
+
+    /// Returns the coordinator for a conditional write, or nil for an unconditional one. The coordinator serializes the
+    /// conditional writes to a key, so only one of two conflicting writes succeeds.
+    static func coordinator(of key: Key, _ condition: Condition, _ tx: borrowing Transaction) -> Coordinator? {
+        guard !condition.isEmpty else { return nil }
+        return Coordinator(
+            tx.cluster.coordinator(of: "\(key.document)/\(key.name)", preferred: nil),
+            of: "key \(key.name.shown) in namespace \(key.namespace.shown)")
+    }
+
+    mutating func write(
+        _ action: Action, _ write: Write, if condition: Condition, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<EntryView> {
+        let key = write.key
+        if !condition.isEmpty { try condition.check(key.name, try key.entry(tx) == nil ? nil : key.stamp(tx)) }
+        let (reply, entry) = try change(action, write, &tx)
+        return action == .delete ? .noContent(stamp: reply.stamp) : .with(reply, EntryView(key: key.name, entry: entry))
+    }
+
+    /// Changes a key unconditionally and publishes the change. Returns the response's status and stamp.
+    package mutating func write(_ action: Action, _ write: Write, _ tx: inout Transaction) throws(NodeError) -> Reply {
+        try change(action, write, &tx).reply
+    }
+
+    private mutating func change(
+        _ action: Action, _ write: Write, _ tx: inout Transaction
+    ) throws(NodeError) -> (reply: Reply, entry: Entry) {
+        let (key, agent, nowMs) = (write.key, try write.writer(tx), tx.nowMs)
+        // A budget that is written here would look set, and limit nothing.
+        if action != .delete, key.namespace == "budgets" || key.namespace == "prices" {
+            throw .invalid(
+                field: "namespace", "\(key.namespace) are not shared context; use PUT /api/\(key.namespace)/…")
+        }
+        let old = try key.entry(tx)
+        if old == nil {
+            guard action == .set else { throw key.unknown }
+            try checkCapacity(for: key, tx)
+        }
+        if action == .update, write.value.isMovedValue {
+            throw .invalid(
+                field: "value", "a patch cannot be stored in a blob; send it inline, or set the key with PUT")
+        }
+        let new = try action == .update ? old?.value.patched(with: write.value) ?? write.value : write.value
+        guard new.isNested(atMost: Self.maximumDepth) else {
+            throw .invalid(field: "value", "nested more than \(Self.maximumDepth) levels deep")
+        }
+        let untilMs = write.ttlMs.map { nowMs + $0 } ?? write.untilMs ?? (action == .update ? old?.untilMs : nil)
+        if let untilMs, !(nowMs + 1...nowMs + UInt64(Self.maximumTTL)).contains(untilMs), untilMs != old?.untilMs {
+            throw .invalid(
+                field: "expires_at", "expected a time within the next ten years; leave it out, or set ttl_ms")
+        }
+        let entry = Entry(value: new, agent: agent, atMs: nowMs, untilMs: untilMs)
+        let stored = entry.encoded()
+        // Charge the CPU cost of serializing the value three times: for the document, the change event and the
+        // response.
+        tx.meter.charge(steps: 3 * new.valueCount, bytes: 3 * stored.count)
+        guard stored.count <= Self.maximumValueBytes else {
+            throw NodeError(
+                .tooLarge,
+                "a value may have at most \(Self.maximumValueBytes) bytes, and this one would have \(stored.count); "
+                    + "spread it over several keys, or upload it as a blob and store the reference"
+            )
+        }
+        let stamp = try tx.putOrCreate(
+            key.document, [action == .delete ? key.field.unset : .set(field: key.field.name, value: stored)])
+        if let untilMs, untilMs != old?.untilMs { try Self.note(key, expiresAt: untilMs, &tx) }
+        try Self.publish(action, key, from: old?.value, to: new, by: agent, &tx)
+        // Add the namespace to `names` now, so that later writes of the same batch count it against the limit on
+        // namespaces.
+        names.insert(key.namespace)
+        let tag = action == .delete ? nil : stamp
+        return (Reply(status: action == .delete ? 204 : old == nil ? 201 : 200, stamp: stamp, tag: tag), entry)
+    }
+
+    static func publish(
+        _ action: Action, _ key: Key, from old: JSONValue?, to new: JSONValue, by agent: Name?, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let (old, new) = (published(old ?? .null), published(new))
+        let omitted = (old == nil ? ["old_value"] : []) + (new == nil ? ["new_value"] : [])
+        // Build a `JSONValue` directly, because a record type would serialize and parse the values again.
+        let data = JSONValue.members([
+            "namespace": .name(key.namespace), "action": .string(action.rawValue), "key": .name(key.name),
+            "old_value": old ?? JSONValue.null, "new_value": new ?? JSONValue.null,
+            "agent_id": JSONValue.optional(agent?.text), "omitted": omitted.isEmpty ? .none : JSONValue.texts(omitted),
+        ])
+        try tx.publish(
+            topic: topic(of: key.namespace), "ContextChanged", source: agent ?? Name(tx.settings.name),
+            correlation: key.name, data)
+    }
+
+    /// A value for a change event; nil if it is too large, or if the event would keep a blob alive.
+    private static func published(_ value: JSONValue) -> JSONValue? {
+        value.hasBlobReference || value.encoded().count > maximumPublishedBytes ? .none : .some(value)
+    }
+
+    /// Reloads the namespace names if the node's whole state was replaced, for example by a snapshot.
+    private mutating func readNames(_ tx: borrowing Transaction) {
+        if isStale { (names, isStale) = (Set(tx.keys(of: .context)), false) }
+    }
+
+    /// Throws 507 if a new key would exceed the limit on keys.
+    mutating func checkCapacity(for key: Key, _ tx: borrowing Transaction) throws(NodeError) {
+        do throws(NodeError) {
+            try tx.checkCapacity(
+                of: key.document, prefix: "", limit: maximumKeys, unit: "keys in namespace \(key.namespace.shown)",
+                remedy: "delete some, or use another namespace")
+        } catch {
+            refused += 1
+            throw error
+        }
+    }
+}
+
+extension DocumentKind {
+    /// A namespace of shared context, by its name.
+    package static let context = DocumentKind(rawValue: "context")
+}

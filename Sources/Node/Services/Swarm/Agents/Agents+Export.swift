@@ -1,0 +1,89 @@
+import CRDT
+import Chats
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+extension Agents {
+    /// An exported agent has a field with its role for each of its chats, because retiring ends those memberships.
+    private static let chatPrefix = "chat/"
+    /// For each of those chats: its `ChatCreation`. The exports of release 0.2.0 lack it.
+    private static let creations = Table(.agent, "chat-creation", ChatCreation.jsonType)
+
+    package static let exports: [ExportRule] = [
+        .entries(.capability),
+        ExportRule(.agent) { document, options, tx in
+            let agent = document.filter { !$0.name.hasPrefix(chatPrefix) && !$0.name.hasPrefix(creations.prefix) }
+            let times = [AgentField.registered, .heartbeat, .lastSeen, .updated].map { $0.name() }
+            for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
+                _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
+            }
+            let exported = try creations.entries(in: document.stored)
+            let reused = Set(exported.filter { !$0.value.isOf($0.key, in: tx.documents) }.map(\.key))
+            var left: [(chat: Name, role: ExportedDocument.Field)] = []
+            for field in document.contents {
+                guard let chat = field.name.dropping(prefix: chatPrefix).map({ Name($0) }) else { continue }
+                if !reused.contains(chat), try Chats.hasRetired(agent.key, from: chat, tx) {
+                    left.append((chat, field))
+                }
+            }
+            let rejoin: ImportDecision.Write = { tx in
+                for (chat, role) in left {
+                    try tx.with(Chats.self) {
+                        try $0.reinstate(agent.key, in: chat, as: role, overwriting: options.overwrites, &$1)
+                    }
+                }
+            }
+            let (exists, isSame) = (tx.documents.exists(agent.name), agent.isStored(tx, ignoring: times.contains))
+            // The agent's program may have registered it again since it retired.
+            if exists, isSame, !left.isEmpty { return .write(rejoin) }
+            return options.decide(exists: exists, isSame: isSame) { tx in
+                try agent.replace(&tx)
+                try rejoin(&tx)
+            }
+        }.with {
+            $0.selectedWith = { DocumentKind.prompt.name($0) }
+            $0.prepare = { documents in
+                let roles = Chats.roles(in: documents)
+                return { agent in
+                    var agent = agent
+                    for (chat, creation, role) in roles[agent.key] ?? [] {
+                        var field = ExportedDocument.Field(role)
+                        field.name = chatPrefix + chat.text
+                        agent.contents.append(field)
+                        guard let creation else { continue }
+                        (field.name, field.value) = (creations[chat].name, creation.encoded())
+                        agent.contents.append(field)
+                    }
+                    return [agent]
+                }
+            }
+        },
+        ExportRule.whole(.prompt) { _ = try Prompt.stored.value(in: $0.stored) }
+            .with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+        ExportRule.whole(.attention) { _ = try AttentionQueue.table.entries(in: $0.stored) }.part(of: .agent),
+        // The fields are named after the nodes that have counted, so they add to those of another cluster.
+        ExportRule(.reputation) { document, options, tx in
+            try checkCounts(ofReputation: document)
+            let missing = document.filter { tx.documents.value(of: $0.name, in: document.name) == nil }
+            guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
+            guard missing.contents.count == document.contents.count else {
+                let isIncluded =
+                    options.hasApplied(document)
+                    || document.contents.allSatisfy { tx.documents.value(of: $0.name, in: document.name) == $0.value }
+                return isIncluded ? .present : .omitted(reason: "the cluster has counted another version of it")
+            }
+            return .writeOnce(else: "it was counted before") { try document.write(&$0) }
+        }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+    ]
+
+    /// The limit keeps the sum of all counts from overflowing.
+    private static func checkCounts(ofReputation document: ExportedDocument) throws(NodeError) {
+        for field in document.contents where Merit.allCases.contains(where: { field.name.hasPrefix("\($0.rawValue)/") })
+        {
+            _ = try JSONType<Int>.integer(0...1 << 40).read(stored: field.value, at: field.name)
+        }
+        _ = try Table(.reputation, "reason", Reputation.Reason.jsonType).entries(in: document.stored)
+    }
+}

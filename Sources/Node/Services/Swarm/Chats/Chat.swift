@@ -1,0 +1,289 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+extension DocumentKind {
+    /// A chat and its members, by chat id.
+    package static let chat = DocumentKind(rawValue: "chat")
+    /// Read and delivery receipts of the members of a chat, by chat id.
+    static let receipts = DocumentKind(rawValue: "marks")
+}
+
+/// The in-memory state of one chat: the contents of its documents, and its message timeline.
+///
+/// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the hybrid clock time at which that
+/// node created the chat. The earliest wins. Older messages belong to a deleted chat with the same id, and so
+/// may later ones (`ChatGenerations`).
+struct Chat: Sendable {
+    enum Field {
+        static let members = Table(.chat, "member", Participant.Membership.jsonType)
+        static let roles = Table(.chat, "role", ChatRole.jsonType)
+        static let type = Stored<ChatType>(.chat, "chat_type", .choice)
+        static let join = Stored<ChatJoin>(.chat, "join", .choice)
+        static let creator = Stored(.chat, "created_by", .anyName)
+        static let createdMs = Stored<UInt64>(.chat, "created", .count)
+        static let topic = Stored(.chat, "topic", .text)
+        static let processor = Stored(.chat, "processor", ChatProcessor.jsonType)
+        /// The fingerprint of the request that created the chat, used to recognize retries (`NewChat.fingerprint`).
+        static let request = Stored(.chat, "request", .text)
+        static let bornPrefix = "born/"
+    }
+
+    static let maximumParticipants = 65_536
+
+    /// The revision of the document that was read last.
+    private var revision: DocumentMap.Revision?
+    var exists: Bool { revision != nil }
+    private(set) var type = ChatType.group
+    private(set) var join = ChatJoin.invite
+    private(set) var creator: Name = ""
+    private(set) var topic: String?
+    /// The agent that reviews messages before they are stored, if any.
+    private(set) var processor: ChatProcessor?
+    /// When the chat was created, on the hybrid logical clock (`HybridTimestamp.time`).
+    private(set) var createdAt: UInt64 = 0
+    private(set) var createdMs: UInt64 = 0
+    private(set) var generations = ChatGenerations()
+
+    private(set) var participants = ByteMap<Participant>()
+    private(set) var owner: Int?
+    /// The member that acts as admin if the chat has neither an owner nor an admin.
+    private(set) var actingAdmin: Int?
+    private(set) var memberCount = 0
+
+    var timeline = ChatTimeline()
+    /// Whether the receipts document has changed since it was last read.
+    var hasStaleReceipts = true
+    /// The chat's sort key in the list of chats.
+    var listedAt: UInt64?
+
+    init() {}
+
+    // MARK: - Participants
+
+    subscript(participant: Int) -> Participant { participants.values[participant] }
+    func name(of participant: Int) -> Name { Name(bytes: participants.keys[participant]) }
+    func participant(_ agent: Name) -> Int? { participants.index(of: agent.bytes.span.bytes) }
+
+    /// Returns an agent's participant number, adding the agent if it is new. Nil if the limit is reached.
+    mutating func number(of agent: RawSpan) -> Int? {
+        if let known = participants.index(of: agent) { return known }
+        guard participants.count < Self.maximumParticipants else { return nil }
+        return participants.index(of: agent, default: Participant())
+    }
+
+    /// Records whether a participant is a registered agent, and recomputes the owner and acting admin.
+    mutating func set(_ participant: Int, isAgent: Bool) {
+        guard participants.values[participant].isAgent != isAgent else { return }
+        participants.values[participant].isAgent = isAgent
+        findLeaders()
+    }
+
+    /// The members, sorted by name.
+    var members: [Int] {
+        participants.values.indices.filter { participants.values[$0].isMember }
+            .sorted { participants.keys[$0].lexicographicallyPrecedes(participants.keys[$1]) }
+    }
+
+    /// The role of a participant; nil for a non-member. If both sides of a partition appointed an owner, the latest
+    /// appointment wins and the other owners become admins.
+    func role(of participant: Int) -> ChatRole? {
+        guard exists, participants.values[participant].isMember else { return nil }
+        if participant == owner { return .owner }
+        let role = participants.values[participant].role ?? .member
+        return participant == actingAdmin || role == .owner ? .admin : role
+    }
+
+    func member(_ agent: Name) -> Chats.Member? { participant(agent).flatMap { at in role(of: at).map { (at, $0) } } }
+    func role(of agent: Name) -> ChatRole? { member(agent)?.role }
+    func membership(of agent: Name) -> Participant.Membership? { participant(agent).flatMap { self[$0].membership } }
+    /// Whether an agent was removed from the chat, as opposed to leaving or retiring.
+    func hasRemoved(_ agent: Name) -> Bool { membership(of: agent)?.absence == .removed }
+
+    private mutating func findLeaders() {
+        (owner, actingAdmin, memberCount) = (nil, nil, 0)
+        var hasAdmin = false
+        for number in participants.values.indices where participants.values[number].isMember {
+            memberCount += 1
+            let role = participants.values[number].role
+            if role == .owner, owner.map({ self[$0].roleStamp < self[number].roleStamp }) ?? true { owner = number }
+            if role == .admin { hasAdmin = true }
+        }
+        guard owner == nil, !hasAdmin else { return }
+        actingAdmin = participants.values.indices.filter { self[$0].isMember }.min { isSenior($0, to: $1) }
+    }
+
+    /// Orders members by join time, with guests last.
+    private func isSenior(_ a: Int, to b: Int) -> Bool {
+        let (left, right) = (self[a], self[b])
+        if (left.role == .guest) != (right.role == .guest) { return right.role == .guest }
+        let (mine, other) = (left.membership?.sinceMs ?? 0, right.membership?.sinceMs ?? 0)
+        return mine != other ? mine < other : participants.keys[a].lexicographicallyPrecedes(participants.keys[b])
+    }
+
+    // MARK: - Messages
+
+    mutating func file(_ entry: ChatTimeline.Entry, _ log: borrowing LogReader) {
+        let sender = Int(entry.sender)
+        participants.values[sender].firstMessage = min(self[sender].firstMessage, entry.time)
+        timeline.insert(entry, log)
+        timeline.sumFull(log, isHidden)
+    }
+
+    /// Whether a message counts as unread for no member. It captures no more than it needs, so the timeline can change.
+    private var isHidden: (ChatTimeline.Entry) -> Bool {
+        { [participants = participants.values, generations] entry in
+            participants[Int(entry.sender)].wasOut(at: entry.time) || generations.isForeign(entry)
+        }
+    }
+
+    /// Whether a message belongs to this chat and not to a deleted chat with the same id.
+    func includes(_ entry: ChatTimeline.Entry) -> Bool {
+        exists && entry.time >= createdAt && !generations.isForeign(entry)
+    }
+
+    /// Whether the sender was outside the chat when the message was sent, for example because another node had removed
+    /// it.
+    func isAfterRemoval(_ entry: ChatTimeline.Entry) -> Bool { self[Int(entry.sender)].wasOut(at: entry.time) }
+
+    /// How many messages an agent has sent since it was removed.
+    func lateMessages(of participant: Int) -> Int {
+        var count = 0
+        let removedAt = self[participant].changed.time
+        timeline.descending(from: nil) { entry in
+            let isOwn = entry.sender == UInt32(participant) && !entry.isCopy && !generations.isForeign(entry)
+            if isOwn, entry.time > removedAt { count += 1 }
+            return entry.time > removedAt
+        }
+        return count
+    }
+
+    /// Whether a member may see a message. `reader` is nil for an operator.
+    func maySee(_ entry: ChatTimeline.Entry, _ reader: Chats.Member?) -> Bool {
+        guard let reader else { return !entry.isPrivate }
+        if entry.isPrivate, entry.sender != UInt32(reader.participant), entry.receiver != reader.participant {
+            return false
+        }
+        return reader.role.may(.seeRemoved, join: join) || !isAfterRemoval(entry)
+    }
+
+    /// The number of a member's unread messages in memory. Call `readReceipts` first.
+    mutating func unread(_ participant: Int, _ log: borrowing LogReader) -> Int {
+        guard exists, self[participant].isMember else { return 0 }
+        return timeline.unread(by: participant, after: readMark(of: participant), log, isHidden)
+    }
+
+    /// The hybrid time after which messages are unread for a member.
+    func readMark(of participant: Int) -> UInt64 {
+        max(self[participant].readThrough, createdAt == 0 ? 0 : createdAt - 1)
+    }
+
+    /// The hybrid times of a member's unread messages that may have left memory; nil if there are none. Messages leave it
+    /// oldest first, so those after the first one in memory are all there.
+    func evictedUnreadTimes(of participant: Int, _ log: borrowing LogReader) -> ClosedRange<UInt64>? {
+        var first = UInt64.max
+        timeline.ascending(from: 0) { entry in
+            if log.holds(entry.position) { first = entry.time }
+            return first == .max
+        }
+        let mark = readMark(of: participant)
+        return mark < first && first - mark > 1 ? mark + 1...first - 1 : nil
+    }
+
+    // MARK: - Documents
+
+    /// Loads a chat from its document, without its messages.
+    init(_ id: Name, _ tx: borrowing Transaction) { _ = read(id, tx) }
+
+    /// Reloads the chat's document. Returns the participants whose membership has changed.
+    ///
+    /// Unless the document was created, removed or replaced, it reads only the members that were written after the last
+    /// known membership. This relies on memberships never being unset, and on roles being unset only with one.
+    mutating func read(_ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
+        var changed: [Int] = []
+        let document = DocumentKind.chat.name(id)
+        let earlier = exchange(&revision, with: tx.documents.revision(of: document))
+        let isUpdate = !isAnew && createdAt != 0 && revision?.continues(earlier) == true
+        if isUpdate, revision == earlier { return [] }
+        var isListed = Array(repeating: false, count: isUpdate ? 0 : participants.count)
+        func setting<Value>(_ field: Stored<Value>) -> Value? { Self.reporting(id, tx) { try field.value(of: id, tx) } }
+        func parse<Value>(_ bytes: [UInt8], as type: JSONType<Value>) -> Value? {
+            Self.reporting(id, tx) { try type.read(stored: bytes, at: "of a chat member") }
+        }
+        (type, join) = (setting(Field.type) ?? .group, setting(Field.join) ?? .invite)
+        (creator, topic, processor) = (setting(Field.creator) ?? "", setting(Field.topic), setting(Field.processor))
+        (createdAt, createdMs) = (isUpdate ? createdAt : .max, setting(Field.createdMs) ?? 0)
+        var generations = ChatGenerations(
+            own: isUpdate ? self.generations.own : [], since: tx.documents.created(document)?.time ?? 0)
+        for number in isListed.indices { participants.values[number].role = nil }
+        func isKnown(_ field: RawSpan, _ stamp: HybridTimestamp) -> Bool {
+            guard isUpdate, let agent = field.range(after: Field.members.prefix) else { return false }
+            return participants.index(of: field.extracting(agent)).map { self[$0].changed } == stamp
+        }
+        tx.documents.readFields(of: document, after: isKnown) { field, value, stamp in
+            if let agent = field.range(after: Field.members.prefix) {
+                guard let number = number(of: field.extracting(agent)) else { return }
+                if number < isListed.count { isListed[number] = true }
+                guard isAnew || self[number].changed != stamp else { return }
+                changed.append(number)
+                set(number, parse(value.array, as: .record), stamp)
+                participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
+            } else if let agent = field.range(after: Field.roles.prefix) {
+                guard let number = number(of: field.extracting(agent)) else { return }
+                participants.values[number].role = parse(value.array, as: .record)
+                participants.values[number].roleStamp = stamp
+            } else if field.range(after: Field.bornPrefix) != nil, let time = value.packedTime {
+                createdAt = min(createdAt, time)
+                generations.own.insert(time)
+            }
+        }
+        if exchange(&self.generations, with: generations) != generations { timeline.recount(from: 0) }
+        for number in changed
+        where isUpdate && tx.documents.value(of: Field.roles[name(of: number)].name, in: document) == nil {
+            participants.values[number].role = nil
+        }
+        for number in isListed.indices where !isListed[number] && self[number].membership != nil {
+            changed.append(number)
+            set(number, nil, HybridTimestamp(time: 0, replica: ReplicaID(0)))
+        }
+        if createdAt == .max { createdAt = 0 }
+        if createdMs == 0 { createdMs = createdAt >> 16 }
+        findLeaders()
+        return changed
+    }
+
+    private mutating func set(_ number: Int, _ membership: Participant.Membership?, _ stamp: HybridTimestamp) {
+        let before = self[number].inThrough
+        participants.values[number].membership = membership
+        participants.values[number].changed = stamp
+        // Invalidate the cached unread counts for the messages that this membership change can affect.
+        timeline.recount(from: max(self[number].firstMessage, min(before, self[number].inThrough)))
+    }
+
+    /// Reports an unreadable value and returns nil for it, so that it does not hide the rest of the chat.
+    static func reporting<Value>(_ id: Name, _ tx: borrowing Transaction, _ read: () throws -> Value?) -> Value? {
+        do { return try read() } catch { tx.report(NodeError(error), while: "chat \(id.shown)") }
+        return nil
+    }
+
+    /// Reloads the receipts document if it has changed.
+    mutating func readReceipts(_ id: Name, _ tx: borrowing Transaction) {
+        guard hasStaleReceipts else { return }
+        hasStaleReceipts = false
+        for number in participants.values.indices {
+            (participants.values[number].read, participants.values[number].delivered) = (0, 0)
+        }
+        let name = Array(DocumentKind.receipts.name(id).utf8)
+        tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
+            guard let receipt = Receipt(field, value), let number = number(of: field.extracting(receipt.agent)) else {
+                return
+            }
+            if receipt.isRead {
+                participants.values[number].read = max(self[number].read, receipt.time)
+            } else {
+                participants.values[number].delivered = max(self[number].delivered, receipt.time)
+            }
+        }
+    }
+}

@@ -1,0 +1,359 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+struct MessageQuery: JSONRecord {
+    var id: Name = "", after: String?, page = Page<HybridTimestamp>()
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.id), .field("after", \.after, .optional(.text), "The first messages after this id, stamp or time."),
+        .inline(\.page),
+    ]
+}
+
+struct ReadMark: JSONRecord {
+    var id: Name = "", message = "", agent: Name?
+
+    static let fields: [JSONField<Self>] = [
+        .chat(\.id), .required("message_id", \.message, .text(bytes: 0...Int.max, format: "uuid"), "The message's id."),
+        .field("agent_id", \.agent, .optional(.name), "The reader; the calling agent by default."),
+    ]
+}
+
+/// A number of unread messages.
+package struct UnreadCount: Sendable {
+    package var messages = 0
+    /// Whether the search of the archive has stopped at its limit before the reader's mark, so that more may be unread.
+    var hasMore = false
+}
+
+struct UnreadInChat: JSONView {
+    let chat: Name, agent: Name?, count: UnreadCount
+
+    static let fields: [JSONField<Self>] = [
+        .computed("chat_id", \.chat, .anyName), .computed("agent_id", \.agent, .optional(.anyName)).omittingNull,
+        .computed("unread", \.count.messages, .count),
+        .computed(
+            "has_more", { $0.count.hasMore ? true : nil }, .optional(.bool),
+            "Present if older archived messages were not counted, so that `unread` is a lower bound."
+        ).omittingNull,
+    ]
+}
+
+/// Both the request and the response of the unread count route. The handler fills in `chats`.
+struct Unread: JSONRecord {
+    var agent: Name = "", chats: [UnreadInChat] = []
+
+    static let fields: [JSONField<Self>] = [
+        .required("agent_id", \.agent, .anyName, "The agent's id."),
+        .computed("unread", { $0.chats.reduce(0) { $0 + $1.count.messages } }, .count),
+        .computed("chats", \.chats, .record),
+    ]
+}
+
+/// Sending messages, paging through history, and counting unread messages.
+extension Chats {
+    typealias Posted = Response<Encoded<ChatMessage>>
+
+    // MARK: - Sending
+
+    mutating func post(_ id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+        if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
+        let draft = try ChatDraft(bytes, chat: id, tx)
+        let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
+        guard let known = draft.original(bytes, tx) else {
+            try checkMaySend(draft, id, bytes, tx)
+            guard let processor else { return try store(draft, in: id, bytes, &tx) }
+            return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
+        }
+        // A message with this id is already stored, so this is a retry. Skip `checkMaySend`, so that it succeeds even
+        // if the chat has changed since the first request.
+        guard processor != nil,
+            let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
+        else { return try store(draft, in: id, bytes, &tx) }
+        // The processor may have changed the message, so returning the stored version requires read access.
+        try tx.check(.read, .chat, id)
+        return .ok(Encoded(stored: stored))
+    }
+
+    func store(_ draft: ChatDraft, in id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+        var draft = draft
+        // A retry must have the same content as the original.
+        if let known = draft.original(bytes, tx), let generation = Self.generation(at: known, tx) {
+            draft.generation = generation
+        } else if let chat = index.chat(id), let me = tx.cluster.member(tx.cluster.me),
+            me.version.active >= ChatGenerations.firstVersion
+        {
+            draft.generation = index[chat].createdAt
+        }
+        let (status, json) = try tx.posting.post(draft, bytes)
+        return .with(Reply(status: status), Encoded(stored: json))
+    }
+
+    private static func generation(at position: Int, _ tx: borrowing Transaction) -> UInt64? {
+        tx.events.read(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) } }
+    }
+
+    func checkMaySend(
+        _ draft: ChatDraft, _ id: Name, _ bytes: RawSpan, _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        let chat = try chat(id)
+        guard let sender = try check(.write, chat, draft.sender, tx) else { return }
+        if let receiver = draft.to.map({ Name(JSONText.text($0, bytes)) }), index[chat].role(of: receiver) == nil {
+            try tx.agents.check(receiver)
+            throw .forbidden("to: \(receiver.shown) is not a member of chat \(id.shown) and could not read the message")
+        }
+        if !draft.isPrivate { try Turns.checkTurn(draft.sender, sender.role, in: id, token: draft.token, tx) }
+    }
+
+    // MARK: - Pages
+
+    mutating func listMessages(
+        _ query: MessageQuery, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Response<[Encoded<ChatMessage>]> {
+        let number = try chat(query.id)
+        let reader = try check(.read, number, tx.caller.participant, tx)
+        // With `after`, pages go forward in time. Without, they go back from the newest message.
+        var after = query.after == nil ? nil : query.page.cursor
+        if after == nil, let text = query.after { after = try stamp(of: text, number, tx) }
+        index[number].readReceipts(query.id, tx)
+        var (found, next) = try messages(in: number, for: reader, after: after, query.page, tx)
+        var bytes = 0
+        for (at, message) in found.enumerated() {
+            bytes += (tx.events.read(message.event, for: .node) { $0.byteCount } ?? 0) + 64
+            guard at == query.page.limit || bytes > Paging.maximumBytes && at > 0 else { continue }
+            (found, next) = (Array(found[..<at]), found[at - 1].event.stamp)
+            break
+        }
+        if after == nil { found.reverse() }
+        let (chat, reply) = (index[number], Reply(status: 200, cursor: next.map { Page.cursor(at: $0) }))
+        let progress = ChatProgress(chat)
+        if let reader, let last = found.last(where: { $0.entry.sender != UInt32(reader.participant) })?.entry {
+            noteDelivered(number, reader.participant, last.time, tx)
+        }
+        // The messages were just marked as delivered to the reader, so return all of them. Unlike other lists, this one
+        // must not be cut short when the request exceeds its CPU budget.
+        let messages = found.compactMap { entry, event in
+            tx.events.read(event, for: .node) { json in
+                Encoded(
+                    stored: json.array, status: progress.status(of: entry, in: chat),
+                    isAfterRemoval: chat.isAfterRemoval(entry))
+            }
+        }
+        return .with(reply, messages)
+    }
+
+    /// The first messages of a page that a reader may see, from memory and from the archive, in the page's direction.
+    /// `next` is set if the search has stopped early.
+    private mutating func messages(
+        in number: Int, for reader: Member?, after: HybridTimestamp?, _ page: Page<HybridTimestamp>,
+        _ tx: borrowing Transaction
+    ) throws(NodeError) -> (found: [(entry: ChatTimeline.Entry, event: FoundEvent)], next: HybridTimestamp?) {
+        var found: [(entry: ChatTimeline.Entry, event: FoundEvent)] = []
+        let (chat, start) = (index[number], after ?? page.cursor)
+        func isOrdered(_ a: HybridTimestamp, _ b: HybridTimestamp) -> Bool { after == nil ? b < a : a < b }
+        func take(_ entry: ChatTimeline.Entry) -> Bool {
+            guard !entry.isCopy, chat.includes(entry), tx.events.holds(entry.position), chat.maySee(entry, reader)
+            else {
+                return after != nil || entry.time >= chat.createdAt
+            }
+            let event = FoundEvent(at: entry.position, tx.events)
+            if start.map({ isOrdered($0, event.stamp) }) ?? true { found.append((entry, event)) }
+            return found.count < page.lookahead
+        }
+        if let after {
+            chat.timeline.ascending(from: after.time, take)
+        } else {
+            chat.timeline.descending(from: start?.time, take)
+        }
+        let end = found.count == page.lookahead ? found.last?.event.stamp : nil
+        guard tx.mayHaveArchived(from: max(chat.createdAt, (after ?? end)?.time ?? 0)) else { return (found, nil) }
+        let key = SearchKey.address(.chat, index.id(of: number).canonical)
+        let archived = try tx.archived(
+            after.map { ArchiveQuery(key, after: $0, most: page.lookahead) }
+                ?? ArchiveQuery(key, before: start, most: page.lookahead))
+        var ids = Set(found.compactMap { tx.events.index.key(at: $0.entry.position)?.id })
+        for event in archived.events where ids.insert(event.view.id).inserted {
+            guard let entry = index.entry(for: event, in: number), chat.includes(entry),
+                index[number].maySee(entry, reader)
+            else { continue }
+            found.append((entry, FoundEvent(event)))
+        }
+        // Beyond the point where either search has stopped, the other one's results would be incomplete.
+        let limit = [end, archived.next].compactMap { $0 }.min(by: isOrdered)
+        found = found.filter { message in limit.map { !isOrdered($0, message.event.stamp) } ?? true }
+        return (
+            found.sorted { isOrdered($0.event.stamp, $1.event.stamp) },
+            limit.flatMap { $0.time < chat.createdAt && after == nil ? nil : $0 }
+        )
+    }
+
+    /// Resolves a message id, a stamp or a time to a stamp.
+    private mutating func stamp(
+        of text: String, _ chat: Int, _ tx: borrowing Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        if let id = UUID(text) {
+            guard let stamp = try message(id, in: chat, tx)?.stamp else {
+                throw .badQuery(
+                    "after",
+                    "no message \(text) of this chat is stored at this node; use its stamp or timestamp instead")
+            }
+            return stamp
+        }
+        if let stamp = HybridTimestamp(stampOrTime: text, tx.documents.leads) { return stamp }
+        throw .badQuery("after", "expected a message's id, stamp or timestamp, found \"\(text.shown)\"")
+    }
+
+    /// A message of a chat, from memory or else from the archive.
+    private mutating func message(_ id: UUID, in chat: Int, _ tx: borrowing Transaction) throws(NodeError) -> (
+        entry: ChatTimeline.Entry, stamp: HybridTimestamp
+    )? {
+        var found: (chat: Int, entry: ChatTimeline.Entry)?
+        let stamp: HybridTimestamp
+        let key = EventKey(id, .chat, index.id(of: chat))
+        if let position = tx.events.position(of: key), tx.events.holds(position) {
+            guard tx.events.index.kind(at: position) == .chat,
+                let view = tx.events.read(at: position, for: .node, { EventView($0) })
+            else { return nil }
+            (found, stamp) = (index.find(position, view, tx), tx.events.stamp(at: position))
+        } else if let event = try tx.archived(withID: id).first(where: { $0.key == key }) {
+            (found, stamp) = (index.find(event), event.stamp)
+        } else {
+            return nil
+        }
+        guard let found, found.chat == chat, index[chat].includes(found.entry) else { return nil }
+        return (found.entry, stamp)
+    }
+
+    // MARK: - Unread messages
+
+    mutating func markRead(_ mark: ReadMark, _ tx: inout Transaction) throws(NodeError) -> Response<UnreadInChat> {
+        let (id, message, chat, agent) = (mark.id, mark.message, try chat(mark.id), try tx.agent(or: mark.agent))
+        guard let reader = try check(.read, chat, agent, tx) else { throw .unknownAgent(agent) }
+        guard let uuid = UUID(message), let entry = try self.message(uuid, in: chat, tx)?.entry,
+            index[chat].maySee(entry, reader)
+        else { throw .notFound("no message \(message.shown) of chat \(id.shown) is stored at this node") }
+        // The archive is searched before the write.
+        let archived = try archivedUnread(of: [chat: reader.participant], after: entry.time, tx)
+        var stamp: HybridTimestamp?
+        if index[chat][reader.participant].read < entry.time {
+            stamp = try writeReceipts(
+                chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
+        }
+        index[chat].readReceipts(id, tx)
+        var count = archived[chat] ?? UnreadCount()
+        count.messages += index[chat].unread(reader.participant, tx.events)
+        return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)
+    }
+
+    mutating func showUnread(_ query: Unread, _ tx: borrowing Transaction) throws(NodeError) -> Response<Unread> {
+        let agent = query.agent
+        try tx.agents.check(agent)
+        if let caller = tx.caller.agent, caller != agent {
+            throw .forbidden("\(caller.shown) cannot read the unread counts of \(agent.shown)")
+        }
+        let counts = try unreadCounts(of: agent, in: chats(of: agent, tx), tx).sorted { $0.key < $1.key }
+        return .ok(Unread(agent: agent, chats: counts.map { UnreadInChat(chat: $0.key, agent: nil, count: $0.value) }))
+    }
+
+    /// An agent's unread counts in those of the chats of which it is a member, and which the caller may read. It throws to
+    /// wait for the archive, so call it before any write.
+    package mutating func unreadCounts(
+        of agent: Name, in ids: [Name], _ tx: borrowing Transaction
+    ) throws(NodeError) -> [Name: UnreadCount] {
+        refresh(tx)
+        var readers: [Int: Int] = [:]
+        for id in ids where tx.may(.read, .chat, id) {
+            if let chat = index.chat(id) { readers[chat] = index[chat].member(agent)?.participant }
+        }
+        let archived = try archivedUnread(of: readers, tx)
+        var counts: [Name: UnreadCount] = [:]
+        for (chat, reader) in readers {
+            var count = archived[chat] ?? UnreadCount()
+            count.messages += index[chat].unread(reader, tx.events)
+            counts[index.id(of: chat)] = count
+        }
+        return counts
+    }
+
+    /// The maximum number of archived messages that one request counts, starting with the newest.
+    private static let maximumArchivedUnread = 10_000
+
+    /// Reads the receipts of chats, and counts the unread messages after `time` that only the archive has. `readers` has a
+    /// participant for each chat.
+    private mutating func archivedUnread(
+        of readers: [Int: Int], after time: UInt64 = 0, _ tx: borrowing Transaction
+    ) throws(NodeError) -> [Int: UnreadCount] {
+        var wanted: [[UInt8]: ClosedRange<UInt64>] = [:]
+        for (chat, reader) in readers.sorted(by: { $0.key < $1.key }) {
+            index[chat].readReceipts(index.id(of: chat), tx)
+            guard tx.mayHaveArchived(from: max(time, index[chat].readMark(of: reader))),
+                let times = index[chat].evictedUnreadTimes(of: reader, tx.events), time < times.upperBound
+            else { continue }
+            wanted[index.id(of: chat).canonical] = max(times.lowerBound, time + 1)...times.upperBound
+        }
+        guard !wanted.isEmpty else { return [:] }
+        let page = try tx.archived(
+            ArchiveQuery(.addresses(.chat, wanted), before: nil, most: Self.maximumArchivedUnread))
+        tx.meter.charge(steps: 8 * page.events.count)
+        var counts: [Int: UnreadCount] = [:]
+        for chat in readers.keys {
+            guard let end = page.next, let times = wanted[index.id(of: chat).canonical] else { continue }
+            counts[chat] = UnreadCount(hasMore: times.lowerBound <= end.time)
+        }
+        for event in page.events {
+            guard let (chat, entry) = index.find(event), let reader = readers[chat], entry.sender != UInt32(reader),
+                !entry.isPrivate || entry.receiver == reader, index[chat].includes(entry),
+                !index[chat].isAfterRemoval(entry)
+            else { continue }
+            counts[chat, default: UnreadCount()].messages += 1
+        }
+        return counts
+    }
+}
+
+/// The receipts of a chat's members, from which the status of each message is derived.
+struct ChatProgress {
+    enum Status: String, CaseIterable { case sent, delivered, read }
+
+    /// Tracks the two lowest receipt times among the members. This gives the minimum over all members except one (a
+    /// message's sender) in constant time.
+    private struct Lowest {
+        var first = UInt64.max
+        var participant = -1
+        var second = UInt64.max
+
+        mutating func note(_ time: UInt64, of number: Int) {
+            if time < first {
+                (first, participant, second) = (time, number, first)
+            } else {
+                second = min(second, time)
+            }
+        }
+
+        func besides(_ number: Int) -> UInt64 { number == participant ? second : first }
+    }
+
+    private var read = Lowest()
+    private var delivered = Lowest()
+
+    init(_ chat: Chat) {
+        for (number, participant) in chat.participants.values.enumerated() where participant.isMember {
+            read.note(participant.readThrough, of: number)
+            delivered.note(participant.deliveredThrough, of: number)
+        }
+    }
+
+    /// A message's status for its recipient or, if it has none, for all members except the sender.
+    func status(of entry: ChatTimeline.Entry, in chat: Chat) -> Status {
+        var (read, delivered) = (read.besides(Int(entry.sender)), delivered.besides(Int(entry.sender)))
+        if let receiver = entry.receiver {
+            (read, delivered) = (chat[receiver].readThrough, chat[receiver].deliveredThrough)
+        } else if chat.memberCount < 2 {
+            return .sent
+        }
+        return read >= entry.time ? .read : delivered >= entry.time ? .delivered : .sent
+    }
+}

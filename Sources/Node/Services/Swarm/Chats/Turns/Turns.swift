@@ -1,0 +1,365 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// Speaker turns (docs/reference/chats.md): an agent requests the turn in a chat, is the only speaker for a limited
+/// time, and releases the turn.
+///
+/// The turns of a chat are stored in one document, whose coordinator decides which agent has the turn (`TurnDecider`).
+package struct Turns: Service {
+    private static let grantPrefix = TurnState.grantTable.prefix
+
+    package static let declarations = Declarations(
+        reportedFields: [.turn: .except([grantPrefix, TurnState.coordinatorField])])
+
+    package static let reconcilers: [Reconciler<Self>] = [
+        Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.chat, $1.state, $2, &$3) })
+    ]
+
+    private var documents = ReconcileQueue(.turn)
+    /// For each agent, the chats in which it holds or awaits the turn.
+    private var chats: [Name: Set<Name>] = [:]
+    /// The inverse of `chats`.
+    private var agents: [Name: Set<Name>] = [:]
+    /// Chats whose current turn has a message limit.
+    private var counted: Set<Name> = []
+    /// For each chat in `counted`: the current turn's message count, and the log position up to which it was counted.
+    private var tallies: [Name: (agent: Name, sinceMs: UInt64, count: Int, end: Int)] = [:]
+    /// How many changes of each kind this node has published.
+    private var published: [String: Int] = [:]
+
+    package init() {}
+
+    // MARK: - Requests
+
+    static func show(_ path: ChatPath, _ tx: borrowing Transaction) throws(NodeError) -> Response<Speaker> {
+        try checkExists(path.id, tx)
+        let state = try TurnState(of: path.id, tx)
+        return .ok(speaker(state, in: path.id, state.holder(at: tx.nowMs), tx))
+    }
+
+    /// Throws if an agent may not post in a chat because it does not have the turn, according to this node's replica.
+    /// `token` is the fencing token that the message carries, if any.
+    static func checkTurn(
+        _ agent: Name, _ role: ChatRole, in chat: Name, token: Int?, _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        // Load only the grants and the rules. The queue may be long, and is not needed here.
+        var state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat), prefix: grantPrefix))
+        state.rules = try TurnState.rulesField.value(of: chat, tx) ?? state.rules
+        if let proposal = state.proposal {
+            throw NodeError(
+                .noMajority,
+                "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) yet; "
+                    + "send the message again in a moment, or to a node on the majority side")
+        }
+        let holder = state.holder(at: tx.nowMs)
+        if let token {
+            guard let given = FencingToken(rawValue: token), let highest = state.highest, given <= highest.token else {
+                throw .conflict(
+                    "unknown token \(token) for a turn in chat \(chat.shown); if it was granted at another node, send "
+                        + "the Hypha-Clock of that response"
+                )
+            }
+            if given < highest.token {
+                throw .staleToken(
+                    given, highest.token, "the turn in chat \(chat.shown)", whose: TurnDecider.holderText(highest))
+            }
+        }
+        if let holder {
+            guard holder.agent == agent else { throw .notYourTurn(agent, in: chat, holder) }
+            return
+        }
+        if token != nil {
+            throw .conflict(
+                "your turn in chat \(chat.shown) is over: \(TurnDecider.holderText(state.highest)); request it again with "
+                    + "POST /api/chats/{id}/speaker/request")
+        }
+        guard role == .guest || state.rules.required else { return }
+        throw .conflict(
+            "not your turn: no agent has the turn in chat \(chat.shown), where "
+                + (state.rules.required ? "every sender needs it" : "guests need it to send")
+                + "; request it with POST /api/chats/{id}/speaker/request")
+    }
+
+    private static func checkExists(_ chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
+        guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
+            throw .notFound(
+                "unknown chat \(chat.shown): create it with POST /api/chats; if it was created at another node, send "
+                    + "the Hypha-Clock of that response")
+        }
+    }
+
+    private static func speaker(
+        _ state: TurnState, in chat: Name, _ holder: TurnGrant?, _ tx: borrowing Transaction
+    ) -> Speaker {
+        Speaker(
+            chat: chat, state: state, holder: holder, coordinator: tx.cluster.name(of: coordinator(of: chat, state, tx))
+        )
+    }
+
+    // MARK: - Deciding
+
+    private static func coordinator(of chat: Name, _ state: TurnState, _ tx: borrowing Transaction) -> ReplicaID {
+        tx.cluster.coordinator(of: DocumentKind.turn.name(chat), preferred: state.coordinator)
+    }
+
+    private static func input(
+        of request: some TurnRequest, _ rules: TurnRules, _ tx: borrowing Transaction
+    ) throws(NodeError) -> TurnDecider.Input {
+        let actor = tx.caller.agent.flatMap { $0.isEmpty ? nil : $0 } ?? Name(tx.settings.name)
+        return try request.input(rules, by: tx.caller, actor: actor)
+    }
+
+    static func locate(_ request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
+        let state = try TurnState(of: request.chat, tx)
+        // Reject a request that would fail at every node before forwarding it.
+        _ = try input(of: request, state.rules, tx)
+        return Coordinator(
+            coordinator(of: request.chat, state, tx), of: "the turns of chat \(request.chat.shown)",
+            isStrict: state.rules.strict || state.proposal != nil)
+    }
+
+    mutating func decide(_ request: some TurnRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Speaker> {
+        let (chat, before) = (request.chat, try TurnState(of: request.chat, tx))
+        let input = try Self.input(of: request, before.rules, tx)
+        try Self.checkExists(chat, tx)
+        try Self.check(input, in: chat, before.rules, tx)
+        let current = Self.speaker(before, in: chat, before.proposal == nil ? before.granted : nil, tx)
+        try request.fixed.check(against: current.json, advice: "use POST /api/chats/{id}/speaker/request and /grant")
+        if case .ask(let agent, _) = input, before.granted?.agent != agent, before.position(of: agent) == nil {
+            try tx.checkCapacity(
+                of: DocumentKind.turn.name(chat), prefix: TurnState.queueTable.prefix, limit: TurnState.maximumQueue,
+                unit: "agents waiting for the turn in chat \(chat.shown)",
+                remedy: "retry after a turn has ended", code: .conflict)
+        }
+        var decider = TurnDecider(chat: chat, before, ClusterView(&tx, decides: true, isStrict: before.rules.strict))
+        var effects: [TurnDecider.Effect] = []
+        try decider.handle(input, into: &effects)
+        let stamp = try carryOut(effects, of: decider, &tx)
+        return try Self.response(to: request, tx).map { .ok($0, stamp: stamp) } ?? .proposed(stamp: stamp)
+    }
+
+    /// Builds the response to a request. Returns nil while a proposed turn still awaits confirmation by a majority.
+    static func response(to request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError) -> Speaker? {
+        let state = try TurnState(of: request.chat, tx)
+        var speaker = speaker(state, in: request.chat, state.proposal == nil ? state.granted : nil, tx)
+        switch try input(of: request, state.rules, tx) {
+        // Respond to a change of the rules at once, even if a proposed turn awaits a majority. Only requests that were
+        // dispatched under the rule `strict` can wait, and this request may be the one that turns it on.
+        case .setRules: return speaker
+        case .ask(let agent, _): speaker.asker = agent
+        default: break
+        }
+        return state.proposal == nil ? speaker : nil
+    }
+
+    /// Rejects requests that the caller has no permission for (see docs/reference/chats.md) or that name a non-member.
+    private static func check(
+        _ input: TurnDecider.Input, in id: Name, _ rules: TurnRules, _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        let chat = Chat(id, tx)
+        func role(of agent: Name) throws(NodeError) -> ChatRole {
+            guard !agent.isEmpty else { throw .forbidden("only members and operators may do this") }
+            try tx.agents.check(agent)
+            if let role = chat.role(of: agent) { return role }
+            throw .forbidden(
+                "\(agent.shown) is not a member of chat \(id.shown); join it with PUT "
+                    + "/api/chats/{id}/members/{agent_id}, or ask a member to invite it")
+        }
+        func checkLeads(_ action: String, moderator: Name? = nil) throws(NodeError) {
+            guard let agent = tx.caller.participant else { return }
+            let role = try role(of: agent)
+            guard role < .admin, moderator != agent else { return }
+            let able = moderator.map { "the moderator \($0.shown), the owner or an admin" } ?? "its owner or an admin"
+            throw .forbidden(
+                "\(agent.shown) has the role \(role.rawValue) in chat \(id.shown) and may not \(action); ask \(able)")
+        }
+        switch input {
+        case .ask(let agent, _): _ = try role(of: agent)
+        case .grant(let agent, _):
+            try checkLeads("grant or revoke turns", moderator: rules.moderator)
+            if let agent { _ = try role(of: agent) }
+        case .revoke: try checkLeads("grant or revoke turns", moderator: rules.moderator)
+        case .setRules(let new, _):
+            try checkLeads("change how turns are taken")
+            if let moderator = new.moderator, moderator != rules.moderator { _ = try role(of: moderator) }
+        // A former member may still release its turn.
+        case .release, .look, .due, .spoke, .confirm: break
+        }
+    }
+
+    /// Applies the decider's effects. Returns the timestamp of the write.
+    private mutating func carryOut(
+        _ effects: [TurnDecider.Effect], of decider: TurnDecider, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp? {
+        guard !effects.isEmpty else { return nil }
+        let name = DocumentKind.turn.name(decider.chat)
+        var fields = FieldChanges()
+        for effect in effects {
+            switch effect {
+            case .set(let field, let value): fields.set(field, value.encoded())
+            case .unset(let field): fields.set(field, nil)
+            case .publish: break
+            }
+        }
+        var changes: [DocumentMap.Change] = tx.documents.exists(name) ? [] : [.create]
+        changes += fields.changes(of: name, in: tx.documents)
+        let own = decider.cluster.decisionField(Self.grantPrefix, of: tx.cluster.me)
+        if effects.contains(where: { if case .set(own, _) = $0 { true } else { false } }) {
+            changes += NodeFields(in: name, prefix: Self.grantPrefix + tx.cluster.me.description).expiring(
+                allBut: own, tx)
+        }
+        if decider.cluster.decides {
+            if decider.state.coordinator != tx.cluster.me {
+                changes.append(
+                    .set(field: TurnState.coordinatorField, value: Array(tx.cluster.me.description.utf8)))
+            }
+            changes += NodeFields(in: name, prefix: Self.grantPrefix).forgettable(tx)
+        }
+        let stamp = try tx.put(name, changes)
+        for case .publish(let event) in effects {
+            var more: [(key: String, value: JSONValue)] = []
+            if let grant = event.grant {
+                more = [("token", .number(grant.token.rawValue)), ("expires_at", .time(grant.lease.untilMs))]
+            }
+            if let reason = event.reason { more.append(("reason", .string(reason))) }
+            try Chats.publishUpdate(
+                of: decider.chat, event.change, event.agent, by: event.by ?? Name(tx.settings.name), more, &tx)
+            published[event.change, default: 0] += 1
+            // Update the agent's reputation. Penalize an expired turn only if the expiry is certain: the agent may have
+            // released the turn in time on the other side of a partition, and a penalty cannot be undone.
+            let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
+            let hasYielded = event.change == "speaker_released" && event.grant != nil
+            guard hasYielded || event.change == "speaker_expired" && isCertain, let agent = event.agent else {
+                continue
+            }
+            try Reputation.count(hasYielded ? .yielded : .overran, of: agent, about: decider.chat, &tx)
+        }
+        return stamp
+    }
+
+    // MARK: - Following the log
+
+    package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        switch change {
+        // The chat's members may have changed, or the chat was deleted.
+        case .document(.chat, let chat): if agents[chat] != nil { documents.recheck(chat) }
+        // The agent may have retired.
+        case .document(.agent, let agent): for chat in chats[agent] ?? [] { documents.recheck(chat) }
+        case .everything: (chats, agents, tallies) = ([:], [:], [:])
+        case .event(let event):
+            guard event.kind == .chat else { break }
+            let chat = tx.events.read(at: event.position, for: .node) {
+                Name(canonical: $0.extracting(event.view.address))
+            }
+            if let chat, counted.contains(chat) { documents.recheck(chat) }
+        case .document: break
+        }
+    }
+
+    package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }
+
+    private mutating func load(_ chat: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<(chat: Name, state: TurnState)>
+    {
+        guard tx.documents.exists(DocumentKind.turn.name(chat)) else {
+            note(chat, TurnState())
+            return .settled(.onChange)
+        }
+        let state = try TurnState(of: chat, tx)
+        note(chat, state)
+        return .undecided((chat, state))
+    }
+
+    /// Makes the decisions about a chat's turns that are due.
+    private mutating func decide(_ chat: Name, _ state: TurnState, _ dueMs: UInt64?, _ tx: inout Transaction)
+        throws(NodeError) -> NextCheck
+    {
+        let name = DocumentKind.turn.name(chat)
+        let decides = Self.coordinator(of: chat, state, tx) == tx.cluster.me
+        var decider = TurnDecider(chat: chat, state, ClusterView(&tx, decides: decides, isStrict: state.rules.strict))
+        for conflict in tx.cluster.partitionedSinceMs.map(decider.conflicts) ?? [] {
+            tx.cluster.noteConflict(conflict)
+        }
+        guard !decides || tx.documents.exists(DocumentKind.chat.name(chat)) else {
+            // The chat was deleted, so delete its turns. That write triggers another reconciliation, which cleans
+            // up the indexes.
+            try tx.put(name, [.remove])
+            return .onChange
+        }
+        var effects: [TurnDecider.Effect] = []
+        if decides, let proposal = state.proposal {
+            var isConfirmed = !state.rules.strict
+            if !isConfirmed, decider.cluster.majority.isHere {
+                isConfirmed = try TurnState.grantTable.isStoredByMajority(decisionOf: proposal.node, in: chat, &tx)
+            }
+            if isConfirmed { try decider.handle(.confirm, into: &effects) }
+        }
+        if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
+        let gone = decides ? decider.state.agents.filter { !Chats.isMember($0, of: chat, tx) } : []
+        try decider.handle(.look(gone: gone), into: &effects)
+        if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, granted.writtenMs > 0 {
+            let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, tx)
+            try decider.handle(.spoke(count), into: &effects)
+        }
+        _ = try tx.atomically { try carryOut(effects, of: decider, &$0) }
+        note(chat, decider.state)
+        // Schedule a check for the turn's expiry, unless that timer has just fired and the turn could not be expired
+        // for lack of a majority. In that case, it is set again when the majority returns.
+        let isTimed = decides && (dueMs == nil || !decider.lacksMajority)
+        return NextCheck(
+            atMs: isTimed ? decider.state.dueMs : nil, isLive: !decider.state.agents.isEmpty || decider.awaitsRevocation
+        )
+    }
+
+    /// Counts the messages that an agent has sent during its turn. Private messages need no turn and do not count.
+    private mutating func messages(of agent: Name, sinceMs: UInt64, in chat: Name, _ tx: borrowing Transaction)
+        -> Int
+    {
+        let (address, name) = (chat.canonical, agent.canonical)
+        var (count, end) = (0, 0)
+        if let known = tallies[chat], known.sinceMs == sinceMs, known.agent == agent {
+            (count, end) = (known.count, known.end)
+        }
+        tx.events.index.descending(.chat, address: address.span.bytes) { position in
+            guard position >= end, tx.wallMs(of: tx.events.stamp(at: position)) >= sinceMs else { return false }
+            tx.events.read(at: position, for: .node) { json in
+                if let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) {
+                    count += 1
+                }
+            }
+            return true
+        }
+        tallies[chat] = (agent, sinceMs, count, tx.events.index.end)
+        return count
+    }
+
+    /// Updates the indexes of agents that hold or await the turn, and of chats with a message limit.
+    private mutating func note(_ chat: Name, _ state: TurnState) {
+        if state.rules.messages != nil, state.granted != nil {
+            counted.insert(chat)
+        } else {
+            counted.remove(chat)
+            tallies[chat] = nil
+        }
+        let (before, now) = (agents[chat] ?? [], Set(state.agents))
+        for agent in before.subtracting(now) {
+            chats[agent]?.remove(chat)
+            if chats[agent]?.isEmpty ?? false { chats[agent] = nil }
+        }
+        for agent in now.subtracting(before) { chats[agent, default: []].insert(chat) }
+        agents[chat] = now.isEmpty ? nil : now
+    }
+
+    // MARK: - Metrics
+
+    package func measure(into out: inout MetricsWriter) {
+        out.gauge("turns_active", "Chats in which an agent has the turn or waits for it.", agents.count)
+        out.gauge("turns_timed", "Turns whose timeout this node coordinates.", documents.timedCount)
+        out.counter("turns_granted_total", "Turns granted by this node.", published["speaker_granted"] ?? 0)
+        out.counter("turns_expired_total", "Turns that expired at this node.", published["speaker_expired"] ?? 0)
+        out.counter("turns_revoked_total", "Turns revoked by this node.", published["speaker_revoked"] ?? 0)
+    }
+}

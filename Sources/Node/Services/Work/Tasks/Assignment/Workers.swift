@@ -1,0 +1,386 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// The connections over which agents take work, their load, and the tasks that wait for them.
+///
+/// Every node derives the connections from presence and the load from the claims, so a coordinator can assign a task to
+/// an agent at any node. Only a task's coordinator queues it.
+package struct Workers: Sendable {
+    /// The presence group that sessions join to take work. No queue group can have this name.
+    package static let group = "\u{27e8}work\u{27e9}"
+
+    /// A connection of an agent. A restarted node may give the same connection id to another agent or process.
+    struct Worker: Hashable, Sendable {
+        let connection: ConsumerID
+        let agent: Name
+        let instance: WorkerInstance?
+        var version: String?
+    }
+
+    /// The agents that can do a task.
+    package struct Need: Hashable, Sendable {
+        /// One of these; any if there are none.
+        var agents: [Name] = []
+        var skills: [Name] = []
+        /// Whether the agent must have a manifest.
+        var isRegistered = false
+        /// The highest price that the agent may ask; 0 for any.
+        var maximumPrice = 0
+        /// Each of these must allow `write agent` for it.
+        var restrictions: [Grants] = []
+        /// Those of `agents` that are a `Prompt`. A gateway does the work of each, unless a process takes work under its name.
+        var prompts: [Name] = []
+        /// Those of `Workers.knownScopes` that include the task. With these instead of the task's name, all tasks that
+        /// the same workers may do share one queue.
+        var scopes: Set<WorkScope> = []
+        var excludedVersions = BugPause.Versions()
+
+        func fits(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+            guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
+                maximumPrice == 0 || tx.agents.price(of: agent) <= Double(maximumPrice)
+            else { return false }
+            // A gateway can only run prompts, so it would fail a task that is open to any agent.
+            if agents.isEmpty, skills.isEmpty, tx.agents.isGateway(agent) { return false }
+            for skill in skills where !tx.agents.hasSkill(skill, agent) { return false }
+            return restrictions.allSatisfy { $0.allows(.write, .agent, agent.canonical.span.bytes) }
+        }
+
+        fileprivate var text: String {
+            let names = agents.map { "\"\($0.shown)\"" }.joined(separator: " or ")
+            let abilities = skills.map { "\"\($0.shown)\"" }.joined(separator: " and ")
+            return "agent" + (names.isEmpty ? "" : " \(names)") + (abilities.isEmpty ? "" : " that can \(abilities)")
+        }
+
+        /// The keys of `Workers.needsByAgent`.
+        fileprivate var keys: [Name?] { agents + (agents.isEmpty || !prompts.isEmpty ? [nil] : []) }
+    }
+
+    /// A task's place in its queue: by priority, and then the oldest first.
+    struct Ticket: Comparable, Sendable {
+        let priority: Int, createdMs: UInt64, index: Int, task: Name
+        /// See `TaskState.subject`.
+        let subject: Name
+        var isStrict = false
+        /// The process that may still have the task's function in its memory.
+        var suspendedBy: WorkerInstance?
+
+        static func < (a: Self, b: Self) -> Bool {
+            (b.priority, a.createdMs, a.index, a.task) < (a.priority, b.createdMs, b.index, b.task)
+        }
+    }
+
+    /// The number of tasks that each connection of each agent takes at a time.
+    private var limits: [Name: [Worker: Int]] = [:]
+    /// The keys of `limits` that are model gateways.
+    private var gateways: Set<Name> = []
+    /// By agent and version: the latest `WorkerVersion.startedMs` of its connections.
+    private var versionStartsMs: [Name: [String: UInt64]] = [:]
+    /// For the connections that may not do every task.
+    private var scopes: [Worker: WorkScope] = [:]
+    /// The scopes for which the queues are divided. Some are kept without a connection, because long polls come and go.
+    private var knownScopes: Set<WorkScope> = []
+    private static let maximumUnusedScopes = 256
+    package private(set) var count = 0
+    private var holders: [Name: Worker] = [:]
+    private var load: [Worker: Int] = [:]
+    private var tasksByAgent: [Name: Set<Name>] = [:]
+
+    private var waiting = ShardedDictionary<(need: Need, ticket: Ticket, sinceMs: UInt64)>()
+    /// The heaps may also have tickets that have left `waiting`, but never at the top.
+    private var queues: [Need: (count: Int, tickets: Heap<Ticket>)] = [:]
+    /// The keys of `queues` by each agent that they name. Those that other agents may fit are under nil.
+    private var needsByAgent: [Name?: Set<Need>] = [:]
+    /// The keys of `queues` for which an agent may have capacity.
+    private var promising: Set<Need> = []
+    private var rivals = RivalTasks()
+    /// The keys of `queues` that have yielded to `rivals`, and when to look at them again at the latest.
+    private var yielding: Set<Need> = [], yieldingUntil: Instant?
+
+    /// The keys of `queues` that may be waiting for a slot of an agent (`Permits`).
+    private var awaitingSlots: Set<Need> = []
+
+    /// Whether presence may have changed since `refresh`, and when that may read it again.
+    private var isStale = true
+    private var nextRefresh = Instant(microseconds: 0)
+
+    /// When `refresh` has to be called.
+    var refreshDue: Instant? { isStale ? nextRefresh : nil }
+    /// When `next` may return a task.
+    var assignmentDue: Instant? { promising.isEmpty ? yieldingUntil : Instant(microseconds: 0) }
+    var waitingCount: Int { waiting.count }
+    /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
+    /// Nor do paused steps.
+    var stepWaitingSinceMs: UInt64? {
+        waiting.values.lazy.filter { $0.ticket.task.isOfferedTask && $0.need.excludedVersions.names.isEmpty }
+            .map(\.sinceMs).min()
+    }
+    var heldTasks: some Collection<Name> { holders.keys }
+    package var agents: some Collection<Name> { limits.keys }
+
+    package var hasGateway: Bool { !gateways.isEmpty }
+
+    func tasks(of agent: Name) -> Set<Name> { tasksByAgent[agent] ?? [] }
+    package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
+    func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker] != nil }
+    /// Whether the WebSocket over which an agent received a claim has closed.
+    package func hasDisconnected(_ claim: TaskClaim) -> Bool {
+        claim.worker.map { !$0.connection.session.isPoll && !isConnected($0) } ?? false
+    }
+
+    /// A connection of an agent, preferably one that takes new work.
+    func connection(of agent: Name, for subject: Name) -> Worker? { preferred(among: limits[agent] ?? [:], subject) }
+
+    /// A connection of the same process. An agent's connections without an instance count as one process.
+    func reconnection(of worker: Worker, for subject: Name) -> Worker? {
+        preferred(among: (limits[worker.agent] ?? [:]).filter { $0.key.instance == worker.instance }, subject)
+    }
+
+    private func preferred(among limits: [Worker: Int], _ subject: Name) -> Worker? {
+        limits.filter { scopes[$0.key]?.includes(subject) ?? true }
+            .min { ($1.value, $0.key.connection) < ($0.value, $1.key.connection) }?.key
+    }
+
+    // MARK: - Connections
+
+    mutating func notePresenceChanged() { isStale = true }
+
+    /// Reads presence if it has changed. Returns the tasks whose agents have lost or gained a connection.
+    mutating func refresh(_ tx: borrowing Transaction) -> [Name] {
+        let now = tx.now
+        guard isStale, now >= nextRefresh else { return [] }
+        isStale = false
+        let sessions = tx.clients.presence.sessions(now: now)
+        // A refresh takes about a microsecond per worker, and several times that among thousands. The pause limits that
+        // to a tenth of the time, and with many sessions to once per turn.
+        let pause = count >= 64 ? count * 10 + max(0, count - 2_000) * 40 : sessions.count >= 64 ? 1 : 0
+        nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
+        let before = exchange(&limits, with: [:])
+        (count, scopes, versionStartsMs) = (0, [:], [:])
+        for (connection, session, isGone) in sessions where !isGone {
+            guard let (limit, instance) = session.work, let agent = session.agent else { continue }
+            let version = session.version
+            let worker = Worker(connection: connection, agent: agent, instance: instance, version: version?.name)
+            if let version, version.startedMs > versionStartMs(of: worker) {
+                versionStartsMs[agent, default: [:]][version.name] = version.startedMs
+            }
+            limits[agent, default: [:]][worker] = limit
+            if let scope = session.workScope { scopes[worker] = scope }
+            if limit > 0 { count += 1 }
+        }
+        divideQueues(tx.meter)
+        var concerned: [Name] = []
+        for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
+            noteChange(of: agent, tx)
+            for task in tasksByAgent[agent] ?? [] {
+                guard let holder = holders[task], !holder.connection.session.isPoll,
+                    before[agent]?[holder] == nil || limits[agent]?[holder] == nil
+                else { continue }
+                concerned.append(task)
+            }
+        }
+        return concerned
+    }
+
+    /// Moves the waiting tasks that a worker with a new scope may do into queues of their own.
+    private mutating func divideQueues(_ meter: Meter) {
+        let current = Set(scopes.values)
+        let new = current.subtracting(knownScopes)
+        guard !new.isEmpty else { return }
+        knownScopes = knownScopes.count < current.count + Self.maximumUnusedScopes ? knownScopes.union(new) : current
+        meter.charge(steps: 4 * new.count * waiting.count)
+        let moved = waiting.values.filter { task in new.contains { $0.includes(task.ticket.subject) } }
+        for (need, ticket, sinceMs) in moved { _ = enqueue(ticket, for: need, nowMs: sinceMs) }
+    }
+
+    /// The need, narrowed to the workers whose grants include a task's subject.
+    func narrow(_ need: Need, to subject: Name) -> Need {
+        var need = need
+        need.scopes = knownScopes.filter { $0.includes(subject) }
+        return need
+    }
+
+    /// The connections that work for an agent and whose grants allow a task, with their limits.
+    private func connections(of agent: Name, for need: Need) -> [Worker: Int] {
+        var all = limits[agent] ?? [:]
+        if need.prompts.contains(agent), all.values.max() ?? 0 == 0 {
+            for gateway in gateways { all.merge(limits[gateway] ?? [:]) { $1 } }
+        }
+        return scopes.isEmpty ? all : all.filter { scopes[$0.key].map(need.scopes.contains) ?? true }
+    }
+
+    /// Records the worker that holds a task; nil for none.
+    mutating func note(_ task: Name, heldBy worker: Worker?) {
+        let old = holders[task]
+        guard old != worker else { return }
+        holders[task] = worker
+        if let old {
+            load[old] = load[old].flatMap { $0 > 1 ? $0 - 1 : nil }
+            tasksByAgent[old.agent]?.remove(task)
+            if tasksByAgent[old.agent]?.isEmpty == true { tasksByAgent[old.agent] = nil }
+            noteCapacity(of: old.agent)
+        }
+        guard let worker else { return }
+        load[worker, default: 0] += 1
+        tasksByAgent[worker.agent, default: []].insert(task)
+    }
+
+    /// Notes that an agent's manifest or its connections have changed.
+    mutating func noteChange(of agent: Name, _ tx: borrowing Transaction) {
+        if isConnected(agent), tx.agents.isGateway(agent) { gateways.insert(agent) } else { gateways.remove(agent) }
+        noteCapacity(of: agent)
+    }
+
+    /// Notes that an agent may be able to take more tasks, or other ones.
+    mutating func noteCapacity(of agent: Name) {
+        promising.formUnion(needsByAgent[agent] ?? [])
+        if limits[agent] != nil { promising.formUnion(needsByAgent[nil] ?? []) }
+    }
+
+    mutating func noteSlotsChanged() { promising.formUnion(exchange(&awaitingSlots, with: [])) }
+
+    private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
+        let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
+        tx.meter.charge(steps: 4 * agents.count)
+        return agents.filter { (isConnected($0) || hasGateway && need.prompts.contains($0)) && need.fits($0, tx) }
+    }
+
+    /// The agents that fit and have capacity, each with its connection of the best `Rank`.
+    func free(_ need: Need, for ticket: Ticket, _ tx: borrowing Transaction) -> [(
+        agent: Name, worker: Worker, load: Int
+    )] {
+        let me = tx.cluster.me
+        return connectedAgents(for: need, tx).compactMap { agent in
+            if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
+            let ranked = connections(of: agent, for: need).compactMap {
+                worker, limit -> (worker: Worker, rank: Rank)? in
+                let capacity = limit - load[worker, default: 0]
+                guard capacity > 0, !need.excludedVersions.contains(worker.version) else { return nil }
+                let hasSuspended = worker.instance != nil && worker.instance == ticket.suspendedBy
+                let distance = worker.connection.node == me ? 0 : 1
+                return (
+                    worker,
+                    (.max - versionStartMs(of: worker), hasSuspended ? 0 : 1, -capacity, distance, worker.connection)
+                )
+            }
+            guard let best = ranked.min(by: { $0.rank < $1.rank }) else { return nil }
+            return (agent, best.worker, tasksByAgent[agent]?.count ?? 0)
+        }
+    }
+
+    /// The lowest is preferred: the newest version, the process that has suspended the task, the least load, this node.
+    private typealias Rank = (age: UInt64, replays: Int, load: Int, distance: Int, connection: ConsumerID)
+
+    /// 0 for a worker without a version.
+    private func versionStartMs(of worker: Worker) -> UInt64 {
+        worker.version.flatMap { versionStartsMs[worker.agent]?[$0] } ?? 0
+    }
+
+    /// A human-readable reason why an open task has no agent.
+    package func shortage(of need: Need, in workflow: Name, _ tx: borrowing Transaction) -> String {
+        let nodes = tx.cluster.presentNodes.count
+        let (need, agents) = (narrow(need, to: workflow), connectedAgents(for: need, tx))
+        for agent in agents { if let reason = Permits.reason(toWaitForAgent: agent, tx) { return reason } }
+        if agents.contains(where: { !connections(of: $0, for: need).isEmpty }) {
+            return "no \(need.text) has free capacity"
+        }
+        if !agents.isEmpty { return "no connected \(need.text) has the grant `work task \(workflow)`" }
+        if !need.prompts.isEmpty, !hasGateway {
+            return Prompt.needsGateway
+        }
+        return "no \(need.text) accepts tasks at any of \(nodes) node\(nodes == 1 ? "" : "s")"
+    }
+
+    // MARK: - Queues
+
+    /// Queues a task. Returns whether no other task waits for the same agents.
+    mutating func enqueue(_ ticket: Ticket, for need: Need, nowMs: UInt64) -> Bool {
+        let need = narrow(need, to: ticket.subject)
+        defer { promising.insert(need) }
+        if let known = waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
+        dequeue(ticket.task)
+        let isFirst = queues[need] == nil
+        if isFirst { for key in need.keys { needsByAgent[key, default: []].insert(need) } }
+        waiting[ticket.task] = (need, ticket, nowMs)
+        queues[need, default: (0, Heap())].count += 1
+        queues[need]?.tickets.insert(ticket)
+        return isFirst
+    }
+
+    mutating func dequeue(_ task: Name) {
+        guard let (need, _, _) = waiting.removeValue(forKey: task), var queue = queues.removeValue(forKey: need) else {
+            return
+        }
+        queue.count -= 1
+        guard queue.count > 0 else {
+            awaitingSlots.remove(need)
+            promising.remove(need)
+            for key in need.keys {
+                needsByAgent[key]?.remove(need)
+                if needsByAgent[key]?.isEmpty == true { needsByAgent[key] = nil }
+            }
+            return
+        }
+        func isGone(_ ticket: Ticket) -> Bool {
+            waiting[ticket.task].map { $0.ticket != ticket || $0.need != need } ?? true
+        }
+        if queue.tickets.count > 2 * queue.count + 64 { queue.tickets.removeAll(where: isGone) }
+        while let top = queue.tickets.min, isGone(top) { queue.tickets.removeMin() }
+        queues[need] = queue
+    }
+
+    /// Removes and returns the first task for which an agent has capacity.
+    mutating func next(_ tx: borrowing Transaction) -> Name? {
+        tx.meter.charge(steps: 4 * promising.count)
+        let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }
+        for (need, ticket) in heads.sorted(by: { $0.ticket < $1.ticket }) {
+            let agents = free(need, for: ticket, tx).map(\.agent)
+            if agents.contains(where: { !rivals.comeFirst(at: $0, before: ticket.priority, tx) }) {
+                dequeue(ticket.task)
+                return ticket.task
+            }
+            if !agents.isEmpty {
+                yielding.insert(need)
+                yieldingUntil = yieldingUntil ?? tx.now.advanced(milliseconds: RivalTasks.patienceMs)
+            }
+            if awaitsSlot(need, ticket, tx) { awaitingSlots.insert(need) }
+            promising.remove(need)
+        }
+        promising.removeAll()
+        return nil
+    }
+
+    private func awaitsSlot(_ need: Need, _ ticket: Ticket, _ tx: borrowing Transaction) -> Bool {
+        guard tx.reading(Permits.self, { !$0.all.isEmpty }) else { return false }
+        let (me, agents) = (tx.cluster.me, connectedAgents(for: need, tx))
+        return tx.reading(Permits.self) { permits in
+            agents.contains { permits.isBehindRequest(of: me, ticket, at: $0) }
+        }
+    }
+
+    /// Whether `next` may return a task.
+    mutating func hasAssignments(at now: Instant) -> Bool {
+        if let until = yieldingUntil, until <= now { stopYielding() }
+        return !promising.isEmpty
+    }
+
+    /// Records that a task waits at another coordinator, or with nil that it does not.
+    mutating func note(_ task: Name, waitingElsewhere rival: RivalTasks.Rival?) {
+        if rivals.note(task, rival) { stopYielding() }
+    }
+
+    private mutating func stopYielding() {
+        promising.formUnion(exchange(&yielding, with: []))
+        yieldingUntil = nil
+    }
+}
+
+extension Workers.Need {
+    /// The need of a step, which names one agent or none.
+    package init(step agent: Name?, skills: [Name], _ tx: borrowing Transaction) {
+        let agents = agent.map { [$0] } ?? []
+        self.init(agents: agents, skills: skills, prompts: agents.filter { Prompt.exists($0, tx) })
+    }
+}

@@ -1,0 +1,41 @@
+import Engine
+import JSON
+import ServiceKit
+
+extension Coordinator {
+    /// Binds a request to the incarnation that its receiving node knew. A link may deliver it after a partition, when
+    /// the client has long had its response and the id belongs to new work. A fencing token does the same for a report.
+    ///
+    /// - Parameter members: The rest of the attachment.
+    /// - Throws: 409 if the request is already bound to another incarnation.
+    package func bound(
+        to incarnation: WorkIncarnation?, of id: Name, attaching members: [(key: String, value: JSONValue)] = [],
+        _ tx: borrowing Transaction
+    ) throws(NodeError) -> Coordinator {
+        let current = incarnation?.text ?? ""
+        if let known = (tx.call.attachment as? JSONValue)?["incarnation"]?.string, known != current {
+            throw .conflict(
+                "\(id.shown) was deleted, and its id now belongs to new work; if the request is meant for that, send it "
+                    + "again with the Hypha-Clock of the response that created it")
+        }
+        var bound = self
+        bound.attachment = .object(members + [(key: "incarnation", value: .string(current))])
+        return bound
+    }
+}
+
+extension Tasks {
+    /// Like `coordinator(of:needing:_:)`, for a request without a fencing token.
+    mutating func boundCoordinator(
+        of task: Name, needing verbs: [Grant.Verb], attaching members: [(key: String, value: JSONValue)] = [],
+        _ tx: borrowing Transaction
+    ) throws(NodeError) -> Coordinator {
+        let unbound = try coordinator(of: task, needing: verbs, tx)
+        return try unbound.bound(to: incarnation(of: task, tx), of: task, attaching: members, tx)
+    }
+
+    /// A step has that of its execution, even before it is reached.
+    mutating func incarnation(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkIncarnation? {
+        try task.isOfferedTask ? source?.owner(of: task, tx)?.incarnation : posted(task, tx)?.incarnation
+    }
+}

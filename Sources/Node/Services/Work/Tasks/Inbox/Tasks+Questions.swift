@@ -1,0 +1,193 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// The questions of agents, and the answers and other input that clients send them.
+extension Tasks {
+    /// In no fixed order.
+    package var askingTasks: [AskingTask] { Array(index.asking.values) }
+
+    package mutating func pendingQuestions(ofPosted task: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> [JournalLine.Operation]
+    { try posted(task, tx)?.pendingQuestions(at: tx.nowMs) ?? [] }
+
+    // MARK: - Asking
+
+    /// Publishes the event `question`, after the output that came before it.
+    mutating func announce(question: JournalEntry, of state: TaskState, by agent: Name, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        let output = OutputBuffer(
+            agent: agent, subject: state.subject, document: state.address.document, created: state.created,
+            incarnation: state.incarnation, token: state.highest?.firstToken ?? .lowest, due: tx.now)
+        flush(state.id, &tx)
+        try publish(
+            "question", state.id, [("question", question.input ?? .null), ("step", .name(question.name))], like: output,
+            &tx)
+    }
+
+    /// Appends the question of an `ask` report, which replaces that of an earlier report.
+    mutating func ask(_ question: JSONValue, under claim: TaskClaim, in state: TaskState, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        let entry = JournalEntry(reporting: question, in: state.record.line, token: claim.firstToken)
+        try JournalDraft.checkRoom(for: entry, after: state.record.line)
+        try source?.reserve([.set(field: TaskField.journal.prefix, value: entry.encoded())], for: state.id, tx)
+        try Self.append([Self.endOfReportedQuestion(in: state), entry].compactMap { $0 }, to: state, &tx)
+        try announce(question: entry, of: state, by: claim.agent, &tx)
+    }
+
+    /// Ends a reported question, because its agent has continued. That agent receives its answer as an event and never
+    /// collects, so the node records the outcome.
+    static func closeReportedQuestion(of state: TaskState, _ tx: inout Transaction) throws(NodeError) {
+        if let end = endOfReportedQuestion(in: state) { try append([end], to: state, &tx) }
+    }
+
+    /// Ends a reported question if it was answered, or its attempt is over. Runs at the coordinator.
+    static func settleReportedQuestion(of state: TaskState, _ tx: inout Transaction) {
+        guard !state.status.isFinal, let question = state.record.line.reportedQuestion,
+            state.record.answer(to: question.name) != nil || state.record.isOrphaned(question)
+        else { return }
+        do throws(NodeError) { try closeReportedQuestion(of: state, &tx) } catch {
+            tx.report(error, while: "closing the question of task \(state.id.shown)")
+        }
+    }
+
+    private static func endOfReportedQuestion(in state: TaskState) -> JournalEntry? {
+        state.record.line.reportedQuestion.map {
+            state.record.outcome(ofQuestion: $0) ?? JournalEntry($0.name, .question, .abandoned)
+        }
+    }
+
+    // MARK: - Answering
+
+    /// Publishes input for a task's agent, and stores it as the answer to a pending question.
+    mutating func tell(_ input: Input, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
+        // The sender may have seen the question, or answered the one before it, at another node.
+        if let wait: Response<TaskView> = try ReadBarrier.wait(&tx) { return wait }
+        let task = input.action.task
+        try check([.start, .read], task, tx)
+        let state = try state(of: task, tx)
+        let question = state.pendingQuestions(at: tx.nowMs).first { input.step == nil || $0.entry.name == input.step }
+        try checkMaySendInput(to: state, isAnswer: question != nil || input.step != nil, tx)
+        var fields: [(key: String, value: JSONValue)] = [("task_id", .name(task))]
+        if let incarnation = state.incarnation { fields.append(incarnation.eventField) }
+        if let step = input.step ?? question?.entry.name { fields.append(("step", .name(step))) }
+        let data = JSONValue.object(fields).overwritten(by: try input.content())
+        if let step = input.step, question == nil {
+            try Self.checkIsRepetition(data, answering: step, state)
+            return .ok(view(of: state, tx))
+        }
+        guard !state.status.isFinal else {
+            throw .conflict("task \(task.shown) is \(state.status.rawValue); no agent is working on it")
+        }
+        if question == nil { try Self.checkHasNoUnseenQuestion(state, tx) }
+        let by = try input.action.sender(tx) ?? Name(tx.settings.name)
+        if let question { try store(answer: data, to: question.entry, in: state, &tx) }
+        let event = try tx.publish(
+            topic: Self.topic(of: task, .input), "answer", source: by, correlation: task, subject: state.subject,
+            as: .content, data)
+        Attachments.add(event, with: data, to: state.address.document, created: state.created, &tx)
+        return .ok(try view(of: task, tx))
+    }
+
+    /// Refuses input that may be the answer to a question behind a partition, because a function reads no answer from an
+    /// event. Storing it for the merge would be unsafe: it could answer a question that its sender has never seen.
+    private static func checkHasNoUnseenQuestion(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        guard state.record.line.attempt != nil else { return }
+        // A member that is cut off counts as alive until the failure detector has noticed.
+        let unread = ReadBarrier.unreadPeers(tx)
+        guard tx.cluster.mayBePartitioned || tx.cluster.isMemberMissing || !unread.isEmpty else { return }
+        if let node = state.active?.node, !unread.contains(node) {
+            if node == tx.cluster.me || tx.cluster.member(node)?.state == .alive { return }
+        }
+        throw NodeError(
+            .unavailable,
+            "task \(state.id.shown) has no pending question here, but may have one at an unreachable node; "
+                + "send the input to the node that shows the question, or retry later")
+    }
+
+    /// Refuses an answer to a question that is not pending, unless the question has that answer.
+    private static func checkIsRepetition(_ answer: JSONValue, answering step: Name, _ state: TaskState)
+        throws(NodeError)
+    {
+        guard let known = state.record.answer(to: step) else {
+            throw .conflict(
+                "task \(state.id.shown) is not waiting for an answer to \(step.shown); GET /api/approvals lists the "
+                    + "pending questions")
+        }
+        guard known.means(answer) else { throw .conflict("question \(step.shown) already has a different answer") }
+    }
+
+    /// Stores an event that was sent to an agent as the answer to its reported question. A client may have published
+    /// it directly, or at a node that did not have the question yet.
+    mutating func noteDelivered(input event: JSONValue, of task: Name, _ tx: inout Transaction) throws(NodeError) {
+        guard event["subject"]?.string == nil || event["data"]?["step"] == nil, let state = try find(task, tx),
+            let question = state.pendingQuestions(at: tx.nowMs).first(where: { $0.entry.reportToken != nil })
+        else { return }
+        try store(answer: event["data"] ?? [:], to: question.entry, in: state, &tx)
+    }
+
+    private func store(answer: JSONValue, to question: JournalEntry, in state: TaskState, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        let value = answer.encoded()
+        let (answers, weight) = (state.record.answers, Meter.steps(toParse: value.span.bytes))
+        func fits(beside keys: some Sequence<Name>) -> Bool {
+            keys.reduce(weight) { $0 + (answers[$1]?.weight ?? 0) } <= StoredAnswer.maximumWeight
+        }
+        let uncollected = state.record.line.answerKeys.values
+        guard value.count <= NewMessage.maximumBytes, fits(beside: uncollected) else {
+            throw NodeError(
+                .tooLarge,
+                "an answer may have 1 MiB, and the uncollected ones of a task 8 MiB or 250,000 values; pass it as a blob"
+            )
+        }
+        // Collected answers stay while there is room, in case another line has asked the same.
+        if !fits(beside: answers.keys) {
+            try Self.delete(answers: Set(answers.keys).subtracting(uncollected), of: state, &tx)
+        }
+        let key = JournalLine.answerKey(for: question, restarts: state.record.line.restarts)
+        try put(.set(field: TaskField.answers[key].name, value: value), in: state, &tx)
+    }
+
+    static func delete(answers keys: some Sequence<Name>, of state: TaskState, _ tx: inout Transaction)
+        throws(NodeError)
+    {
+        try delete(fields: keys.sorted().map { TaskField.answers[$0].name }, of: state, &tx)
+    }
+
+    /// Input steers an agent, so only the task's owner or a manager may send it.
+    func checkMaySendInput(to state: TaskState, isAnswer: Bool, _ tx: borrowing Transaction) throws(NodeError) {
+        let isStep = state.offer != nil
+        let isOwn =
+            isStep ? try source?.callersRole(in: state.id, tx) != nil : tx.may(.act, .agent, state.terms.createdBy)
+        guard isOwn || tx.may(.manage, .task, state.subject) else {
+            throw .forbidden(
+                "task \(state.id.shown) belongs to \(state.terms.createdBy.shown); to send it input, ask an operator for "
+                    + "the grant `manage task \(state.subject.shown)`")
+        }
+        // A starter needs no access to a step's agent to answer its question. Other input could change approved work.
+        if isOwn, !isStep || isAnswer { return }
+        for agent in state.claimed.map({ [$0.agent] }) ?? state.terms.reservedFor + [state.last].compactMap({ $0 }) {
+            try tx.check(.write, .agent, agent)
+        }
+    }
+}
+
+extension Tasks.Input {
+    /// The fields that the agent receives.
+    fileprivate func content() throws(NodeError) -> JSONValue {
+        guard (text == .null) != (data == .null) else {
+            throw text == .null
+                ? .invalid(field: "text", "required, the input for the agent; or data, any JSON")
+                : .invalid(field: "data", "send either text or data")
+        }
+        return .members([
+            data == .null ? "text" : "data": data == .null ? text : data, "parts": parts.isEmpty ? nil : parts.json,
+            "metadata": metadata,
+        ])
+    }
+}

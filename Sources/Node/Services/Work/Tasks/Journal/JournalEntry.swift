@@ -1,0 +1,107 @@
+import JSON
+import ServiceKit
+
+/// One fact about an operation of a function: that it has begun, or how it has ended (docs/reference/journal.md).
+package struct JournalEntry: Equatable, JSONRecord {
+    package enum Kind: String, CaseIterable, Sendable {
+        /// Runs in the worker.
+        case step
+        /// A child execution.
+        case call
+        case sleep, receive, question
+        /// A decision of the function, such as the winner of a race.
+        case marker
+        /// The function runs again from its beginning.
+        case attempt
+        /// The first entry of an emptied journal.
+        case restart
+        /// An operator has accepted the earlier entries, even if the code no longer matches them.
+        case accept
+
+        /// Whether the worker only begins it, and the node supplies the outcome.
+        package var isWait: Bool { self == .call || self == .sleep || self == .receive || self == .question }
+        /// False for entries about the journal as a whole.
+        package var isOperation: Bool { isWait || self == .step || self == .marker }
+    }
+
+    package enum Status: String, CaseIterable, Sendable {
+        case open, completed, failed, cancelled
+        /// The function has given it up, like the loser of a race.
+        case abandoned
+        /// Removes the operation, so that it can run again.
+        case reset
+    }
+
+    package static let nameType = JSONType<Name>.name(bytes: 1...1_024)
+    static let maximumPreviewBytes = 256
+
+    package var name: Name = ""
+    package var kind = Kind.step
+    package var status = Status.completed
+    package var arguments: String?, preview: String?
+    package var input: JSONValue?, value: JSONValue?
+    package var error: WorkFailure?
+    package var metadata: JSONValue?
+    /// By the worker's clock, in milliseconds since the Unix epoch.
+    package var startedMs: UInt64?
+    package var timeoutMs: UInt64?
+    package var isCleanup = false, isShielded = false, isDetached = false
+    package var version: Name?, topic: Name?
+    package var child: Name?
+    package var consumed: [Name] = []
+    /// The events that a call has delivered. For a restart, those of all earlier journals.
+    package var events: [EventMark] = []
+    /// For a restart: the children of detached calls that were still running.
+    package var survivors: [Name] = []
+    /// For a restart: the messages that earlier journals have received, and that are not deleted yet. The oldest first.
+    var messages: [RetainedMessage] = []
+
+    package static let fields: [JSONField<Self>] = [
+        .required("name", \.name, nameType, "Identifies the operation in its journal."),
+        .field("kind", \.kind, .choice), .field("status", \.status, .choice),
+        .ifSet("arguments", \.arguments, .text(bytes: 1...128), "A digest of the arguments."),
+        .ifSet("preview", \.preview, .text(bytes: 0...maximumPreviewBytes), "The arguments, for people."),
+        .ifSet("input", \.input, .json, "The input of a call or a restart, a question, or a step's full arguments."),
+        .ifSet("value", \.value, .json, "The result; omitted if it is null."), .ifSet("error", \.error, .record),
+        .ifSet("metadata", \.metadata, .object, "The worker's own fields."), .ifSet("started_at", \.startedMs, .time),
+        .ifSet(
+            "timeout_ms", \.timeoutMs, .integer(0...1 << 40),
+            "The length of a `sleep`, the limit of a `receive` or `question`, or an `attempt`'s time for cleanup."),
+        .field("cleanup", \.isCleanup, .bool, "It began while an exception was propagating.").omitting(json: "false"),
+        .field("shielded", \.isShielded, .bool, "It continues after a cancellation.").omitting(json: "false"),
+        .field("detached", \.isDetached, .bool, "The call may outlive its caller.").omitting(json: "false"),
+        .ifSet("version", \.version, .name(bytes: 1...64), "The version of an `attempt`'s code."),
+        .ifSet("topic", \.topic, .name, "The topic of the messages that a `receive` takes."),
+        .ifSet("execution_id", \.child, .anyName, "The child of a call. The node sets it."),
+        .field("consumed", \.consumed, .list(of: .anyName), "The events or messages that ended it. The node sets them.")
+            .omitting(json: "[]"),
+        .field("events", \.events, .list(of: .record), "The node's record of received events.").omitting(json: "[]"),
+        .field(
+            "survivors", \.survivors, .list(of: .anyName), "The children that outlive a restart. The node sets them."
+        )
+        .omitting(json: "[]"),
+        .field("messages", \.messages, .list(of: .record), "The node's record of messages received before a restart.")
+            .omitting(json: "[]"),
+    ]
+
+    package init() {}
+
+    package init(_ name: Name, _ kind: Kind, _ status: Status) {
+        (self.name, self.kind, self.status) = (name, kind, status)
+    }
+
+    /// Applies a later entry of the same operation. Unset fields keep their values, but a new status clears the outcome.
+    mutating func update(with later: JournalEntry) {
+        if later.status != status { (status, value, error, consumed, events) = (later.status, nil, nil, [], []) }
+        arguments = later.arguments ?? arguments
+        preview = later.preview ?? preview
+        input = later.input ?? input
+        value = later.value ?? value
+        error = later.error ?? error
+        metadata = later.metadata ?? metadata
+        startedMs = later.startedMs ?? startedMs
+        if !later.consumed.isEmpty { (consumed, events) = (later.consumed, later.events) }
+        if later.isCleanup { isCleanup = true }
+        if later.isShielded { isShielded = true }
+    }
+}

@@ -1,0 +1,158 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+/// A task: its terms, the decisions about it, and for a step the conditions of its `WorkSource`.
+package struct TaskState: Equatable, Sendable {
+    static let maximumBids = 1_000
+
+    package enum Status: String, CaseIterable, Sendable {
+        case open, claimed, waiting, completed, failed, expired, cancelled
+
+        package var isFinal: Bool { self != .open && self != .claimed && self != .waiting }
+    }
+
+    let terms: TaskTerms
+    /// When its document was created, and in whose log.
+    package let created: HybridTimestamp
+    /// When it was posted or offered, in milliseconds since the Unix epoch.
+    let createdMs: UInt64
+    package internal(set) var record: TaskRecord
+    /// Nil for a posted task.
+    package let offer: Offer?
+    package let incarnation: WorkIncarnation?
+    /// For a suspended task: whether one of its waits has ended. `Tasks.find` sets it.
+    var hasOutcome = false
+    /// Whether its cleanup depends on a call that waits for an agent. It is set only when a timer has fired.
+    var awaitsAbsentCallee = false
+
+    package init(
+        _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
+        offer: Offer? = nil, incarnation: WorkIncarnation? = nil
+    ) {
+        (self.terms, self.created, createdMs) = (terms, created, atMs ?? created.milliseconds)
+        (self.record, self.offer, self.incarnation) = (record, offer, incarnation)
+    }
+
+    /// Reads the document of a posted task; nil if it has no terms.
+    init?(_ fields: [DocumentMap.Field], created: HybridTimestamp) throws(NodeError) {
+        let fields = OriginalTimes.applied(to: fields)
+        guard let terms = try TaskField.terms.value(in: fields) else { return nil }
+        let incarnation = try TaskField.incarnation.value(in: fields)
+        self.init(terms, created: created, atMs: fields.wallMs(of: created), incarnation: incarnation)
+        try read(fields)
+    }
+
+    /// Applies new fields of a posted task.
+    mutating func read(_ fields: [DocumentMap.Field]) throws(NodeError) {
+        let prefix = address.prefix
+        for field in fields {
+            if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name
+                || field.name == TaskField.starters.name || field.name == TaskField.deniedModels.name
+                || field.name.hasPrefix(Transaction.reportedPrefix)
+            {
+                try record.read(field, named: field.name)
+            } else if let name = field.name.dropping(prefix: prefix) {
+                try record.read(field, named: name)
+            }
+        }
+    }
+
+    package var id: Name { terms.id }
+    package var poster: Name { terms.createdBy }
+    var address: TaskAddress {
+        offer?.address
+            ?? TaskAddress(.task, id, prefix: incarnation.map { "\(TaskField.incarnationPrefix)\($0.text)/" } ?? "")
+    }
+    /// The name against which grants are checked.
+    var subject: Name { offer?.workflow ?? id }
+    var demand: Offer.Demand { offer?.demand ?? .wanted }
+
+    var claims: [TaskClaim] { record.claims }
+    var results: [TaskResult] { record.results }
+    var bids: [Bid] { record.bids }
+    var highest: TaskClaim? { record.decision }
+    var result: TaskResult? { record.result }
+    /// The claim that the coordinator has to follow.
+    var claimed: TaskClaim? { demand == .withdrawn ? nil : record.claimed }
+    /// The claim whose agent should be working.
+    var active: TaskClaim? { isCancelledBySource || awaitsRetry ? nil : record.claimed }
+
+    /// Whether the claim's lease or the task's deadline has passed, so that another node may have ended the claim.
+    func hasLapsed(_ claim: TaskClaim, at nowMs: UInt64) -> Bool {
+        let isPastDeadline = deadlineMs.map { $0 <= nowMs } ?? false
+        return isPastDeadline || !claim.holds(at: nowMs)
+    }
+
+    /// Whether only a node with a majority may accept the report that ends the latest attempt.
+    func needsMajorityToEnd(at nowMs: UInt64) -> Bool {
+        guard terms.strict, result == nil, let highest else { return false }
+        return hasLapsed(highest, at: nowMs)
+    }
+
+    var isCancelledBySource: Bool { if case .cancelled = demand { true } else { demand == .withdrawn } }
+    /// Whether the source only waits for the end of the running attempt.
+    var isDraining: Bool { if case .cancelled = demand { true } else { demand == .draining } }
+
+    /// The end of bidding, in milliseconds since the Unix epoch; nil unless the task takes bids now.
+    var bidsUntilMs: UInt64? { highest == nil && result == nil ? terms.bidMs.map { createdMs + $0 } : nil }
+
+    /// The time at which an attempt times out, in milliseconds since the Unix epoch; nil while it waits or cleans up.
+    func timeoutMs(of claim: TaskClaim) -> UInt64? {
+        guard !claim.waiting.isWaiting, cancellation == nil else { return nil }
+        return terms.settings.timeoutMs.map { claim.startedMs + claim.waiting.totalMs + $0 }
+    }
+
+    /// The credits that an agent is paid for the task.
+    func price(of agent: Name) -> Int {
+        terms.choice == .bids ? bids.first { $0.agent == agent }?.price ?? terms.reward : terms.reward
+    }
+
+    var attempts: Int { highest?.attempt ?? 0 }
+    /// The agent that held it last.
+    package var last: Name? { highest?.namedAgent }
+    /// The claim did not reach its agent.
+    var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
+    /// Whether deleted or void work has had its id.
+    var sharesID: Bool { incarnation != nil || offer?.voidAttempts.isEmpty == false }
+    /// A report about the claim could also be about void work (`VoidClaim`).
+    var isAmbiguous: Bool {
+        guard let offer, !offer.voidAttempts.isEmpty, let claimed, claimed.isGranted else { return false }
+        return offer.isAmbiguous(TaskAttempt(claimed))
+    }
+    /// The agent that does it, or did it last; nil while it is open.
+    var agent: Name? { result?.agent ?? (status == .open ? nil : last) }
+    /// Whether the next agent may claim it now.
+    var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil && !isSuspended }
+
+    package var status: Status {
+        guard result == nil else { return .completed }
+        if awaitsRetry, record.failure != nil { return .open }
+        switch highest?.state {
+        case .failed: return .failed
+        case .expired: return .expired
+        case .cancelled: return .cancelled
+        case _ where isCancelledBySource: return .cancelled
+        case nil, .open, .superseded: return .open
+        case .claimed: return .claimed
+        case .waiting: return .waiting
+        }
+    }
+
+    /// When a posted task has ended, in milliseconds since the Unix epoch. Nil for a step, which is kept with its
+    /// execution.
+    var endedMs: UInt64? { offer == nil && status.isFinal ? result?.atMs ?? highest?.atMs : nil }
+
+    /// The coordinator's next deadline, in milliseconds since the Unix epoch.
+    var dueMs: UInt64? {
+        if case .cancelled(let untilMs) = demand { return claimed.map { min(untilMs, $0.lease.untilMs) } }
+        switch status {
+        case .completed, .failed, .expired, .cancelled: return nil
+        case .open: return [deadlineMs, bidsUntilMs].compactMap { $0 }.min()
+        case .claimed, .waiting:
+            guard let highest, !highest.isProposal else { return deadlineMs }
+            return min(deadlineMs ?? .max, highest.lease.untilMs)
+        }
+    }
+}

@@ -1,0 +1,217 @@
+import Engine
+import JSON
+import ServiceKit
+import Spending
+
+/// A task as clients see it.
+package struct TaskView: JSONView {
+    private let state: TaskState
+    /// The terms, with the agent that does the task as `assigned_to`.
+    private var terms: TaskTerms
+    private let claimed: TaskClaim?, result: TaskResult?
+    /// The decision that counts, unless the task is claimed or completed.
+    private let ending: TaskClaim?
+    private let decidedBy: String
+    private let question: JournalEntry?
+    var waitingFor: String?
+    private var keyHolder: Name?
+    private let attempts: [Attempt]
+    private var status: TaskState.Status
+    private var detailsError: String?
+    private var totals = WorkTotals()
+
+    private struct Attempt: JSONView {
+        let attempt: TaskAttempt, cost: Double?
+
+        static let schemaName: String? = "TaskAttempt"
+        static let fields: [JSONField<Self>] = [
+            .computed(
+                "attempt", \.attempt.number, .integer,
+                "An attempt whose agent was lost is repeated with the same number."),
+            .computed("agent_id", \.attempt.agent, .anyName), .computed("started_at", \.attempt.startedMs, .time),
+            .computed("ended_at", \.attempt.endedMs, .optional(.time)),
+            .computed("error", \.attempt.error, .optional(.text)),
+            .computed(
+                "token_usage", { $0.attempt.usage.isEmpty ? nil : TokenCounts($0.attempt.usage) }, .optional(.record)
+            )
+            .omittingNull,
+            .computed("cost", \.cost, .optional(.number), "In dollars, for the models that have a price.").omittingNull,
+            .computed("model_calls", \.attempt.usage, .list(of: .record)).omitting(json: "[]"),
+        ]
+    }
+
+    private struct ShownBid: JSONView {
+        let bid: Bid
+
+        static let fields: [JSONField<Self>] = [
+            .computed("agent_id", \.bid.agent, .anyName), .computed("price", \.bid.price, .count),
+            .computed("note", \.bid.note, .optional(.text)),
+        ]
+    }
+
+    package static let schemaName: String? = "Task"
+    package static let fields: [JSONField<Self>] = [
+        .inline(computed: \.terms), .computed("status", \.status, .choice),
+        .computed("created_at", \.state.createdMs, .time), .incarnation { $0.state.incarnation },
+        .computed("execution_id", \.state.offer?.execution, .optional(.anyName), "For a step.").omittingNull,
+        .computed("workflow", \.state.offer?.workflow, .optional(.anyName)).omittingNull,
+        .computed("step", \.state.offer?.step, .optional(.text)).omittingNull,
+        .computed("attempts", \.attempts, .list(of: .record)), .inline(computed: \.totals),
+        .computed("retries", \.state.record.round, .count, "How often it was retried on request.").omitting(json: "0"),
+        .computed(
+            "attempt", { $0.result?.attempt ?? $0.state.attempts }, .integer, "The last attempt; 0 before the first."),
+        .computed(
+            "token", { $0.claimed?.proposal == .claim ? nil : $0.claimed?.token }, .optional(.record),
+            "The fencing token of the claim, while it lasts."),
+        .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
+        .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
+        .computed("reason", \.reason, .optional(.text), "The reason why the last attempt did not complete the task."),
+        .computed("failure", \.state.failure, .optional(.record), "Why it has ended, is paused or will be retried.")
+            .omittingNull,
+        .computed(
+            "waiting_for", \.waitingFor, .optional(.text),
+            "Set if it is suspended, needs a gateway, or a concurrency key or a limit delays it."
+        ).omittingNull,
+        .computed("key_holder_id", \.keyHolder, .optional(.anyName), "The work that holds the key for which it waits.")
+            .omittingNull,
+        .computed("cleanup", \.state.cleanup, .optional(.record), "The cleanup after a cancellation or the deadline.")
+            .omittingNull,
+        .computed("result", { $0.result?.output.value ?? .null }, .json),
+        .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
+        .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,
+        .computed("checkpoint", \.state.record.checkpoint, .json).omittingNull,
+        .computed("rating", \.state.record.rating?.rating, .optional(.integer(-1...1))),
+        .computed(
+            "poster_rating", \.state.record.posterRating?.rating, .optional(.integer(-1...1)),
+            "The worker's rating of the poster."),
+        .computed("paid", \.state.record.paid, .optional(.record), "The agent that got the reward."),
+        .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
+        .computed("question", { $0.question?.input ?? .null }, .json, "The oldest pending question, or null."),
+        .computed("question_step", \.question?.name, .optional(.anyName), "The name of that question.").omittingNull,
+        .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
+        .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
+        .computed(
+            "details_error", \.detailsError, .optional(.text),
+            "In a list: why the details of a finished task cannot be read. Its input, attempts and result are missing."
+        ).omittingNull,
+    ]
+
+    private var reason: String? {
+        state.status == .cancelled && state.record.failure == nil ? "its execution no longer needs it" : ending?.reason
+    }
+
+    /// Only reads have totals, because a worker's reports would get slower with each of its calls.
+    func withTotals(_ source: (any WorkSource)?, _ tx: borrowing Transaction) -> TaskView {
+        var view = self
+        view.totals = WorkTotals(usage: state.record.modelCalls.total, warnings: state.record.warnings(of: state.id))
+        if let source { view.totals.add(source.totals(ofCallsOf: state.id, tx)) }
+        return view
+    }
+
+    /// Shows the summary of a task whose details cannot be read.
+    init(_ task: Name, _ entry: TaskIndex.Entry, withoutDetails error: NodeError, _ tx: borrowing Transaction) {
+        let summary = entry.summary
+        var terms = TaskTerms()
+        (terms.id, terms.createdBy, terms.description) = (task, summary.createdBy, "(details unavailable)")
+        (terms.skills, terms.input.conversation) = (summary.skills, summary.conversation)
+        terms.reservedFor = summary.agent.isEmpty ? summary.reservedFor : [summary.agent]
+        self.init(TaskState(terms, created: entry.created, atMs: tx.wallMs(of: entry.created)), tx)
+        (status, waitingFor, detailsError) = (summary.status, nil, error.message)
+    }
+
+    init(_ state: TaskState, input: TaskInput? = nil, _ tx: borrowing Transaction) {
+        (self.state, terms, claimed, result) = (state, state.terms, state.active, state.result)
+        status = state.status
+        question = state.pendingQuestions(at: tx.nowMs).first?.entry
+        ending = claimed == nil && result == nil ? state.highest : nil
+        decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
+        waitingFor =
+            status == .open && state.isSuspended
+            ? state.record.waitsDescription : Tasks.reason(toWaitForPermit: state, tx)
+        keyHolder = status == .open ? Permits.holder(ofKeyAwaitedBy: state.keyedWork, tx) : nil
+        if let agent = state.agent { terms.reservedFor = [agent] }
+        if let input { terms.input = input }
+
+        attempts = state.record.attempts.map { attempt in
+            var attempt = attempt
+            if attempt.endedMs == nil, state.claimed == nil {
+                (attempt.endedMs, attempt.error) = (state.record.updatedMs, "its execution no longer needs it")
+            }
+            let costs = attempt.usage.compactMap(\.cost)
+            return Attempt(attempt: attempt, cost: costs.isEmpty ? nil : costs.reduce(0, +))
+        }
+        let values = [
+            result?.output.value, question?.input, terms.input.value, terms.input.metadata, state.record.checkpoint,
+        ]
+        let parts = terms.input.parts + (result?.output.parts ?? [])
+        let listed =
+            terms.skills.count + terms.reservedFor.count + 4 * state.bids.count
+            + attempts.reduce(0) { $0 + 8 + 8 * $1.attempt.usage.count }
+        tx.meter.charge(
+            steps: values.reduce(26 + listed) { $0 + ($1?.valueCount ?? 0) } + parts.reduce(0) { $0 + $1.valueCount },
+            bytes: terms.description.utf8.count)
+    }
+}
+
+extension Tasks {
+    /// A page of the events of one task.
+    struct TaskEvents: JSONView {
+        let task: TaskView, events: [[UInt8]], cursor: String, hasMore: Bool
+
+        static let fields: [JSONField<Self>] = [
+            .computed("task", \.task, .record), .computed("events", { $0.events.map(Encoded<BusEvent>.init) }, .record),
+            .computed("cursor", \.cursor, .text),
+            .computed("more", \.hasMore, .bool, "Whether more events already follow the cursor."),
+        ]
+    }
+
+    /// The `data` of an event on `Tasks.topic`.
+    struct EventData<Details: JSONView>: JSONView {
+        let terms: TaskTerms, incarnation: WorkIncarnation?, details: Details
+
+        static var fields: [JSONField<Self>] {
+            [
+                .computed("task_id", { $0.terms.id }, .anyName), .incarnation { $0.incarnation },
+                .computed("created_by", { $0.terms.createdBy }, .anyName),
+                .inline(computed: { $0.details }),
+            ]
+        }
+    }
+
+    /// The details of `TaskPosted`.
+    struct Posted: JSONView {
+        let terms: TaskTerms
+
+        static let fields: [JSONField<Self>] = [
+            .computed("description", \.terms.description, .text), .computed("skills_required", \.terms.skills, .record),
+            .computed("assigned_to", \.terms.reservedFor, .record).omitting(json: "[]"),
+            .computed("deadline_at", \.terms.deadlineMs, .optional(.time)).omittingNull,
+            .computed("reward", \.terms.reward, .count).omitting(json: "0"),
+        ]
+    }
+
+    struct ReputationView: JSONView {
+        private let agent: Name, reputation: Reputation, reasons: [Reputation.Reason]
+
+        private static let merits: [(name: String, merit: Merit)] = [
+            ("completed", .completed), ("failed", .failed), ("rated_up", .up), ("rated_down", .down), ("fair", .fair),
+            ("unfair", .unfair), ("turns_yielded", .yielded), ("turns_overrun", .overran),
+            ("removed_from_chats", .removed),
+        ]
+        static let schemaName: String? = "Reputation"
+        static let fields: [JSONField<Self>] =
+            [
+                .computed("agent_id", \.agent, .anyName),
+                .computed(
+                    "score", \.reputation.score, .integer, "The number of good ratings minus the number of bad ones."),
+                .computed("reasons", \.reasons, .record, "The latest ratings, newest first."),
+            ] + merits.map { name, merit in .computed(name, { $0.reputation[merit] }, .count) }
+
+        init(of agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
+            try tx.agents.check(agent)
+            let (caller, all) = (tx.caller, try Reputation.reasons(of: agent, tx))
+            (self.agent, reputation) = (agent, Reputation(of: agent, tx))
+            reasons = all.filter { caller.may(.read, $0.merit.kind, $0.about) }
+        }
+    }
+}

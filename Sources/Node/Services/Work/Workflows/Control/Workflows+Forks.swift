@@ -1,0 +1,182 @@
+import Access
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+/// A fork is a new execution that reuses the results of another, to continue after an undo or to try an alternative.
+extension Workflows {
+    struct Fork: JSONRecord {
+        var id: Name = ""
+        var from = ""
+        var newID: Name?
+        var input: JSONValue?
+        var trace: TraceContext?, forTask: Name?
+        var outputs: [(key: Name, value: JSONValue)] = []
+
+        static let fields: [JSONField<Self>] = [
+            .execution(\.id),
+            .required("from", \.from, .text(bytes: 1...2_048), "The first step or operation that runs again."),
+            .ifSet("input", \.input, .json, "The input; by default that of the original execution."),
+            .field("outputs", \.outputs, .entries(of: .json), "Outputs that replace the results of these steps."),
+            .newExecutionID(\.newID), .traceparent(\.trace), .forTask(\.forTask),
+        ]
+
+        /// A hash of the original's id, `from` and `outputs`.
+        var digest: Basis {
+            let replaced: [(key: String, value: JSONValue)] = outputs.map { (key: $0.key.text, value: $0.value) }
+            let all: [JSONValue] = [.name(id), .string(from), .object(replaced)]
+            return Basis(meaningOf: JSONValue.array(all))
+        }
+    }
+
+    mutating func fork(_ request: Fork, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
+        let (id, from) = (request.id, request.from)
+        // A retry does not depend on the original, which may have been deleted since.
+        if let new = request.newID, tx.documents.exists(DocumentKind.execution.name(new)) {
+            let original = request.input == nil ? try find(id, for: tx.caller, tx) : nil
+            guard let known = try find(new, for: tx.caller, tx), known.terms.forkDigest == request.digest,
+                known.terms.input.means(request.input ?? original?.terms.input ?? known.terms.input)
+            else { throw .conflict("execution \(new.shown) already exists and is not this fork; choose another id") }
+            try tx.check(.start, .task, known.terms.workflow)
+            return .ok(view(of: known, tx))
+        }
+        let old = try execution(id, for: tx.caller, tx)
+        try tx.check(.start, .task, old.terms.workflow)
+        let hasSameData = request.outputs.isEmpty && request.input?.means(old.terms.input) != false
+        // Replaced data could bypass a check, or the condition of an approval.
+        if try runsAsStored(old.workflow, named: old.terms.workflow, tx), !hasSameData {
+            throw .forbidden(
+                "only a caller who may change workflow \(old.terms.workflow.shown) can replace the input or outputs in "
+                    + "a fork; leave them out, or start a new execution")
+        }
+        let steps = old.workflow.steps
+        let point = try ForkPoint(from, in: old, hasSameData: hasSameData)
+        // That step and all its dependents run again.
+        var isNew = steps.indices.map { $0 == point.step }
+        for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
+        // A partitioned node may have deleted the old execution and then its version, so the fork has its own copy.
+        let definition = old.terms.definition ?? old.workflow.definition.json
+        var terms = ExecutionTerms(
+            workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
+            by: tx.caller.name ?? "", author: Author(tx.caller, tx),
+            definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
+            labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, conversation: old.terms.conversation,
+            trace: request.trace, forkOf: id, forkDigest: request.digest)
+        try mandate(of: terms, tx).check(old.workflow, tx)
+        if let wait = try inheritStarters(of: request.forTask, into: &terms, &tx) { return wait }
+        // An approval was given for the old execution, so the fork asks again.
+        var visited: [Name: Bool] = [:]
+        let asks = try steps.map { (step) throws(NodeError) in try self.asks(step.work, &visited, tx) }
+        var results = old.begunParts.sorted().compactMap { part -> (part: String, result: PartResult)? in
+            guard let known = old.part(part), !known.isUndo, !asks[known.step] else { return nil }
+            let isOtherElement = known.step == point.step && point.part != nil && point.part != part
+            guard !isNew[known.step] || isOtherElement else { return nil }
+            // A step that is undone has to be done again.
+            let isUndone = old.reversal != nil && steps[known.step].undo != nil && old.failure("undo.\(part)") == nil
+            guard !isUndone else { return nil }
+            return old.result(part).map { (part, $0) }
+        }
+        for (name, value) in request.outputs {
+            let step = name.text
+            guard let at = old.workflow.numbers[step] else {
+                throw .invalid(field: "outputs", "execution \(id.shown) has no step \(step.shown)")
+            }
+            guard !asks[at] else {
+                throw .forbidden("outputs: step \(step) needs an approval, which the fork requests again; leave it out")
+            }
+            results.removeAll { $0.part == step }
+            let token = old.result(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
+            results.append((step, PartResult(token: token, agent: terms.by, value: value)))
+        }
+        var journals = point.journals.filter { !$0.entries.isEmpty }
+        for at in journals.indices {
+            var kept: [JournalEntry] = []
+            for entry in journals[at].entries {
+                let ended = entry.status == .open ? try completed(detached: entry, tx) ?? entry.gap : entry
+                kept.append(try isApproval(ended, &visited, tx) ? ended.gapWithOutcome : ended)
+            }
+            journals[at].entries = kept
+        }
+        let new = request.newID ?? Name(tx.newID().text)
+        if let wait = try Response<ExecutionView>.waitToCreate(
+            .execution, id: request.newID, concurrencyKey: terms.concurrencyKey, &tx)
+        {
+            return wait
+        }
+        let startKey = Name(terms.key)
+        let fields = results.map { part, result in
+            var free = result
+            free.start = startKey
+            (free.basis, free.childEnding) = (nil, nil)
+            return DocumentMap.Change.set(field: ExecutionField.result.own(part, tx), value: free.stored)
+        }
+        let stamp = try begin(new, terms, fields: fields, &tx)
+        if !journals.isEmpty { try copy(journals, of: old, to: new, &tx) }
+        try Self.requestKey(for: new, terms, old.workflow, &tx)
+        return .created(try view(of: new, for: tx.caller, tx), stamp: stamp)
+    }
+
+    /// A detached call with the result that its caller has never collected; nil unless its child has completed.
+    private mutating func completed(detached call: JournalEntry, _ tx: borrowing Transaction) throws(NodeError)
+        -> JournalEntry?
+    {
+        guard let id = call.child, index.all[id]?.status == .completed else { return nil }
+        var call = call
+        let output = try execution(id, for: .node, tx).output
+        (call.status, call.value) = (.completed, output == .null ? nil : output)
+        guard call.encoded().count > Self.maximumValueBytes else { return call }
+        (call.status, call.value, call.error) = (.failed, nil, Self.oversizedOutput)
+        return call
+    }
+
+    /// Writes the first commits of a new fork's journals.
+    private mutating func copy(
+        _ journals: [(part: String, entries: [JournalEntry])], of old: Execution, to id: Name, _ tx: inout Transaction
+    ) throws(NodeError) {
+        let fork = try execution(id, for: .node, tx)
+        let bases = fork.expectedBases(following: old)
+        for (part, entries) in journals {
+            guard let (at, _, _) = fork.parse(part) else { continue }
+            let isStrict = fork.workflow.steps[at].settings.isStrict
+            for (commit, value) in JournalLine().commits(
+                adding: entries, token: .lowest, isStrict: isStrict, atMs: tx.nowMs)
+            {
+                let field = ExecutionField.taskPrefix(part, bases[at]) + commit.field
+                try tx.put(
+                    DocumentKind.execution.name(id), [.set(field: field, value: value)], for: fork.terms.author.owner)
+                index.reserve(value.count, for: id, of: fork.terms.author.owner)
+            }
+        }
+    }
+
+    /// Whether an operation is an approval, or a call of a workflow that contains one. This reads no child, because a
+    /// journal may have thousands whose details are on the disk.
+    private mutating func isApproval(_ entry: JournalEntry, _ known: inout [Name: Bool], _ tx: borrowing Transaction)
+        throws(NodeError) -> Bool
+    {
+        guard let call = entry.child else { return false }
+        if let workflow = index.children[call]?.keys.min().flatMap({ index.all[$0]?.workflow }) {
+            return try asks(.workflow(workflow), &known, tx)
+        }
+        let isByAgent = index.all[call]?.outcomes.isEmpty == false
+        return !isByAgent && entry.value?["approved"] != nil && entry.value?["by"] != nil
+    }
+
+    /// Whether work is an approval, or a workflow that contains one at any depth. `known` has the workflows seen so
+    /// far.
+    private mutating func asks(
+        _ work: Step.Work, _ known: inout [Name: Bool], depth: Int = 0, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Bool {
+        guard case .workflow(let name) = work else { return if case .approval = work { true } else { false } }
+        if let answer = known[name] { return answer }
+        try tx.meter.require(steps: 1_000, for: "looking for approvals in the workflows of this execution")
+        // A workflow that is unknown, too deep or part of a cycle may contain one.
+        known[name] = true
+        guard depth < Self.maximumDepth, let (_, child) = try? workflow(name, tx) else { return true }
+        for step in child.steps where try asks(step.work, &known, depth: depth + 1, tx) { return true }
+        known[name] = false
+        return false
+    }
+}

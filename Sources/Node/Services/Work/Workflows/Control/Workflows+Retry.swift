@@ -1,0 +1,173 @@
+import Access
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+/// Continues failed executions (`ExecutionRetry`).
+extension Workflows {
+    /// The most descendants that a request checks. Each is checked again when the retry reaches it.
+    private static let maximumCheckedDescendants = 256
+    /// How long a request waits for the children that the failure has cancelled.
+    private static let stoppingWaitMs = 15_000
+    private static let adviceForTask = "post another task, because only an execution can be forked"
+
+    /// The children that the retry of an execution or a posted task would continue.
+    private struct Family {
+        let children: [Name]
+        /// Whether the parent lets a child run although it has failed.
+        let needs: (Name, ExecutionIndex.ParentLink) -> Bool
+
+        init(_ parent: Execution) { (children, needs) = (parent.childrenToRetry, parent.needs) }
+
+        init(posted state: TaskState) {
+            let caller = CallingTask(posted: state)
+            children = state.record.childrenToRetry
+            needs = { child, link in link.call.map { caller.needs(child, $0) } ?? false }
+        }
+    }
+
+    static let retryRoute = Route<Self>(
+        .post, "/api/executions/{id}/retry", "Retry a failed execution",
+        about: "It continues at the failed step or operation, with the same ids and a new set of attempts.", tag: tag,
+        needs: [.start()],
+        statuses: [
+            200: "The execution.", 404: unknown, 409: "The execution has not failed, or has run an undo or cleanup.",
+            507: "Too many executions are running.",
+        ]
+    ) { (service: inout Self, request: ByID, tx) in try service.retry(request.id, &tx) }
+
+    private mutating func retry(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
+        let known = try execution(id, for: tx.caller, tx)
+        try Self.checkMayControl(known, tx)
+        guard known.status == .failed else {
+            // A repeated request.
+            if known.rounds.current > 0, known.reversal == nil { return .ok(view(of: known, tx)) }
+            throw .conflict(
+                "execution \(id.shown) is \(known.status.rawValue); only a failed one can be retried, but you can "
+                    + (known.status == .paused ? "resume it" : "fork it"))
+        }
+        if let link = known.parent, try !isIndependent(known, link, tx) {
+            let whole = link.execution.map { "execution \(index.root(of: $0).shown)" } ?? "task \(link.task.shown)"
+            throw .conflict(
+                "execution \(id.shown) is a part of \(whole); retry that, or fork this one"
+            )
+        }
+        let advice = "choose the step to continue from with POST /api/executions/\(id)/fork"
+        try checkIsRetryable(known, advice: advice, tx)
+        if let child = try checkDescendants(from: Family(known), advice: advice, tx) {
+            return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
+        }
+        try checkCapacity(toStart: known.terms, tx)
+        if known.parent != nil { try checkCapacity(forCalls: 1, of: known.terms.author.owner, tx) }
+        let key = known.terms.concurrencyKey
+        if let wait = try Response<ExecutionView>.waitToCreate(.execution, id: nil, concurrencyKey: key, &tx) {
+            return wait
+        }
+        // A new round is parsed from scratch, and `known` may have outlived its blob in memory. A request can wait for
+        // the blob only until it writes.
+        try tx.prefetchDetails(of: [DocumentKind.execution.name(id)])
+        let stamp = try beginRound(of: known, &tx)
+        return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
+    }
+
+    /// Whether a child is detached, and its caller has neither stopped nor acted on its failure.
+    private mutating func isIndependent(
+        _ child: Execution, _ link: ExecutionIndex.ParentLink, _ tx: borrowing Transaction
+    )
+        throws(NodeError) -> Bool
+    {
+        guard let call = link.call, call.isDetached else { return false }
+        return try callingTask(link.task, tx)?.needs(child.id, call) ?? !child.isOrphan
+    }
+
+    /// Continues a child that has failed, or was cancelled with its parent, when its step or call begins again. It does
+    /// nothing to a child that is running or has completed.
+    ///
+    /// - Throws: 409 if the child cannot continue, and 503 while it is still stopping.
+    mutating func retry(child id: Name, _ tx: inout Transaction) throws(NodeError) {
+        if let child = try childToRetry(id, tx) { try beginRound(of: child, &tx) }
+    }
+
+    /// The checks of `retry(child:_:)`. Nil for a child that is running or has completed.
+    mutating func childToRetry(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Execution? {
+        let child = try execution(id, for: .node, tx)
+        if child.end == nil, child.isOrphan { throw Self.stopping(id) }
+        guard child.end != nil, child.status != .completed else { return nil }
+        let advice = child.terms.isForPostedTask ? Self.adviceForTask : "fork the execution that was retried"
+        try checkIsRetryable(child, advice: advice, tx)
+        try Self.checkExist(child.childrenToRetry, advice: advice, tx)
+        return child
+    }
+
+    /// A request at a task's coordinator cannot wait, so a child that is still stopping causes a 503 at once.
+    mutating func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+        if let child = try checkDescendants(from: Family(posted: state), advice: Self.adviceForTask, tx) {
+            throw Self.stopping(child)
+        }
+    }
+
+    private static func stopping(_ child: Name) -> NodeError {
+        .unavailable("the child execution \(child.shown) is still stopping; retry when it has ended")
+    }
+
+    private static func checkExist(_ children: [Name], advice: String, _ tx: borrowing Transaction) throws(NodeError) {
+        for child in children where !tx.documents.exists(DocumentKind.execution.name(child)) {
+            throw .conflict("the child execution \(child.shown) was deleted, so it cannot be retried; \(advice)")
+        }
+    }
+
+    private mutating func checkIsRetryable(_ execution: Execution, advice: String, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        func refusal(_ reason: String) -> NodeError {
+            let kind = execution.parent == nil ? "execution" : "the child execution"
+            return .conflict("\(kind) \(execution.id.shown) \(reason), so it cannot be retried; \(advice)")
+        }
+        if let reason = execution.undoneWork { throw refusal(reason) }
+        if execution.cancellation?.state == .cancelled { throw refusal("was cancelled") }
+        try execution.checkCapacity(for: [])
+        _ = try mandate(of: execution.terms, tx)
+    }
+
+    /// Refuses a retry that a descendant could not follow. Returns a descendant that has yet to stop, if there is one.
+    private mutating func checkDescendants(from root: Family, advice: String, _ tx: borrowing Transaction)
+        throws(NodeError) -> Name?
+    {
+        var (parents, remaining) = ([root], Self.maximumCheckedDescendants)
+        while let parent = parents.popLast(), remaining > 0 {
+            try Self.checkExist(parent.children, advice: advice, tx)
+            let ids = parent.children.filter { index.all[$0]?.status != .completed }.prefix(remaining)
+            remaining -= ids.count
+            for id in ids.prefix(try tx.prefetchDetails(of: ids.map(DocumentKind.execution.name))) {
+                let child = try execution(id, for: .node, tx)
+                if child.end == nil, child.parent.map({ parent.needs(id, $0) }) == false { return id }
+                guard child.end != nil, child.status != .completed else { continue }
+                try checkIsRetryable(child, advice: advice, tx)
+                parents.append(Family(child))
+            }
+        }
+        return nil
+    }
+
+    @discardableResult
+    private mutating func beginRound(of execution: Execution, _ tx: inout Transaction) throws(NodeError)
+        -> HybridTimestamp
+    {
+        let (id, terms) = (execution.id, execution.terms)
+        let retry = ExecutionRetry(
+            round: execution.rounds.current + 1, steps: execution.stepsToRetry.map { execution.workflow.steps[$0].id },
+            atMs: tx.nowMs, incarnation: execution.incarnation)
+        var changes = [ExecutionRetry.stored["\(retry.round)/\(tx.cluster.myLog)"].set(retry)]
+        if execution.isOrphan {
+            changes.append(.set(field: ExecutionField.orphan.own(nil, tx), value: JSONValue.bool(false).encoded()))
+        }
+        let stamp = try tx.put(DocumentKind.execution.name(id), changes, for: terms.author.owner)
+        try Self.requestKey(for: id, terms, execution.workflow, &tx)
+        index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
+        Self.publish(
+            "retried", id, execution.incarnation, terms, execution.workflow, [("retries", .number(retry.round))], &tx)
+        return stamp
+    }
+}

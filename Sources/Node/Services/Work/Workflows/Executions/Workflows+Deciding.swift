@@ -1,0 +1,342 @@
+import Access
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+import Tasks
+
+/// The reconciler of executions.
+extension Workflows {
+    /// The work of checking one execution, in steps of the `Meter`, besides reading it.
+    private static let stepsPerCheck = 300
+    /// While a merge passes from children to their parents, an ending may be overruled and then hold again. The report waits
+    /// for that.
+    private static let reportDelayMs: UInt64 = 250
+
+    /// What `load` has found out about an execution.
+    struct Loaded {
+        fileprivate let key: Name
+        fileprivate let changes: Execution.Changes
+        fileprivate let agenda: Agenda
+        fileprivate let keptUntilMs: UInt64?
+        /// Whether earlier changes were loaded, but their conflicts were not reported.
+        fileprivate let isUnreported: Bool
+    }
+
+    /// The input of `decide`.
+    enum Work {
+        case check(Loaded)
+        /// The retention of a moved execution has ended.
+        case expire(Name)
+    }
+
+    /// Updates the indexes after an execution has changed.
+    mutating func load(_ key: Name, _ tx: borrowing Transaction) throws(NodeError) -> Reconciler<Self>.Finding<Work> {
+        index.release(key)
+        tx.meter.charge(steps: Self.stepsPerCheck)
+        let (agenda, summary) = (agendas.removeValue(forKey: key) ?? Agenda(), Self.summary(ifMoved: key, tx))
+        if let summary, !needsDetails(key, summary, tx) { return load(key, summary, retryMs: nil, tx) }
+        do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
+            return try load(unreadable: key, error, tx)
+        }
+        let changes = cache.takeChanges(of: key)
+        let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
+        follow(execution, changes, tx)
+        mover.note(key, isMovable: summary == nil && execution.isAtRest && index.all[key]?.isAwaited != true, tx)
+        let keptUntilMs = execution.end.flatMap { self.keptUntilMs(key, endMs: $0.atMs, tx) }
+        let isPartitioned = tx.cluster.partitionedSinceMs != nil
+        guard isPartitioned || Self.coordinates(name, tx) else {
+            unreported.remove(key)
+            return .settled(try nextCheck(elsewhere: execution, keptUntilMs, tx))
+        }
+        let isUnreported = isPartitioned && !unreported.insert(key).inserted
+        return .undecided(
+            .check(
+                Loaded(key: key, changes: changes, agenda: agenda, keptUntilMs: keptUntilMs, isUnreported: isUnreported)
+            ))
+    }
+
+    /// Handles an execution that was deleted or cannot be read. One that has a summary stays in the index.
+    private mutating func load(unreadable key: Name, _ error: NodeError, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<Work>
+    {
+        if let summary = Self.lastSummary(of: key, tx) {
+            guard error == .blobIsSlow else {
+                tx.report(error, while: "reading execution \(key.shown)")
+                return load(key, summary, retryMs: tx.nowMs + Self.finishedRetryMs, tx)
+            }
+            if index.all[key] == nil { follow(key, summary, tx) }
+            throw error
+        }
+        if let parent = index.all[key]?.parent { wake(parent, hasNewEnding: false, tx) }
+        index.remove(key)
+        underReview.remove(key)
+        forgetDetails(of: key, tx)
+        guard error.status == 404 else { throw error }
+        return .settled(.onChange)
+    }
+
+    /// Drops everything that this node has derived from an execution, except its entry in the index.
+    mutating func forgetDetails(of key: Name, _ tx: borrowing Transaction) {
+        cache.forget(key)
+        unreported.remove(key)
+        dueReports[key] = nil
+        expiredWaits.note(key, [])
+        archivedWaits.forget(key)
+        awaited.forget(key)
+        heldEvents.release(key)
+        reviewCallers(in: key)
+        listeners.remove(key)
+        requesters.remove(key)
+        mover.note(key, isMovable: false, tx)
+        taskChanges.documents.append(key)
+    }
+
+    /// For an execution that another node coordinates. One that has ended is removed by its coordinator at that time.
+    private mutating func nextCheck(elsewhere execution: Execution, _ keptUntilMs: UInt64?, _ tx: borrowing Transaction)
+        throws(NodeError) -> NextCheck
+    {
+        let isUnneeded = try isUnneeded(execution.id, execution, tx)
+        endReview(of: execution.id)
+        return NextCheck(
+            atMs: keptUntilMs ?? execution.end.map { $0.atMs + tx.settings.keepFinishedMs },
+            isLive: execution.end == nil || isUnneeded != execution.isOrphan
+                || !execution.unreportedOverruled.isEmpty)
+    }
+
+    mutating func decide(_ work: Work, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        switch work {
+        case .check(let loaded): try check(loaded, timerMs, &tx)
+        case .expire(let key): try expire(key, &tx)
+        }
+    }
+
+    /// Reports an execution's conflicts and, as its coordinator, makes the decisions that are due.
+    private mutating func check(_ loaded: Loaded, _ timerMs: UInt64?, _ tx: inout Transaction) throws(NodeError)
+        -> NextCheck
+    {
+        let (key, changes, keptUntilMs) = (loaded.key, loaded.changes, loaded.keptUntilMs)
+        let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
+        unreported.remove(key)
+        if let since = tx.cluster.partitionedSinceMs {
+            let isWide = changes.isWide || changes.parts.isEmpty || loaded.isUnreported
+            for conflict in execution.conflicts(in: isWide ? execution.begunParts : changes.parts, sinceMs: since) {
+                tx.cluster.noteConflict(conflict)
+            }
+        }
+        guard Self.coordinates(name, tx) else { return try nextCheck(elsewhere: execution, keptUntilMs, tx) }
+        let reportMs = reportTimeMs(of: execution, tx)
+        if let reportMs, reportMs <= max(timerMs ?? 0, tx.nowMs) {
+            do throws(NodeError) { try execution.reportOverruled(&tx) } catch {
+                tx.log(.warning, "execution \(key.shown): \(error.message)")
+                return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
+            }
+            return .unchanged
+        }
+        // Report a lost start first, because a new decision or result may overwrite the field that shows its work.
+        if let reportMs, execution.unreportedOverruled.contains(where: { $0.isStart }) {
+            return NextCheck(atMs: reportMs, isLive: true)
+        }
+        var agenda = loaded.agenda
+        if execution.end != nil, keptUntilMs == nil {
+            if let reportMs { return NextCheck(atMs: reportMs, isLive: true) }
+            return try expire(key, &tx)
+        }
+        if timerMs != nil { agenda.dueMs = nil }
+        if exchange(&agenda.isStale, with: false) || changes.isWide || timerMs != nil {
+            tx.meter.charge(steps: execution.openParts.count)
+            agenda.add(execution.openParts.values.filter { !execution.work($0).isTask }.sorted().map(\.name))
+            agenda.add(index.children[key]?.values.map(\.part).sorted() ?? [])
+        }
+        agenda.add(
+            changes.parts.filter {
+                execution.openParts[$0].map { !execution.work($0).isTask } ?? (execution.decisions[$0] != nil)
+            }.sorted())
+        // Without a backlog or an open `for_each`, the agenda is dropped, and the next check covers all parts.
+        defer { if !agenda.isEmpty || execution.windows.count > 0 { agendas[key] = agenda } }
+        var decider = ExecutionDecider(execution, me: tx.cluster.me, nowMs: max(timerMs ?? 0, tx.nowMs))
+        do throws(NodeError) {
+            // A write comes back as a change of the document, and the same parts are then checked again.
+            if try markOrphan(key, execution, &tx) { return .unchanged }
+            if try inheritForce(execution, &tx) { return .unchanged }
+            if try revise(agenda.next, decider, &tx) { return .unchanged }
+            if execution.end == nil, try decide(agenda.next, &decider, &tx) { return .unchanged }
+            if try forwardMessages(of: execution, &tx) { return .unchanged }
+        } catch {
+            guard error != .blobIsSlow else { throw error }
+            tx.log(.warning, "execution \(key.shown): \(error.message)")
+            return NextCheck(atMs: tx.nowMs + 1_000, isLive: execution.end == nil)
+        }
+        agenda.removeNext()
+        if decider.awaitsCapacity { agenda.awaitsCapacity = true }
+        agenda.dueMs = [agenda.dueMs, decider.dueMs].compactMap { $0 }.min()
+        if agenda.isEmpty { endReview(of: key) } else { documents.recheck(key) }
+        let dueMs = [keptUntilMs ?? agenda.dueMs, reportMs].compactMap { $0 }.min()
+        return NextCheck(atMs: dueMs, isLive: execution.end == nil || reportMs != nil)
+    }
+
+    /// When to report an execution's overruled starts and endings; nil if there are no new ones.
+    private mutating func reportTimeMs(of execution: Execution, _ tx: borrowing Transaction) -> UInt64? {
+        guard !execution.unreportedOverruled.isEmpty else {
+            if !dueReports.isEmpty { dueReports[execution.id] = nil }
+            return nil
+        }
+        let dueMs = min(dueReports[execution.id] ?? .max, tx.nowMs + Self.reportDelayMs)
+        dueReports[execution.id] = dueMs
+        return dueMs
+    }
+
+    /// Decides about an execution and some of its parts. Returns whether it wrote anything.
+    ///
+    /// An execution that cannot continue fails at once, without undoing anything: its authors have lost their access,
+    /// or a write was refused that would be refused again.
+    ///
+    /// - Throws: 503 if this node cannot write now.
+    private mutating func decide(
+        _ names: ArraySlice<String>, _ decider: inout ExecutionDecider, _ tx: inout Transaction
+    ) throws(NodeError) -> Bool {
+        let execution = decider.execution
+        do throws(NodeError) {
+            let mandate = try mandate(of: execution.terms, tx)
+            if try cancelIfOutdated(execution, &tx) { return true }
+            // Claims and attempts count too, and may exceed the limit for results.
+            try execution.checkCapacity(for: [], added: -Execution.maximumWeight * 3 / 4)
+            let names = execution.awaitsKey(tx) ? [] : names
+            let parts = names.compactMap { execution.openParts[$0] }.filter { !execution.work($0).isTask }
+            var ready: [Execution.Part] = []
+            for part in parts where !awaitsMemory(part, execution, tx) { ready.append(part) }
+            let effects = decider.check(try outcomes(of: ready, execution, mandate, tx))
+            if try carryOut(effects, of: decider, &tx) { return true }
+            if !effects.isEmpty || ready.count < parts.count { decider.awaitCapacity(forMs: capacityPauseMs) }
+            return false
+        } catch {
+            guard error.status != 503 else { throw error }
+            return try carryOut(
+                [.end(ExecutionEnd(status: .failed, error: error.message, cause: WorkFailure(error)))], of: decider, &tx
+            )
+        }
+    }
+
+    /// Updates everything that this node derives from an execution, and passes the changes of its tasks on to `Tasks`.
+    private mutating func follow(_ execution: Execution, _ changes: Execution.Changes, _ tx: borrowing Transaction) {
+        let key = execution.id
+        let isAwaited = isAwaitedCall(execution, tx)
+        let (before, activity) = (index.all[key], ExecutionIndex.Activity(execution, isAwaited: isAwaited))
+        heldEvents.release(key)
+        if execution.end == nil || isAwaited {
+            for (_, mark) in execution.eventMarks { heldEvents.add(mark, to: execution) }
+        }
+        let entry = index.note(
+            key, ExecutionSummary(execution), activity, created: execution.created, bytes: execution.byteCount)
+        // Its waits may have been collected while its details were still being read.
+        if before?.status.isFinal == true, execution.end == nil { awaited.note(.document(.execution, key: key)) }
+        // The parent that has retried it may not have been read again yet.
+        if execution.rounds.current > 0, changes.isWide { index.isUnneeded[key] = nil }
+        reviewRivals(of: execution, tx)
+        reviewCaller(of: entry, before: before)
+        if changes.isWide, execution.skipsCleanup { recheckRunningChildren(of: key) }
+        if changes.isWide {
+            reviewChildren(of: execution, tx)
+            reviewCallers(in: key)
+            expiredWaits.note(key, execution.expiredWaits)
+            listeners.remove(key)
+            requesters.remove(key)
+            if execution.awaitsLateAnswers { requesters.insert(key) }
+            taskChanges.documents.append(key)
+        }
+        for name in changes.isWide ? changes.parts.union(execution.openParts.keys) : changes.parts {
+            let part = execution.openParts[name]
+            if part.map({ execution.work($0).isTask }) ?? (execution.tasks[name] != nil) {
+                if changes.isWide || changes.concernsTasks { taskChanges.tasks.append("\(key):\(name)") }
+                if index.calls[key] != nil { callers.recheck("\(key):\(name)") }
+            }
+            switch part.map(execution.work) {
+            case .event: listeners.add(key, on: part?.target ?? "")
+            case .request: requesters.insert(key)
+            default: break
+            }
+        }
+        if let parent = entry.parent, before == nil || before?.ending != nil || entry.ending != nil {
+            if parent.call == nil || entry.isAwaited { wake(parent, hasNewEnding: before?.ending != entry.ending, tx) }
+        }
+        guard let end = execution.end else { return }
+        if execution.expiredWaits.isEmpty, !execution.awaitsLateAnswers { archivedWaits.forget(key) }
+        tx.wake(Self.end(of: key))
+        if before?.status.isFinal == false, end.stamp.replica == tx.cluster.myLog { export(execution, tx) }
+    }
+
+    /// Finds the outcomes of children and events, and refuses the parts that the authors may not do. It stops early if
+    /// that takes long, because writing the outcomes leads to another decision.
+    private mutating func outcomes(
+        of parts: [Execution.Part], _ execution: Execution, _ mandate: Mandate, _ tx: borrowing Transaction
+    ) throws(NodeError) -> [(part: Execution.Part, outcome: ExecutionDecider.PartOutcome?)] {
+        var (found, hasOutcome) = ([(Execution.Part, ExecutionDecider.PartOutcome?)](), false)
+        var events: EventFinder?
+        let slice = tx.meter.slice()
+        for part in parts where !hasOutcome || !tx.meter.isOver(slice) {
+            tx.meter.charge(steps: 20)
+            var outcome = mandate.refusal(of: part, execution, tx).map { ExecutionDecider.PartOutcome.failure($0) }
+            if outcome == nil, execution.decision(part.name) != nil {
+                if case .workflow = execution.work(part) { outcome = try self.outcome(ofChildFor: part, execution, tx) }
+                if case .event = execution.work(part) {
+                    if events == nil { events = try eventFinder(for: execution, tx) }
+                    // An event that is here before the deadline is in time, even if its node's clock is ahead.
+                    let deadlineMs = execution.waitDeadlineMs(part.name) ?? .max
+                    let untilMs = deadlineMs <= tx.nowMs ? deadlineMs : UInt64.max
+                    outcome = events?.take(
+                        for: part, of: execution, untilMs: untilMs, mandate, &archivedWaits, &heldEvents, tx)
+                    // The wait must not time out while the archive may have its event.
+                    if events?.isPending == true { continue }
+                }
+            }
+            found.append((part, outcome))
+            hasOutcome = hasOutcome || outcome != nil
+        }
+        return found
+    }
+
+    /// Notifies a parent that a child has changed. For a moved parent, only a new ending of a step's child matters.
+    mutating func wake(_ parent: ExecutionIndex.ParentLink, hasNewEnding: Bool, _ tx: borrowing Transaction) {
+        if Self.isMoved(parent.id, tx) {
+            guard hasNewEnding, parent.call == nil else { return }
+            underReview.insert(parent.id)
+        }
+        guard parent.call == nil else { return taskChanges.tasks.append(parent.task) }
+        agendas[parent.id]?.noteChild(of: parent.part)
+        documents.recheck(parent.id)
+    }
+
+    mutating func outcome(
+        ofChildFor part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction
+    ) throws(NodeError) -> ExecutionDecider.PartOutcome? {
+        let id = Self.child(for: part, execution)
+        guard tx.documents.exists(DocumentKind.execution.name(id)) else {
+            return .failure("its child \(id) was deleted before its outcome was read", .deleted)
+        }
+        guard index.all[id]?.status.isFinal == true,
+            let child = try find(id, for: .node, tx),
+            let end = child.end, let ending = child.ending, !child.isOrphan || part.isDraining
+        else { return nil }
+        // A child's id is not a cryptographic hash, so it may collide.
+        guard child.terms.parent == "\(execution.id)/\(part.name)", child.terms.author == execution.terms.author else {
+            return .failure("the id \(id) of its child is in use by another execution; start it again with a new id")
+        }
+        return .child(
+            .init(
+                end: end, output: child.output, ending: ending,
+                undoError: end.status == .completed
+                    ? nil : child.undoError.map { String(decoding: $0.utf8.prefix(Name.maximumBytes), as: UTF8.self) }))
+    }
+
+    /// The topics for request events and for the agents' responses.
+    static let requestTopic: Name = "action-requests"
+    static let answerTopic: Name = "action-results"
+
+    /// The id of the execution that does a part. Both sides of a partition start the same one if they have the same
+    /// basis.
+    static func child(for part: Execution.Part, _ execution: Execution) -> Name {
+        id(of: "\(execution.id)/\(part.name)/\(execution.basis(part).text)")
+    }
+
+}

@@ -1,0 +1,43 @@
+import Access
+import Engine
+import JSON
+import ServiceKit
+import Spending
+import Tasks
+
+extension Author {
+    var payers: Payers { Payers(subject: subject, isAuthenticated: isAuthenticated, agent: agent) }
+}
+
+extension ExecutionTerms {
+    /// The `Starters` of its steps.
+    var starters: Starters {
+        get { storedStarters ?? Starters(author.payers) }
+        set { storedStarters = newValue == Starters(author.payers) ? nil : newValue }
+    }
+}
+
+extension Workflows {
+    /// Adds the starters of the task in a request's `for_task` to a new execution. Returns a response if the request must
+    /// wait.
+    mutating func inheritStarters(of task: Name?, into terms: inout ExecutionTerms, _ tx: inout Transaction)
+        throws(NodeError) -> Response<ExecutionView>?
+    {
+        guard let task else { return nil }
+        let (agent, nowMs) = (tx.caller.agent, tx.nowMs)
+        let inherited: Starters?
+        if let (id, part) = task.executionAndPart {
+            inherited = try find(id, for: .node, tx).flatMap {
+                $0.task(part)?.inherited($0.terms.starters, of: task, created: $0.created, by: agent, atMs: nowMs)
+            }
+        } else {
+            let state = try tx.with(Tasks.self) { try $0.posted(task, $1) }
+            inherited = state.flatMap {
+                $0.record.inherited($0.starters, of: task, created: $0.created, by: agent, atMs: nowMs)
+            }
+        }
+        if inherited == nil, let wait = try Response<ExecutionView>.waitForClaim(&tx) { return wait }
+        terms.starters = try Starters.joining(inherited, of: task, terms.author.payers)
+        return nil
+    }
+}

@@ -1,0 +1,374 @@
+import Access
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// Scheduled runs of workflows.
+extension Workflows {
+    static let plan = Stored(.schedule, "plan", Schedule.jsonType)
+    static let stopped = Stored(.schedule, "stopped", .text)
+    static let paused = Stored<Pause>(.schedule, "paused", .choice)
+    /// Each owner has a copy of these fields (`Ownership`).
+    static let ownedFields = [plan.name, stopped.name, paused.name]
+    static let ran = Table<UInt64>(.schedule, "ran", .count)
+
+    private struct NamedSchedule: JSONRecord {
+        var name: Name = ""
+        var schedule = Schedule()
+        var fixed = FixedFields()
+
+        static let schemaName: String? = "Schedule"
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .anyName, "The schedule's name."), .inline(\.schedule),
+            .computed(
+                "last_at", \.schedule.lastMs, .time,
+                "The latest scheduled time that has passed; initially, the time when the schedule was set."
+            ),
+            .computed("next_at", \.nextMs, .optional(.time)),
+            .computed("author", \.schedule.author.name, .anyName, "The caller with whose grants its executions run."),
+            .computed(
+                "stopped", \.schedule.stopped, .optional(.text),
+                "The reason why the schedule has stopped. Setting it again resumes it."),
+            .computed("paused", \.schedule.isPaused, .bool),
+            .computed("last_execution", \.lastExecution, .optional(.anyName), "The latest run; null before the first."),
+            .fixed(["paused"], \.fixed), .readOnly(["last_at", "next_at", "author", "stopped", "last_execution"]),
+        ]
+
+        var nextMs: UInt64? {
+            schedule.stopped == nil && !schedule.isPaused ? schedule.next(after: schedule.lastMs) : nil
+        }
+        var lastExecution: Name? {
+            let current = schedule.version.id
+            let last = schedule.lastRuns.max {
+                ($0.atMs, $0.version == current ? 1 : 0) < ($1.atMs, $1.version == current ? 1 : 0)
+            }
+            return last?.execution(of: name)
+        }
+    }
+
+    private struct TimesQuery: JSONRecord {
+        /// The year 10000, which RFC 3339 cannot express.
+        static let endMs: UInt64 = 253_402_300_800_000
+
+        var name: Name = ""
+        var startMs: UInt64?
+        var count = 10
+
+        static let fields: [JSONField<Self>] = [
+            .required("name", \.name, .anyName, "The schedule's name."),
+            .ifSet("start_at", \.startMs, .time, "The earliest time to list; now by default."),
+            .field("count", \.count, .integer(1...100), "The number of run times to list."),
+        ]
+    }
+
+    private struct Times: JSONView {
+        let times: [UInt64]
+
+        static let schemaName: String? = "ScheduleTimes"
+        static let fields: [JSONField<Self>] = [.computed("times", \.times, .list(of: .time))]
+    }
+
+    static let scheduleRoutes: [Route<Self>] = [
+        Route(.get, "/api/schedules", "List the schedules", tag: tag, needs: [.read(.task)]) {
+            (_, page: Page<Name>, tx) -> Response<[NamedSchedule]> in
+            try page.response(sorting: tx.keys(of: .schedule), tx.meter) { name in
+                guard let schedule = try findSchedule(name, tx), tx.may(.read, .task, schedule.workflow) else {
+                    return nil
+                }
+                return NamedSchedule(name: name, schedule: schedule)
+            }
+        },
+        Route(
+            .put, "/api/schedules/{name}", "Run a workflow on a schedule",
+            about:
+                "Each run has an id derived from the schedule's name, its version and the time, so it starts only once "
+                + "even after a partition.",
+            tag: tag, needs: [.define()],
+            statuses: [
+                201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
+                409: "`paused` differs from the current value.",
+                507: "The limit of schedules is reached.",
+            ]
+        ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request, &tx) }
+        .example(#"{"workflow":"builders","cron":"0 8 * * *"}"#),
+        Route(
+            .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.read(.task)], statuses: [404: unknown]
+        ) {
+            (_, request: ByName, tx) -> Response<NamedSchedule> in
+            let schedule = try schedule(request.name, tx)
+            try tx.check(.read, .task, schedule.workflow)
+            return .ok(NamedSchedule(name: request.name, schedule: schedule))
+        },
+        Route(
+            .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.define()], traits: .end,
+            statuses: [404: unknown]
+        ) { (_, request: ByName, tx) -> Response<NoContent> in
+            let old = try schedule(request.name, tx)
+            try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
+            // Removing the document would also delete another caller's schedule that this node has not received yet.
+            let fields =
+                tx.may(.manage, .task, old.workflow)
+                ? [.remove] : try Ownership.transfer(.schedule, request.name, to: nil, fields: ownedFields, tx)
+            return .noContent(stamp: try change(request.name, from: old, .deleted, fields, &tx))
+        },
+        Route(
+            .get, "/api/schedules/{name}/times", "List the next run times of a schedule",
+            about: "Also works for a paused schedule.",
+            tag: tag, needs: [.read(.task)], statuses: [404: unknown]
+        ) {
+            (_, query: TimesQuery, tx) -> Response<Times> in
+            let schedule = try schedule(query.name, tx)
+            try tx.check(.read, .task, schedule.workflow)
+            guard schedule.zone != nil else { throw unknownZone(schedule.zoneName) }
+            let times = sequence(first: max(query.startMs ?? tx.nowMs, 1) - 1, next: schedule.next).dropFirst().prefix(
+                query.count)
+            tx.meter.charge(steps: 500 * query.count)
+            return .ok(Times(times: times.filter { $0 < TimesQuery.endMs }))
+        },
+        pausing(true, "pause", "Pause a schedule"),
+        pausing(false, "resume", "Resume a schedule, skipping missed runs"),
+    ]
+
+    private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
+        Route(
+            .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], traits: .end,
+            statuses: [404: unknown]
+        ) {
+            (_, request: ByName, tx) -> Response<NamedSchedule> in
+            let old = try schedule(request.name, tx)
+            try tx.check(.read, .task, old.workflow)
+            try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
+            let pause = try old.pause.changed(
+                toPaused: isPaused, "schedule \(request.name.shown)", for: old.workflow, tx)
+            let stamp =
+                old.pause == pause
+                ? nil
+                : try change(
+                    request.name, from: old, isPaused ? .paused : .resumed, [old.owner[paused].set(pause)], &tx)
+            return .ok(NamedSchedule(name: request.name, schedule: try schedule(request.name, tx)), stamp: stamp)
+        }
+    }
+
+    /// Writes a new version of a schedule, and adds the change to its history and to the audit log.
+    static func change(
+        _ name: Name, from old: Schedule?, _ kind: ScheduleChange.Kind, _ fields: [DocumentMap.Change],
+        _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        let stamp = try tx.putOrCreate(DocumentKind.schedule.name(name), fields)
+        // A run that this node knows was due before the change, even if this node's clock is behind.
+        let afterMs = max(tx.wallMs(of: stamp), old?.lastRuns.map(\.atMs).max() ?? 0)
+        try ScheduleHistory.record(ScheduleChange(kind: kind, stamp: stamp, afterMs: afterMs), of: name, &tx)
+        let workflow = (try findSchedule(name, tx) ?? old)?.workflow ?? ""
+        tx.audit("schedule.\(kind)", ["name": .name(name), "workflow": .name(workflow)] as JSONValue)
+        return stamp
+    }
+
+    /// Nil if this node's tz database has no such zone.
+    private static func zone(_ name: String?, _ tx: borrowing Transaction) -> TimeZone? {
+        guard let name, name != "UTC" else { return .utc }
+        return tx.settings.timeZoneFile(name).flatMap { TimeZone(tzif: $0) }
+    }
+
+    private static func unknownZone(_ name: String?) -> NodeError {
+        .invalid(
+            field: "timezone",
+            "this node's tz database has no zone \((name ?? "").shown); use a name such as Europe/Berlin, and install tzdata on every node"
+        )
+    }
+
+    private mutating func set(
+        _ request: NamedSchedule, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<NamedSchedule> {
+        let (schedule, name) = (request.schedule, request.name)
+        try Self.check(name: name)
+        guard Self.zone(schedule.zoneName, tx) != nil else { throw Self.unknownZone(schedule.zoneName) }
+        try tx.check(.define, .task, schedule.workflow)
+        let old = try Self.findSchedule(name, tx)
+        if let old { try old.owner.checkMayChange("schedule \(name.shown)", for: old.workflow, tx) }
+        let owner = Ownership(replacing: old?.owner, for: schedule.workflow, tx)
+        let (terms, workflow) = try terms(of: schedule, name, by: owner.author, tx)
+        try mandate(of: terms, tx).check(workflow, tx)
+        try request.fixed.check(
+            against: ["paused": .bool(old?.isPaused ?? false)],
+            advice: "use POST /api/schedules/{name}/pause or /resume")
+        let document = DocumentKind.schedule.name(name)
+        let isNew = old == nil
+        try tx.checkCapacity(toCreate: name, of: .schedule)
+        // Writing restarts the schedule's clock, which would skip a run that is due.
+        if let old, old.stopped == nil, old.author == owner.author, old.json == schedule.json {
+            return .with(Reply(status: 200, stamp: old.version.plan), NamedSchedule(name: name, schedule: old))
+        }
+        var fields = try Ownership.transfer(.schedule, name, to: owner, fields: Self.ownedFields, tx)
+        fields += [owner[Self.plan].set(schedule), owner[Self.stopped].unset]
+        if isNew, tx.documents.exists(document) { fields.append(.create) }
+        // This write supersedes the pauses of earlier schedules of this name. A new owner takes over a pause.
+        let paused = owner[Self.paused]
+        if old?.owner[Self.paused].name != paused.name { fields.append(paused.set(old?.pause ?? .off)) }
+        let stamp = try Self.change(name, from: old, isNew ? .created : .changed, fields, &tx)
+        return .with(
+            Reply(status: isNew ? 201 : 200, stamp: stamp),
+            NamedSchedule(name: name, schedule: try Self.schedule(name, tx)))
+    }
+
+    private static func schedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule {
+        guard let schedule = try findSchedule(name, tx) else {
+            throw .notFound("there is no schedule \(name.shown); create it with PUT /api/schedules/\(name)")
+        }
+        return schedule
+    }
+
+    static func findSchedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule? {
+        let fields = tx.documents.fields(of: DocumentKind.schedule.name(name))
+        tx.meter.charge(steps: fields.parseSteps)
+        guard let owner = try Ownership(of: .schedule, name, tx) else { return nil }
+        let (plan, paused, stopped) = (owner[plan], owner[paused], owner[stopped])
+        guard var schedule = try plan.value(in: fields), let version = version(ofSchedule: name, tx),
+            let setMs = fields.filter({ $0.name == plan.name || $0.name == paused.name }).map(\.wallMs).max()
+        else { return nil }
+        (schedule.version, schedule.setMs) = (version, setMs)
+        schedule.owner = owner
+        schedule.stopped = try stopped.value(in: fields)
+        (schedule.pause, schedule.zone) = (try paused.value(in: fields) ?? .off, zone(schedule.zoneName, tx))
+        // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
+        let latestMs = tx.nowMs + 60_000
+        schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)
+        schedule.lastRuns = try ScheduleHistory.runs.entries(of: name, tx)
+            .filter { $0.field.stamp > version.created && $0.value.atMs <= latestMs }.map(\.value)
+        return schedule
+    }
+
+    /// Nil if there is no such schedule.
+    static func version(ofSchedule name: Name, _ tx: borrowing Transaction) -> ScheduleVersion? {
+        let document = DocumentKind.schedule.name(name)
+        guard let created = tx.documents.created(document), let owner = try? Ownership(of: .schedule, name, tx),
+            let plan = tx.documents.field(owner[plan].name, of: document)
+        else {
+            return nil
+        }
+        let pause = tx.documents.field(owner[paused].name, of: document)
+        return ScheduleVersion(created: created, plan: plan.stamp, pause: pause?.stamp ?? created)
+    }
+
+    /// The terms of a schedule's next execution, and its workflow.
+    private mutating func terms(
+        of schedule: Schedule, _ name: Name, by author: Author, _ tx: borrowing Transaction
+    ) throws(NodeError) -> (ExecutionTerms, Workflow) {
+        let (version, workflow) = try workflow(schedule.workflow, tx)
+        let terms = ExecutionTerms(
+            workflow: schedule.workflow, version: version, input: schedule.input, by: "schedule \(name)",
+            author: author,
+            definers: [try Self.definer(of: schedule.workflow, tx)])
+        return (terms, workflow)
+    }
+
+    private static let refusedRunPauseMs: UInt64 = 5_000
+
+    /// Starts the due runs. Stops the schedule if its author has lost access or its time zone is unknown.
+    mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
+    {
+        let document = DocumentKind.schedule.name(name)
+        guard let schedule = try Self.findSchedule(name, tx) else { return collectSchedule(name, &tx) }
+        guard schedule.stopped == nil, !schedule.isPaused else {
+            return .onChange
+        }
+        guard Self.coordinates(document, tx) else { return NextCheck(atMs: nil, isLive: true) }
+        do throws(NodeError) {
+            try check(schedule.author, mayRun: schedule.workflow, tx)
+            if schedule.zone == nil { throw Self.unknownZone(schedule.zoneName) }
+            try Ownership(of: .workflow, schedule.workflow, tx)?
+                .checkIsExpected(schedule.workflow, by: schedule.author, at: schedule.owner.definedAt)
+            if dueMs != nil { _ = try workflow(schedule.workflow, tx) }
+        } catch {
+            tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
+            _ = try? tx.put(document, [schedule.owner[Self.stopped].set(error.message)])
+            return .onChange
+        }
+        var lastMs = schedule.lastMs
+        let uptimeMs = tx.now.milliseconds(since: tx.cluster.awakeSince)
+        if let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs), uptimeMs: uptimeMs) {
+            guard let handledMs = try tx.atomically({ run(schedule, name, due, &$0) }) else {
+                return NextCheck(atMs: tx.nowMs + Self.refusedRunPauseMs, isLive: true)
+            }
+            lastMs = handledMs
+        }
+        return NextCheck(atMs: schedule.next(after: lastMs), isLive: true)
+    }
+
+    /// Removes the empty document of a schedule that its owner has deleted, once no member is away.
+    private mutating func collectSchedule(_ name: Name, _ tx: inout Transaction) -> NextCheck {
+        let (document, pauseMs) = (DocumentKind.schedule.name(name), UInt64(3_600_000))
+        guard let created = tx.documents.created(document) else { return .onChange }
+        let deletedMs = tx.documents.fields(of: DocumentKind.scheduleHistory.name(name)).map(\.wallMs).max()
+        let dueMs = (deletedMs ?? tx.wallMs(of: created)) + pauseMs
+        let untilMs = schedules.keptUntilMs(name, dueMs: dueMs, keptMs: pauseMs, tx)
+        if untilMs == nil, Self.coordinates(document, tx) { _ = try? tx.cluster.forgetFinished(document) }
+        return NextCheck(atMs: untilMs ?? tx.nowMs + pauseMs, isLive: false)
+    }
+
+    /// Begins the executions that are due, and returns the last time that was handled. Returns nil if a limit has
+    /// refused the first one, which then stays due.
+    private mutating func run(
+        _ schedule: Schedule, _ name: Name, _ due: (start: [UInt64], lastMs: UInt64), _ tx: inout Transaction
+    ) -> UInt64? {
+        let isSkipped = schedule.overlap == .skip && schedule.lastRuns.contains { isUnderWay($0, of: name, tx) }
+        let version = schedule.version.id
+        var (begunMs, lastMs) = (UInt64?.none, due.lastMs)
+        do throws(NodeError) {
+            var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
+            terms.scheduleVersion = schedule.version
+            let slice = tx.meter.slice()
+            for ms in isSkipped ? [] : due.start {
+                let id = ScheduledRun(version: version, atMs: ms).execution(of: name)
+                if !tx.documents.exists(DocumentKind.execution.name(id)) {
+                    (terms.schedule, terms.scheduledMs, terms.input) = (name, ms, schedule.input(at: ms))
+                    try begin(id, terms, &tx)
+                }
+                begunMs = ms
+                // The next decision begins the other missed ones.
+                guard tx.meter.isOver(slice) else { continue }
+                lastMs = ms
+                break
+            }
+        } catch {
+            tx.log(.warning, "schedule \(name.shown): \(error.message)")
+            if error.code == .limitReached {
+                guard let begunMs else { return nil }
+                lastMs = begunMs
+            }
+        }
+        _ = try? tx.put(DocumentKind.schedule.name(name), [Self.ran["\(tx.cluster.me)"].set(lastMs)])
+        if let begunMs {
+            try? ScheduleHistory.record(
+                ScheduledRun(version: version, atMs: begunMs), of: name, for: schedule.author.owner, &tx)
+        }
+        return lastMs
+    }
+
+    /// Whether a run counts for `overlap`. An outdated one does not, unless agents have begun it.
+    private mutating func isUnderWay(
+        _ run: ScheduledRun, of name: Name, _ tx: borrowing Transaction
+    ) -> Bool {
+        let found: Execution?
+        let id = run.execution(of: name)
+        do throws(NodeError) { found = try findUnlessMoved(id, tx) } catch { return !hasEnded(id) }
+        guard let found, found.end == nil else { return false }
+        if found.isCancelled { return !found.openParts.isEmpty }
+        if case .cancel = verdict(on: found, tx) { return false }
+        return true
+    }
+
+    /// Starts the current version's run in place of an outdated one, if its time is the last one that has passed. The
+    /// schedule's coordinator regards that time as handled, so a change just before it would otherwise skip it.
+    mutating func replace(_ outdated: Execution, of name: Name, _ tx: inout Transaction) {
+        let atMs = outdated.terms.scheduledMs
+        guard var schedule = try? Self.findSchedule(name, tx), schedule.stopped == nil, !schedule.isPaused,
+            schedule.setMs < atMs, schedule.next(after: atMs - 1) == atMs,
+            schedule.next(after: atMs) ?? .max > tx.nowMs,
+            !schedule.lastRuns.contains(where: { $0.version == schedule.version.id && $0.atMs >= atMs })
+        else { return }
+        schedule.lastMs = atMs - 1
+        if let due = schedule.due(at: max(atMs, tx.nowMs)) { _ = run(schedule, name, due, &tx) }
+    }
+}

@@ -1,0 +1,198 @@
+import Agents
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+/// Counts of executions and of agents' work, which a client could otherwise get only by reading every execution.
+extension Workflows {
+    static let activityRoutes: [Route<Self>] = [
+        Route(
+            .get, "/api/activity", "Count executions by status and by time",
+            about: "It covers the executions that are still kept. Calls are counted only in `totals`.", tag: tag,
+            needs: [.all(.read, .task, ">")]
+        ) { (service: inout Self, query: ActivityQuery, tx) in .ok(service.activity(query, tx)) },
+        Route(
+            .get, "/api/activity/agents", "List the agents' running steps and outcomes",
+            about: """
+                Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that \
+                are still kept. `steps` covers up to 1,000 running executions.
+                """, tag: tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
+        ) { (service: inout Self, page: Page<Name>, tx) in try service.agentActivity(page, &tx) },
+    ]
+
+    private static let searchedRunning = 1_000, maximumShownSteps = 20
+
+    private func activity(_ query: ActivityQuery, _ tx: borrowing Transaction) -> Activity {
+        let (length, count) = query.range.intervals
+        let firstMs = (tx.nowMs / length + 1 - min(count, tx.nowMs / length)) * length
+        var activity = Activity(intervals: (0..<count).map { Activity.Interval(startMs: firstMs + $0 * length) })
+        for status in Execution.Status.allCases { activity.totals[status] = index.all.count(of: status) }
+        tx.meter.charge(steps: index.started.count)
+        for (startMs, counts) in index.started where startMs >= firstMs {
+            activity.intervals[Int(min((startMs - firstMs) / length, count - 1))].counts += counts
+        }
+        return activity
+    }
+
+    private mutating func agentActivity(_ page: Page<Name>, _ tx: inout Transaction) throws(NodeError) -> Response<
+        [AgentActivity]
+    > {
+        var steps: [Name: [AgentActivity.RunningStep]] = [:]
+        let slice = tx.meter.slice()
+        for id in index.idleSinceMs.keys.prefix(Self.searchedRunning).sorted() where !tx.meter.isOver(slice) {
+            guard let execution = try? execution(id, for: tx.caller, tx) else { continue }
+            tx.meter.charge(steps: 20 + 4 * execution.openParts.count)
+            for part in execution.openParts.keys.sorted() {
+                guard let agent = execution.task(part)?.claimed?.agent,
+                    steps[agent]?.count ?? 0 < Self.maximumShownSteps
+                else { continue }
+                steps[agent, default: []].append(
+                    .init(execution: id, workflow: execution.terms.workflow, title: execution.title, step: part))
+            }
+        }
+        let registered = try tx.with(Agents.self) { $0.ids(for: page, $1) }
+        let others = Set(index.outcomes.keys).union(steps.keys).subtracting(registered)
+        return try page.response(sorting: registered + others, tx.meter) { agent in
+            tx.meter.charge(steps: 60)
+            let (posted, ofSteps) = (Reputation(of: agent, tx), index.outcomes[agent] ?? Outcomes())
+            let ofTasks = tx.reading(Tasks.self) { $0.completedWork(of: agent) }
+            let (timed, totalMs) = (ofTasks.count + ofSteps.completed, ofTasks.ms + UInt64(ofSteps.completedMs))
+            return AgentActivity(
+                agent: agent, steps: steps[agent] ?? [], completed: posted[.completed] + UInt64(ofSteps.completed),
+                failed: posted[.failed] + UInt64(ofSteps.failed), meanMs: timed == 0 ? nil : totalMs / UInt64(timed))
+        }
+    }
+}
+
+private struct ActivityQuery: JSONRecord {
+    enum Range: String, CaseIterable {
+        case minutes, hour, day, week
+
+        /// Each length is a multiple of `StatusCounts.periodMs`.
+        var intervals: (lengthMs: UInt64, count: UInt64) {
+            switch self {
+            case .minutes: (15_000, 40)
+            case .hour: (60_000, 60)
+            case .day: (1_800_000, 48)
+            case .week: (10_800_000, 56)
+            }
+        }
+    }
+
+    var range = Range.hour
+
+    static let fields: [JSONField<Self>] = [
+        .field(
+            "range", \.range, .choice, "The time that the intervals cover, up to the present. `minutes` is 10 minutes.")
+    ]
+}
+
+/// Numbers of executions by status.
+struct StatusCounts: Equatable, JSONView {
+    /// The resolution at which `ExecutionIndex` counts executions by their start.
+    static let periodMs: UInt64 = 15_000
+
+    private var counts = SIMD8<Int32>.zero
+
+    static let fields: [JSONField<Self>] = Execution.Status.allCases.map { status in
+        .computed(status.rawValue, { $0[status] }, .count)
+    }
+
+    subscript(status: Execution.Status) -> Int {
+        get { Int(counts[Self.lane(of: status)]) }
+        set { counts[Self.lane(of: status)] = Int32(clamping: newValue) }
+    }
+
+    private static func lane(of status: Execution.Status) -> Int {
+        switch status {
+        case .running: 0
+        case .paused: 1
+        case .completed: 2
+        case .failed: 3
+        case .cancelled: 4
+        }
+    }
+
+    static func += (a: inout Self, b: Self) { a.counts &+= b.counts }
+}
+
+private struct Activity: JSONView {
+    struct Interval: JSONView {
+        let startMs: UInt64
+        var counts = StatusCounts()
+
+        static let fields: [JSONField<Self>] = [.computed("start_at", \.startMs, .time), .inline(computed: \.counts)]
+    }
+
+    var totals = StatusCounts()
+    var intervals: [Interval]
+
+    static let schemaName: String? = "Activity"
+    static let fields: [JSONField<Self>] = [
+        .computed("totals", \.totals, .record),
+        .computed("intervals", \.intervals, .record, "The executions that started in each interval, the oldest first."),
+    ]
+}
+
+private struct AgentActivity: JSONView {
+    struct RunningStep: JSONView {
+        let execution: Name, workflow: Name, title: Name, step: String
+
+        static let fields: [JSONField<Self>] = [
+            .computed("execution_id", \.execution, .anyName), .computed("workflow", \.workflow, .anyName),
+            .computed("name", \.title, .anyName, "The `name` of the execution."), .computed("step", \.step, .text),
+        ]
+    }
+
+    let agent: Name, steps: [RunningStep], completed: UInt64, failed: UInt64, meanMs: UInt64?
+
+    static let schemaName: String? = "AgentActivity"
+    static let fields: [JSONField<Self>] = [
+        .computed("agent_id", \.agent, .anyName),
+        .computed("steps", \.steps, .record, "At most 20 of the agent's running steps."),
+        .computed("completed", \.completed, .count), .computed("failed", \.failed, .count),
+        .computed(
+            "mean_duration_ms", \.meanMs, .optional(.count),
+            "The mean time of its completed attempts, in the tasks and executions that are still kept."),
+    ]
+}
+
+/// The numbers of an agent's attempts that have succeeded and failed.
+struct Outcomes: Equatable, JSONRecord {
+    var completed = 0, failed = 0
+    /// The total duration of those that have succeeded.
+    var completedMs = 0
+
+    static let fields: [JSONField<Self>] = [
+        .field("done", \.completed, .count), .field("failed", \.failed, .count).omitting(json: "0"),
+        .field("ms", \.completedMs, .count),
+    ]
+}
+
+extension Execution {
+    /// Whether a step names the agent, or the agent has made an attempt.
+    func involves(_ agent: Name) -> Bool {
+        workflow.agents.contains(agent) || outcomes[agent] != nil
+    }
+
+    /// The outcomes of its attempts, for each agent that has made one. An attempt that was cancelled is neither a success nor a failure.
+    var outcomes: [Name: Outcomes] {
+        var byAgent: [Name: Outcomes] = [:]
+        for part in tasks.keys {
+            guard let record = task(part) else { continue }
+            for attempt in record.attempts where byAgent[attempt.agent] == nil { byAgent[attempt.agent] = Outcomes() }
+            if let result = tasks[part]?.result {
+                let startedMs = record.attempts.last { $0.agent == result.agent }?.startedMs ?? result.atMs
+                byAgent[result.agent, default: Outcomes()].completed += 1
+                byAgent[result.agent, default: Outcomes()].completedMs += Int(result.atMs - min(startedMs, result.atMs))
+            }
+            for attempt in record.attempts.dropLast(record.decision?.state == .cancelled ? 1 : 0)
+            where attempt.error != nil {
+                byAgent[attempt.agent, default: Outcomes()].failed += 1
+            }
+        }
+        return byAgent
+    }
+}

@@ -1,0 +1,146 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+/// The logs of agents: events on one topic for each workflow.
+extension Workflows {
+    static let logRoutes: [Route<Self>] = [
+        Route(.get, "/api/logs", "List the log lines of agents, newest first", tag: traceTag, needs: [.read(.task)]) {
+            (_, query: LogQuery, tx) -> Response<[LoggedLine]> in
+            try query.page.response(of: query.find(atMost: query.page.lookahead, tx), tx) { LoggedLine($0, tx) }
+        },
+        Route(
+            .post, "/api/logs", "Log a line", about: "Keys, tokens, passwords and email addresses are removed.",
+            tag: traceTag, needs: [.write(.task, unnamed)],
+            statuses: [
+                201: "The line is logged.", 200: "A line with this id was already logged.",
+                404: "There is no such execution.",
+            ]
+        ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
+            let agent = try tx.caller.agent(or: new.agent, "agent_id")
+            let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
+            let topic = Name(LogLine.topic + (known?.terms.listedWorkflow ?? LogLine.unnamed).text)
+            if let id = new.id, try isLogged(new.line, under: EventKey(id, .bus, topic), tx) {
+                return .ok(MessageView(message: "The line was already logged"))
+            }
+            if let known { try tx.check(.write, .task, known.terms.workflow) }
+            try new.line.publish(
+                execution: known.map { ($0.id, $0.terms.listedWorkflow) },
+                postedTask: known?.terms.isForPostedTask == true ? known?.terms.workflow : nil,
+                incarnation: known?.incarnation, id: new.id,
+                by: agent, &tx)
+            return .created(MessageView(message: "Logged"))
+        }.idempotent(.byID),
+    ]
+
+    /// Whether a request repeats an earlier one. Throws 409 if another event has its id, and throws to wait for the archive.
+    private static func isLogged(_ line: LogLine, under key: EventKey, _ tx: borrowing Transaction) throws(NodeError)
+        -> Bool
+    {
+        guard let position = tx.events.original(of: key) else { return false }
+        var found: FoundEvent? = FoundEvent(at: position, tx.events)
+        if !tx.events.holds(position) {
+            found = try tx.archived(withID: key.id).first { $0.key == key }.map(FoundEvent.init)
+        }
+        // Retention has left only the id, so there is nothing to compare with.
+        guard let found else { return true }
+        let stored = tx.events.read(found, for: .node, tx.meter.parse)
+        guard stored?["data"]?["message"]?.string == line.scrubbedMessage
+        else { throw .conflict("another event has the id \(key.id.text); choose another id") }
+        return true
+    }
+}
+
+private struct NewLine: JSONRecord {
+    var line = LogLine()
+    var agent: Name?, execution: Name?, id: UUID?
+
+    static let fields: [JSONField<Self>] = [
+        .ifSet("id", \.id, .uuid, "With an id, the request is safe to repeat at any node."), .inline(\.line),
+        .agent(\.agent), .ifSet("execution_id", \.execution, .name), .readOnly(LoggedLine.fieldNames),
+    ]
+}
+
+package struct LogQuery: JSONRecord {
+    package var level: LogLine.Level?
+    package var agent: Name?, execution: Name?, task: Name?
+    package var fromMs: UInt64?, toMs: UInt64?
+    package var page = Page<HybridTimestamp>()
+
+    package static let fields: [JSONField<Self>] = [
+        .ifSet("level", \.level, .choice, "Only lines of this level."),
+        .ifSet("agent_id", \.agent, .anyName, "Only lines of this agent."),
+        .ifSet("execution_id", \.execution, .anyName, "Only lines of this execution."),
+        .ifSet("task_id", \.task, .anyName, "Only lines of this task. It is faster with `execution_id`."),
+        .ifSet("start_at", \.fromMs, .time, "Only lines that were logged at this time or later."),
+        .ifSet("end_at", \.toMs, .time, "Only lines that were logged at this time or earlier."),
+        .inline(\.page),
+    ]
+
+    package init() {}
+
+    /// The incarnation of the work that the query names.
+    private func incarnation(_ tx: borrowing Transaction) throws(NodeError) -> WorkIncarnation? {
+        if let id = execution ?? task?.executionAndPart?.execution { return try tx.incarnation(of: .execution, id) }
+        guard let task else { return nil }
+        return try tx.incarnation(of: .task, task)
+    }
+
+    /// The matching lines before the cursor, newest first.
+    package func find(atMost most: Int, _ tx: borrowing Transaction) throws(NodeError) -> EventPage {
+        let (agent, execution) = (agent?.canonical, execution?.canonical)
+        let (prefix, level) = (Array(Workflows.logTopic.utf8), level.map { Array($0.rawValue.utf8) })
+        let isOfTask = task.map(LogLine.matcher(forTask:))
+        let isCurrent = try incarnation(tx).map(LogLine.matcher(forIncarnation:))
+        let lines = try Filter(scope: nil, topic: Workflows.logTopic + ">")
+        func stamp(_ ms: UInt64?) throws(NodeError) -> HybridTimestamp? {
+            try tx.stamp(before: ms.map { ISOTime.text(milliseconds: $0) })
+        }
+        let (start, end) = try (stamp(fromMs), [page.cursor, stamp(toMs.map { $0 + 1 })].compactMap { $0 }.min())
+        var found = try tx.search(execution.map { .correlation($0) } ?? .filter(lines), before: end, most: most) {
+            view, json in
+            let address = json.extracting(view.address)
+            return view.kind == .bus && address.byteCount > prefix.count
+                && address.extracting(0..<prefix.count).isEqual(to: prefix)
+                && agent.map { json.extracting(view.agent).isEqual(to: $0) } ?? true
+                && level.map { json.extracting(view.typeText).isEqual(to: $0) } ?? true
+                && isOfTask?(json) ?? true
+                && isCurrent?(json) ?? true
+        }
+        guard let start else { return found }
+        found.events.removeAll { $0.stamp < start }
+        found.next = found.next.flatMap { $0 > start ? $0 : nil }
+        return found
+    }
+}
+
+/// A published log line, as clients read it.
+package struct LoggedLine: JSONView {
+    private let event: JSONValue
+
+    package init(_ event: JSONValue) { self.event = event }
+
+    /// Nil if the caller may not read the line.
+    package init?(_ line: FoundEvent, _ tx: borrowing Transaction) {
+        tx.meter.charge(steps: 20)
+        guard let event = tx.events.read(line, for: tx.caller, tx.meter.parse) else { return nil }
+        self.event = event
+    }
+
+    package static let schemaName: String? = "LogLine"
+    package static let fields: [JSONField<Self>] = [
+        .computed("id", { $0.event["id"]?.string ?? "" }, .text),
+        .computed(
+            "created_at", { $0.event["timestamp"]?.string ?? "" },
+            .text(bytes: 0...Int.max, format: "date-time")),
+        .computed("level", { $0.event["type"]?.string ?? "" }, .text),
+        .computed("message", { $0.event["data"]?["message"]?.string ?? "" }, .text),
+        .computed("agent_id", { $0.event["source"]?.string ?? "" }, .text),
+        .computed("execution_id", { $0.event["correlation_id"]?.string }, .optional(.text)),
+        .computed("task_id", { $0.event["data"]?["task_id"]?.string }, .optional(.text)).omittingNull,
+        .computed("attempt", { $0.event["data"]?["attempt"]?.wholeNumber }, .optional(.integer)).omittingNull,
+        .computed("metadata", { $0.event["data"]?["metadata"] ?? .null }, .json),
+    ]
+}

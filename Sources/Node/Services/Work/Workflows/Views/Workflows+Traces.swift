@@ -1,0 +1,180 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+import Spending
+import Tasks
+
+/// A trace is a tree of the parts of an execution, or of the events with one `trace_id` and the bus events with
+/// that `correlation_id`.
+extension Workflows {
+    static let traceRoutes: [Route<Self>] = [
+        Route(.get, "/api/traces", "List the newest executions as trees", tag: traceTag, needs: [.read(.task)]) {
+            (service: inout Self, page: Page<HybridTimestamp>, tx) -> Response<[TraceTree]> in
+            try service.response(for: page, tx) {
+                $1.parent?.call == nil && tx.may(.read, .task, $1.workflow)
+            } related: {
+                $0.tracedDescendants(of: $1)
+            } element: { service, id in
+                do throws(NodeError) { return try service.trace(id, for: tx.caller, tx) } catch {
+                    guard error == .blobIsSlow else { return nil }
+                    throw error
+                }
+            }
+        },
+        // It needs no grant, because a trace may consist of events, which are checked one by one.
+        Route(
+            .get, "/api/traces/{trace_id...}", "Get a trace as a tree",
+            about: """
+                The trace of an execution has its steps and model calls. Any other has the events with this `trace_id` or \
+                `correlation_id`, each under its first parent, its `parent_event_id`, or the event with its `correlation_id`. \
+                `format=otlp` returns the same as OpenTelemetry's `TracesData`, which a collector accepts at `/v1/traces`.
+                """, tag: traceTag, needs: [],
+            statuses: [200: "The trace, with at most 1,000 events.", 404: "None of its events is stored."]
+        ) { (service: inout Self, query: TraceQuery, tx) -> Response<Either<TraceTree, TracesData>> in
+            let tree = try service.trace(query.id, for: tx.caller, tx)
+            return .ok(query.format == .otlp ? .second(TracesData(tree: tree)) : .first(tree))
+        },
+    ]
+
+    package mutating func trace(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
+        -> TraceTree
+    {
+        if tx.documents.exists(DocumentKind.execution.name(id)) {
+            let execution = try execution(id, for: reader, tx)
+            try tx.prefetchDetails(of: tracedDescendants(of: id).map { DocumentKind.execution.name($0) })
+            return TraceTree(
+                id.text, try events(of: execution, below: [], for: reader, tx), execution: id,
+                context: execution.terms.trace)
+        }
+        let found = try tx.search(.trace(id.canonical), before: nil, most: TraceTree.maximumEvents) { view, _ in
+            !view.kind.isPrivate
+        }
+        var events: [TracedEvent] = []
+        for event in found.events.reversed() {
+            try tx.meter.require(for: "showing this trace")
+            let atMs = event.stamp.milliseconds
+            guard let json = tx.events.read(event, for: reader, tx.meter.parse) else { continue }
+            if let event = TracedEvent(json, atMs: atMs) { events.append(event) }
+        }
+        guard !events.isEmpty else {
+            throw .notFound("no event of trace \(id.shown) is stored at this node; it may no longer be retained")
+        }
+        return TraceTree(id.text, events)
+    }
+
+    /// The oldest of the executions that steps have started below one, as many as its trace can show.
+    private func tracedDescendants(of root: Name) -> [Name] {
+        var (found, level) = ([Name](), [root])
+        while !level.isEmpty, found.count < TraceTree.maximumEvents {
+            let children = level.flatMap { (index.children[$0] ?? [:]).keys }
+            level = index.all.newest(.max, among: children, before: nil) { _, _ in true }.reversed()
+            found += level
+        }
+        return Array(found.prefix(TraceTree.maximumEvents))
+    }
+
+    /// Hands the spans of an execution that has just ended to the server. Each child exports its own.
+    mutating func export(_ execution: Execution, _ tx: borrowing Transaction) {
+        guard tx.settings.exportsTraces, execution.terms.trace?.isSampled != false else { return }
+        do throws(NodeError) {
+            let events = try events(of: execution, below: [], for: nil, tx)
+            let spans = TraceTree(execution.id.text, events, context: execution.terms.trace).resourceSpans
+            tx.export(spans: Array(spans.map { $0.encoded() }.joined(separator: ",".utf8)))
+        } catch {
+            tx.log(.warning, "execution \(execution.id.shown): cannot export its trace: \(error.message)")
+        }
+    }
+
+    /// An execution, its parts and their model calls. With a reader, also the children that it may read.
+    private mutating func events(
+        of execution: Execution, below parents: [String], for reader: Caller?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> [TracedEvent] {
+        let (terms, end) = (execution.terms, execution.end)
+        var events = [
+            TracedEvent(
+                kind: "workflow", id: execution.id.text, type: execution.title.text, agent: terms.by.text,
+                atMs: execution.createdMs, endMs: end?.atMs, parents: parents, payload: terms.input,
+                output: end == nil ? .null : execution.output, error: execution.error)
+        ]
+        let parts = execution.begunParts.sorted().compactMap { name in
+            let fromMs = execution.startMs(name) ?? execution.result(name)?.atMs ?? execution.failure(name)?.atMs
+            return execution.part(name).flatMap { part in fromMs.map { (part: part, from: $0) } }
+        }
+        for (part, fromMs) in parts.sorted(by: { $0.from < $1.from }) where events.count < TraceTree.maximumEvents {
+            try tx.meter.require(steps: 100, for: "showing this trace")
+            let (failure, result) = (execution.failure(part.name), execution.result(part.name))
+            let id = "\(execution.id):\(part.name)"
+            let kind = if case .workflow = execution.work(part) { "workflow" } else { "agent" }
+            events.append(
+                TracedEvent(
+                    kind: kind, id: id, type: part.name, agent: execution.agent(part.name)?.text ?? "",
+                    atMs: fromMs,
+                    endMs: result?.atMs ?? failure?.atMs, parents: [execution.id.text],
+                    payload: (try? execution.input(part, tx.meter)) ?? .null, output: result?.value ?? .null,
+                    error: result == nil ? failure?.reason ?? execution.task(part.name)?.decision?.reason : nil))
+            for (number, usage) in execution.usage(part.name).enumerated() {
+                events.append(
+                    TracedEvent(
+                        kind: "llm", id: "\(id)#\(number)", type: usage.model.text, agent: result?.agent.text ?? "",
+                        atMs: fromMs, endMs: result?.atMs, parents: [id], usage: usage))
+            }
+            let operations =
+                execution.task(part.name)?.line.operations.values.sorted { $0.position < $1.position } ?? []
+            for operation in operations where operation.entry.kind != .marker && events.count < TraceTree.maximumEvents
+            {
+                try tx.meter.require(steps: 100, for: "showing this trace")
+                events.append(
+                    TracedEvent(operation, of: id, agent: execution.agent(part.name) ?? "", callerEndMs: end?.atMs))
+            }
+            let child = Self.child(for: part, execution)
+            if kind == "workflow", let reader, let inner = try find(child, for: reader, tx) {
+                events += try self.events(of: inner, below: [id], for: reader, tx)
+            }
+        }
+        return events
+    }
+}
+
+extension TracedEvent {
+    fileprivate init(_ operation: JournalLine.Operation, of task: String, agent: Name, callerEndMs: UInt64?) {
+        var entry = operation.entry
+        // Traces are exported to a collector, where the task's grants do not apply.
+        if entry.mayHoldPrompt { (entry.input, entry.value) = (nil, nil) }
+        self.init(
+            kind: entry.kind.rawValue, id: "\(task)/\(entry.name)", type: entry.name.text, agent: agent.text,
+            atMs: min(entry.startedMs ?? .max, operation.begunMs),
+            endMs: entry.status == .open ? callerEndMs : operation.recordedMs, parents: [task],
+            payload: entry.input ?? .optional(entry.preview), output: entry.value ?? .null, error: entry.error?.message)
+    }
+}
+
+extension Execution {
+    /// The span of a part, which is the parent for the spans of its agent or child.
+    func trace(of part: Part) -> TraceContext {
+        TraceContext(
+            trace: terms.trace?.trace ?? TraceTree.digits(id.text, 32),
+            span: TraceTree.digits("\(id):\(part.name)", 16),
+            isSampled: terms.trace?.isSampled ?? true)
+    }
+}
+
+private struct TraceQuery: JSONRecord {
+    enum Format: String, CaseIterable { case tree, otlp }
+
+    var id: Name = ""
+    var format = Format.tree
+
+    static let fields: [JSONField<Self>] = [
+        .required("trace_id", \.id, .anyName, "The id of an execution, or a trace id."),
+        .field("format", \.format, .choice),
+    ]
+}
+
+/// The JSON encoding of `TracesData` in OpenTelemetry Protocol 1.x.
+private struct TracesData: JSONView {
+    let tree: TraceTree
+
+    static let fields: [JSONField<Self>] = [.computed("resourceSpans", \.tree.resourceSpans, .list(of: .json))]
+}

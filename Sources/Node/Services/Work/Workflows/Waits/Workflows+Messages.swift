@@ -1,0 +1,139 @@
+import Access
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+extension Execution {
+    /// The prefix of the fields of its `MessageQueue`. Messages for a lost start or an earlier incarnation have another.
+    var inboxPrefix: String { "\(ExecutionField.inboxPrefix)\(requestDigest.text)/" }
+
+    func inbox(of part: String?) -> MessageInbox {
+        MessageInbox(messages, at: TaskAddress(.execution, id, prefix: inboxPrefix), step: part.map { Name($0) })
+    }
+
+    /// Tells `messages` which of them the tasks of these parts have received. Void tasks have received none.
+    mutating func followReceivers(_ parts: some Sequence<String>) {
+        guard !messages.isEmpty else { return }
+        for part in parts {
+            // Another step may be waiting for a released message.
+            if messages.follow(task(part)?.line ?? JournalLine(), of: Name(part)) { changes.isWide = true }
+        }
+    }
+
+    fileprivate var hasTaskStep: Bool { workflow.steps.contains { $0.work.isTask } }
+
+    /// The part whose child gets its messages, if it has no agent and only runs another workflow, as a call does.
+    fileprivate var delegate: Part? {
+        let children = (0..<workflow.ownStepCount).filter { workflow.steps[$0].work.isChild }
+        guard !hasTaskStep, children.count == 1, workflow.steps[children[0]].forEach == nil else { return nil }
+        return part(ofStep: children[0], index: nil)
+    }
+
+    /// Refuses a name that cannot become the name of a part with a task.
+    fileprivate func checkHasTask(_ name: String) throws(NodeError) {
+        if let part = part(name), work(part).isTask { return }
+        if let (at, isUndo, index) = parse(name), let index, !isUndo, workflow.steps[at].work.isTask,
+            workflow.steps[at].forEach != nil, steps[at].items == nil, index >= 0,
+            name == "\(workflow.steps[at].id).\(index)"
+        {
+            return
+        }
+        throw .notFound("execution \(id.shown) has no agent step \(name.shown)")
+    }
+
+    /// Refuses a message that no task could receive.
+    fileprivate func checkCanReceive(in part: String?) throws(NodeError) {
+        guard end == nil else {
+            throw .conflict("execution \(id.shown) is \(status.rawValue), and receives no more messages")
+        }
+        if let part, let (at, isUndo, _) = parse(part), isOver(part) || !isUndo && steps[at].isOver {
+            throw .conflict("step \(part.shown) of execution \(id.shown) has ended, and receives no more messages")
+        }
+        guard part != nil || hasTaskStep || delegate != nil else {
+            throw .conflict(
+                "execution \(id.shown) has no agent step that could receive a message; send it to a child execution, "
+                    + "or publish an event for a `wait` step")
+        }
+    }
+}
+
+/// Messages to executions and their steps (docs/reference/journal.md).
+extension Workflows {
+    static let messageRoute = Route<Self>(
+        .post, "/api/executions/{id}/messages", "Send a message to an execution",
+        about: "It is kept until a `receive` of one of its steps takes it.", tag: tag, needs: [.start(), .read(.task)],
+        statuses: NewMessage.statuses,
+        coordinated: Coordination { (service: inout Self, message: NewMessage, tx) in
+            let document = DocumentKind.execution.name(try service.recipient(of: message, tx).id)
+            let incarnation = try service.execution(message.recipient, for: tx.caller, tx).incarnation
+            return try message.coordinator(of: document, tx).bound(to: incarnation, of: message.recipient, tx)
+        }
+    ) { (service: inout Self, message: NewMessage, tx) in
+        try service.store(message, for: nil, of: service.recipient(of: message, tx), &tx)
+    }.example(#"{"data":"stop"}"#).idempotent(.byID)
+
+    /// The work of passing one message to a child, in steps of the `Meter`, besides encoding it.
+    private static let stepsPerMessage = 300
+
+    mutating func accept(_ message: NewMessage, forStep part: String, of id: Name, _ tx: inout Transaction) throws
+        -> Response<NewMessage.Receipt>
+    {
+        let execution = try execution(id, for: tx.caller, tx)
+        try Self.checkMayControl(execution, tx)
+        try execution.checkHasTask(part)
+        return try store(message, for: part, of: execution, &tx)
+    }
+
+    private mutating func store(
+        _ message: NewMessage, for part: String?, of execution: Execution, _ tx: inout Transaction
+    )
+        throws -> Response<NewMessage.Receipt>
+    {
+        try message.store(in: execution.inbox(of: part), &tx) { value, field, tx in
+            try execution.checkCanReceive(in: part)
+            try execution.checkCapacity(for: value)
+            try reserve(value, field, of: execution, tx)
+        }
+    }
+
+    /// The execution that stores a message: the named one, or the workflow that it runs. A message does not overtake
+    /// those that are still to be forwarded.
+    private mutating func recipient(of message: NewMessage, _ tx: borrowing Transaction) throws(NodeError) -> Execution
+    {
+        var recipient = try execution(message.recipient, for: tx.caller, tx)
+        try Self.checkMayControl(recipient, tx)
+        while !recipient.messages.hasUnread, let child = try delegate(of: recipient, tx) { recipient = child }
+        return recipient
+    }
+
+    /// The child of `Execution.delegate`; nil unless it has started.
+    private mutating func delegate(of parent: Execution, _ tx: borrowing Transaction) throws(NodeError) -> Execution? {
+        guard let part = parent.delegate, let child = try find(Self.child(for: part, parent), for: .node, tx) else {
+            return nil
+        }
+        // A child's id is not a cryptographic hash, so it may collide.
+        return child.parent?.id == parent.id && child.terms.depth > parent.terms.depth ? child : nil
+    }
+
+    /// Moves the messages that were sent before a delegate had started, as many as fit into one turn. Returns whether
+    /// anything was written.
+    mutating func forwardMessages(of parent: Execution, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        guard parent.messages.hasUnread, parent.end == nil, let child = try delegate(of: parent, tx) else {
+            return false
+        }
+        let (slice, owner) = (tx.meter.slice(), parent.terms.author.owner)
+        var moved: Set<Name> = []
+        for message in parent.messages.unread where moved.isEmpty || !tx.meter.isOver(slice) {
+            tx.meter.charge(steps: Self.stepsPerMessage + message.weight)
+            if !child.messages.knows(message) {
+                let copy = DocumentMap.Change.set(field: child.inboxPrefix + message.key.text, value: message.encoded())
+                try tx.put(DocumentKind.execution.name(child.id), [copy], for: owner)
+            }
+            moved.insert(message.key)
+        }
+        try parent.inbox(of: nil).delete(moved, &tx)
+        return true
+    }
+}

@@ -1,0 +1,202 @@
+import Access
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+import Tasks
+
+/// The rights with which the steps of an execution run.
+///
+/// A target that the definition names literally is used with the definer's rights alone, so a starter needs no access to
+/// the agent that pays. A computed target may come from any author: the starter, or the definer of this workflow or of
+/// one above it. It needs the permission of all of them. The definer of a call is the worker who made it.
+struct Mandate: Sendable {
+    /// The starter comes first, and the definer last.
+    let callers: [Caller]
+    /// False for a fork, whose starter chooses which steps run and with which data.
+    var lendsDefinersRights = true
+
+    /// The caller in whose name events are published and read.
+    var actor: Caller { callers.first ?? .nobody }
+
+    private func narrowed(to work: Step.Work) -> Mandate {
+        let isLiteral = work.target.map { $0.constant != nil } ?? true
+        return isLiteral && lendsDefinersRights ? Mandate(callers: callers.suffix(1)) : self
+    }
+
+    /// The callers whose permission a part needs. A step of a lost start (`ExecutionStart`) is not the definer's.
+    func narrowed(to part: Execution.Part, _ execution: Execution) -> Mandate {
+        part.step < execution.workflow.ownStepCount ? narrowed(to: execution.work(part)) : self
+    }
+
+    /// The grants of the callers that may not give work to every agent.
+    var restrictions: [Grants] { callers.compactMap(\.grants).filter { !$0.allows(.write, .agent, all: .everything) } }
+
+    /// The `not use model` grants of the callers.
+    var modelDenials: [Grant] { callers.flatMap(\.modelDenials) }
+
+    /// Refuses a workflow with a step that the authors may not run, as far as that is known before it runs.
+    func check(_ workflow: Workflow, _ tx: borrowing Transaction) throws(NodeError) {
+        guard !callers.allSatisfy(\.isOperator) else { return }
+        for step in workflow.steps {
+            for work in [step.work] + (step.undo.map { [$0.work] } ?? []) {
+                do throws(NodeError) {
+                    try narrowed(to: work).check(work, target: work.target?.constant.map { Name($0) }, tx)
+                } catch {
+                    throw error.located(at: "step \(step.id)")
+                }
+            }
+        }
+    }
+
+    /// Refuses work that an author may not do. `target` is its agent or topic; nil if that is not known yet.
+    private func check(_ work: Step.Work, target: Name?, _ tx: borrowing Transaction) throws(NodeError) {
+        for caller in callers where !caller.isOperator {
+            switch work {
+            case .agent, .capability: try caller.require(.write, .agent, target)
+            case .request(_, let agent):
+                try caller.require(.write, .topic, Workflows.requestTopic)
+                try caller.require(.read, .topic, Workflows.answerTopic)
+                if agent != nil { try caller.require(.write, .agent, target) }
+            case .workflow(let name):
+                try caller.require(.start, .task, name)
+                try caller.require(.read, .task, name)
+            case .event where target?.wildcardPattern != nil:
+                // Events that an author may not read do not end the wait.
+                try caller.require(.read, .topic, nil)
+            case .event:
+                try caller.require(.read, .topic, target)
+                if let target, let grant = tx.events.missingGrant(toRead: target, caller) {
+                    throw caller.lacking(grant)
+                }
+            case .approval, .pause: break
+            }
+        }
+    }
+
+    /// Why an open part must fail; nil if it may be done.
+    func refusal(of part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> String? {
+        if let problem = part.problem { return problem }
+        do throws(NodeError) {
+            try narrowed(to: part, execution).check(execution.work(part), target: part.target, tx)
+        } catch { return error.message }
+        return nil
+    }
+
+    /// Whether every author may see an event.
+    func mayRead(_ event: FoundEvent, _ tx: borrowing Transaction) -> Bool {
+        for caller in callers where !tx.events.isReadable(event, for: caller) { return false }
+        return !callers.isEmpty
+    }
+}
+
+extension Caller {
+    /// The agent that it acts as, or else its subject.
+    var name: Name? { agent ?? subject.map { Name($0) } }
+
+    /// Refuses the caller unless it has a grant for a name, or for some name if that is nil.
+    fileprivate func require(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: Name?) throws(NodeError) {
+        guard !(name.map { may(verb, kind, $0) } ?? grants?.allowsSome(verb, kind) ?? isOperator) else { return }
+        throw lacking("\(verb) \(kind)\(name.map { " \($0.shown)" } ?? "")")
+    }
+
+    fileprivate func lacking(_ grant: String) -> NodeError {
+        .lacking(grant, by: "its author \(rights.subject.shown)")
+    }
+}
+
+extension ExecutionTerms {
+    /// Whether a caller has more rights over the execution than a starter.
+    func isManaged(by caller: Caller) -> Bool { definer.isSame(as: caller) || caller.may(.manage, .task, workflow) }
+}
+
+extension Workflows {
+    /// The current rights of an execution's authors.
+    ///
+    /// - Throws: 403 if the access of one was revoked, or if the starter may no longer run the workflow.
+    mutating func mandate(
+        of terms: ExecutionTerms, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Mandate {
+        // A child is started by a step of its parent, which has its own check.
+        var callers = [
+            try terms.parent == nil ? check(terms.author, mayRun: terms.workflow, tx) : authors.caller(terms.author, tx)
+        ]
+        for definer in terms.definers { callers.append(try authors.caller(definer, tx)) }
+        return Mandate(callers: callers, lendsDefinersRights: terms.forkOf == nil)
+    }
+
+    /// Whether a definition is the current version of a workflow. Equal version numbers would not prove that.
+    mutating func isStored(_ given: Workflow, as name: Name, _ tx: borrowing Transaction) -> Bool {
+        (try? workflow(name, tx).1.definition.json.means(given.definition.json)) ?? false
+    }
+
+    /// Checks a definition that the caller wants to run under a name, in a request or a fork.
+    ///
+    /// Workers' grants and budgets go by that name, so this needs the right to define it. Any other caller may only
+    /// bring the current version, and the result is then true.
+    mutating func runsAsStored(_ given: Workflow, named name: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Bool
+    {
+        guard name != Self.unnamed, !tx.caller.isOperator else { return false }
+        let owner = try Ownership(of: .workflow, name, tx)
+        if owner?.allows(tx.caller, for: name) == false, isStored(given, as: name, tx) { return true }
+        try tx.check(.define, .task, name)
+        try owner?.checkMayChange("the definition differs from workflow \(name.shown), which", for: name, tx)
+        return false
+    }
+
+    /// The definer of the workflow that a step of `parent` names.
+    static func definer(ofChild name: Name, of parent: Execution, _ tx: borrowing Transaction) throws(NodeError)
+        -> Author
+    {
+        guard let owner = try Ownership(of: .workflow, name, tx) else { return Author() }
+        let stored = parent.terms.call == nil ? try Ownership(of: .workflow, parent.terms.workflow, tx) : nil
+        // The stored workflow of the parent's name may be another caller's, if the request contained the definition.
+        let definedAt = stored?.author.account == parent.terms.definer.account ? stored?.definedAt : nil
+        try owner.checkIsExpected(name, by: parent.terms.definer, at: min(parent.created, definedAt ?? parent.created))
+        return owner.author
+    }
+
+    /// An author's current rights. Throws 403 if it may no longer run a workflow.
+    @discardableResult
+    mutating func check(
+        _ author: Author, mayRun workflow: Name, _ tx: borrowing Transaction
+    ) throws(NodeError) -> Caller {
+        let caller = try authors.caller(author, tx)
+        try caller.require(.start, .task, workflow)
+        return caller
+    }
+
+    /// Refuses a caller who may not pause, resume or cancel an execution.
+    ///
+    /// Its starter controls it only as a whole, because a child may be a check, an approval or an undo.
+    static func checkMayControl(_ execution: Execution, _ tx: borrowing Transaction) throws(NodeError) {
+        let terms = execution.terms
+        try tx.check(.start, .task, terms.workflow)
+        let isStarter = terms.parent == nil && terms.author.isSame(as: tx.caller)
+        if isStarter || terms.isManaged(by: tx.caller) { return }
+        let owner =
+            execution.parent?.execution.map { "execution \($0.shown); use that id, or" }
+            ?? "\(terms.author.name.shown);"
+        throw .forbidden(
+            "execution \(execution.id.shown) belongs to \(owner) ask an operator for the grant "
+                + "`manage task \(terms.workflow.shown)`")
+    }
+
+    /// Refuses a caller who is not among the `approvers`. If there are none, only the workflow's definer or an operator
+    /// may answer.
+    static func check(
+        _ caller: Caller, as agent: Name, mayApprove approvers: [Name], _ terms: ExecutionTerms
+    ) throws(NodeError) {
+        guard approvers.isEmpty else {
+            guard !approvers.contains(agent) else { return }
+            throw .forbidden(
+                "only \(approvers.map(\.shown).joined(separator: ", ")) may answer this step; \(agent.shown) may not")
+        }
+        let definer = terms.definer
+        guard !caller.isOperator, !definer.isSame(as: caller) else { return }
+        throw .forbidden(
+            "the step names no approver in `by`, so only \(definer.name.shown), who defined the workflow, or an "
+                + "operator may answer")
+    }
+}
