@@ -73,7 +73,7 @@ package enum Frame {
     }
 
     /// The cluster versions that this release supports, on links, in datagrams and on the disk (`ClusterVersion`).
-    package static let protocols: Versions = 10...11
+    package static let protocols: Versions = 11...12
     /// The maximum frame size. A larger frame closes the link.
     package static let maximumBytes = 16 << 20
 
