@@ -129,14 +129,22 @@ extension Command {
     private static let mutants = Command(
         name: "mutants", operands: "[NAME…]",
         summary: "build the node with deliberate bugs, and see that each is caught",
-        options: [("--seeds N", "the most random runs for each bug (default: 2000)"), jobs],
-        details: "Each bug takes about a minute. The names are those of the files in Simulations/Mutants/Edits."
+        options: [
+            ("--slice K/N", "test only the Kth of N equal parts of the mutants"),
+            ("--check", "only check that the mutants still match the sources"),
+            ("--seeds N", "the most runs for each mutant (default: 100)"), jobs,
+        ],
+        details: "The names are those of the files in \(Mutant.directory). Each mutant needs a release build.\n"
+            + "The results are written to \(ResultsPage.path)."
     ) { (arguments) throws(UsageError) in
-        let (seeds, jobs) = try (arguments.number("--seeds", 1...10_000_000) ?? 2_000, arguments.jobs())
+        let (seeds, jobs) = try (arguments.number("--seeds", 1...10_000_000) ?? 100, arguments.jobs())
+        let (slice, onlyChecks) = try (MutantSlice(arguments.text("--slice") ?? "1/1"), arguments.flag("--check"))
         var names: [String] = []
         while let name = arguments.word() { names.append(name) }
         do throws(Mutant.Problem) {
-            return try MutationRun(names: names, seeds: seeds, jobs: jobs).run()
+            let mutation = try MutationRun(names: names, slice: slice)
+            if onlyChecks { return true }
+            return try mutation.run(seeds: seeds, jobs: jobs)
         } catch { throw UsageError(error.text) }
     }
 }

@@ -1,48 +1,17 @@
-import Foundation
 import Testing
 
 @testable import Simulate
 
-/// The root of the repository, derived from the path of this file.
-private let root = URL(filePath: #filePath).deletingLastPathComponent().deletingLastPathComponent()
-    .deletingLastPathComponent()
-
-private func text(of path: String) throws -> String {
-    try String(contentsOf: root.appending(path: path), encoding: .utf8)
-}
-
 @Suite("Mutants: deliberate bugs in the node")
 struct MutantTests {
-    static let sample = "breaks: Nothing counts.\nfile: Sources/A.swift\n--- find\na += 1\n--- replace\na += 0\n"
-
-    @Test("Every stored mutant still matches the source in exactly one place")
-    func allFit() throws {
-        let files = try FileManager.default.contentsOfDirectory(
-            atPath: root.appending(path: Mutant.directory).path(percentEncoded: false))
-        #expect(files.count >= 20)
-        for file in files {
-            #expect(file.hasSuffix(".txt"), "\(file) is no mutant")
-            do {
-                let mutant = try Mutant(
-                    name: String(file.dropLast(4)), text: try text(of: "\(Mutant.directory)/\(file)"))
-                #expect(mutant.breaks.hasSuffix("."), "\(file): a sentence ends with a full stop")
-                #expect(
-                    ![
-                        "Transport", "Node/Server", "Node/Client", "Node/Gateway", "Node/Runner", "Node/Bridge",
-                        "Node/Commands",
-                    ].map { "Sources/\($0)/" }.contains(
-                        where: mutant.file.hasPrefix), "\(file): the simulator does not run \(mutant.file)")
-                _ = try mutant.applied(to: try text(of: mutant.file))
-            } catch let problem as Mutant.Problem {
-                Issue.record("\(problem.text)")
-            }
-        }
-    }
+    static let header = "breaks: Nothing counts.\nscenario: random\nfile: Sources/A.swift\n"
+    static let sample = header + "--- find\na += 1\n--- replace\na += 0\n"
 
     @Test("An edit replaces its one place and nothing else")
     func edit() throws {
         let mutant = try Mutant(name: "m", text: Self.sample)
         #expect(mutant.breaks == "Nothing counts.")
+        #expect(mutant.scenario == "random")
         #expect(mutant.file == "Sources/A.swift")
         #expect(try mutant.applied(to: "b\na += 1\nc") == "b\na += 0\nc")
     }
@@ -58,11 +27,32 @@ struct MutantTests {
     @Test(
         "An invalid mutant is refused",
         arguments: [
-            "", "breaks: x\nfile: y\n", "breaks: x\nfile: y\n--- find\n--- replace\nz\n",
-            "breaks: x\nfile: y\n--- replace\na\n--- find\nb\n", "file: y\nbreaks: x\n--- find\na\n--- replace\nb\n",
-            "breaks: x\nfile: y\n--- find\na\n--- replace\na\n",
+            "", "\(header)", "\(header)--- find\n--- replace\nz\n", "\(header)--- replace\na\n--- find\nb\n",
+            "\(header)--- find\na\n--- replace\na\n",
+            "file: y\nscenario: random\nbreaks: x\n--- find\na\n--- replace\nb\n",
+            "breaks: x\nscenario: unknown\nfile: y\n--- find\na\n--- replace\nb\n",
         ])
     func malformed(text: String) { #expect(throws: Mutant.Problem.self) { try Mutant(name: "m", text: text) } }
+
+    @Test("The slices together contain each mutant once", arguments: [1, 3, 12])
+    func slices(count: Int) throws {
+        let all = Array(0..<10)
+        let parts = try (1...count).map { try MutantSlice("\($0)/\(count)").items(of: all) }
+        #expect(parts.joined().sorted() == all)
+    }
+
+    @Test("An invalid slice is refused", arguments: ["", "2", "0/3", "4/3", "1/0", "a/3", "1/2/3"])
+    func invalidSlice(text: String) { #expect(throws: UsageError.self) { try MutantSlice(text) } }
+
+    @Test("A run replaces the rows of its mutants, keeps the others, and drops those of deleted mutants")
+    func page() throws {
+        let mutants = try ["kept", "tested", "untested"].map { try Mutant(name: $0, text: Self.sample) }
+        var page = ResultsPage(text: "# Results\n\n| deleted | old |\n| kept | old |\n| tested | old |\n")
+        page.record(.caught(seed: 7, invariant: "all is well"), of: mutants[1], commit: "abc")
+        let text = page.text(for: mutants)
+        #expect(text.hasSuffix("---|\n| kept | old |\n| tested | Nothing counts. | random 7 | all is well | abc |\n"))
+        #expect(ResultsPage(text: text).text(for: mutants) == text)
+    }
 
     @Test(
         "The machine-readable output of a sweep can be parsed",
