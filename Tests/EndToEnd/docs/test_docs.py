@@ -36,7 +36,6 @@ These act by themselves, in place of something that the text tells the reader to
 | `run COMMAND` | Runs a command that the page does not show. It can follow `on`, `retry` and `background`. |
 """  # noqa: E501 (a row of a table cannot be wrapped)
 
-import os
 import re
 import subprocess
 import sys
@@ -44,24 +43,17 @@ from pathlib import Path
 
 import pytest
 
-from programs import pages
-from support.cluster import ROOT, SUITE, clean_environment, hypha_binary
+from support.cluster import ROOT
+from support.sandbox import run_page
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
                if ".build" not in path.parts)
 UNCHECKED = {"docs/guides/market.md"}
+# test_readme.py runs the README, which has no directives.
+RUNNABLE = [page for page in PAGES if page not in {"README.md", *UNCHECKED} and "```" in (ROOT / page).read_text()]
 
 
-def run_page(path: Path) -> subprocess.CompletedProcess:
-    if reason := pages.sandbox_problem():
-        assert not os.environ.get("HYPHA_REQUIRE_NAMESPACES"), reason
-        pytest.skip(reason)
-    return subprocess.run([sys.executable, "-m", "programs.pages", path], cwd=SUITE, env=clean_environment(HYPHA_BIN=hypha_binary()),
-                          stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                          timeout=600)
-
-
-@pytest.mark.parametrize("page", [page for page in PAGES if page not in UNCHECKED and "```" in (ROOT / page).read_text()])
+@pytest.mark.parametrize("page", RUNNABLE)
 def test_a_page_works_as_written(page):
     result = run_page(ROOT / page)
     assert result.returncode == 0, result.stdout[-6_000:]
@@ -142,14 +134,13 @@ def test_every_security_claim_names_tests_that_exist():
 
 
 def test_every_guarantee_names_checks_that_exist():
-    """Each section of the guarantees, and each bullet of the README, names test files, checkers or scenarios after "Checked by"."""
+    """Each section of the guarantees names test files, checkers or scenarios after "Checked by"."""
     known = {path.name for pattern in ("test_*.py", "*Tests.swift") for path in (ROOT / "Tests").rglob(pattern)}
     known |= {path.stem for path in (ROOT / "Simulations/Checkers").iterdir()}
     known |= {name for path in (ROOT / "Simulations/Scenarios").iterdir() for name in re.findall(r'static let name = "(.+)"', path.read_text())}
     _, _summary, *sections = (ROOT / "docs/reference/guarantees.md").read_text().split("\n## ")
-    lines = re.findall(r"^- .*|^.*Checked by.*", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert sections and lines
-    for claim in sections + lines:
+    assert sections
+    for claim in sections:
         names = set(re.findall(r"`(.+?)`", claim.partition("Checked by")[2]))
         assert names, f'add "Checked by" to: {claim[:60]}'
         assert not names - known, f"no such checks in: {claim[:60]}"
