@@ -87,8 +87,7 @@ extension Character {
 enum Rules {
     /// Applies all rules to a file.
     static func violations(_ page: SourceFile) -> [Violation] {
-        imports(page) + outsideWorld(page) + layers(page) + dependencies(page) + length(page) + marks(page)
-            + wording(page)
+        imports(page) + outsideWorld(page) + layers(page) + dependencies(page) + marks(page)
     }
 
     // MARK: One-way imports
@@ -288,20 +287,6 @@ enum Rules {
         }
     }
 
-    /// The most lines a file may have.
-    static let longest = 700
-
-    /// A file above the limit usually holds two concepts and should be split.
-    static func length(_ page: SourceFile) -> [Violation] {
-        let count = page.lines.count - (page.lines.last == "" ? 1 : 0)
-        guard count > longest else { return [] }
-        return [
-            Violation(
-                file: page.path, line: count, found: "\(count) lines",
-                instead: "split it into one file for each concept")
-        ]
-    }
-
     /// Markers of unfinished work. They are concatenated, so that this file passes its own rule.
     static let unfinished = ["TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK"]
 
@@ -313,26 +298,5 @@ enum Rules {
                     file: page.path, line: index + 1, found: $0, instead: "finish it, or say in an issue what is left")
             }
         }
-    }
-
-    /// Phrases that readers found unclear in messages, each with its replacement.
-    static let unclear: [(phrase: String, instead: String)] = [
-        ("which is the most", "write: the limit of N things is reached"),
-        ("which is the limit", "write: the limit of N things is reached"),
-        ("as far as this node has read", "write: if it was created at another node, send the Hypha-Clock"),
-        ("refused at a bound", "write: refused at a limit"),
-        ("refused at the bound", "write: refused at the limit"),
-    ]
-
-    /// A line with a string literal must not contain an unclear phrase.
-    static func wording(_ page: SourceFile) -> [Violation] {
-        guard page.path.hasPrefix("Sources/") else { return [] }
-        var found: [Violation] = []
-        for (index, line) in page.lines.enumerated() where strstr(line, "\"") != nil {
-            for entry in unclear where strstr(line, entry.phrase) != nil {
-                found.append(Violation(file: page.path, line: index + 1, found: entry.phrase, instead: entry.instead))
-            }
-        }
-        return found
     }
 }

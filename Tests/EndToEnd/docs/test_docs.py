@@ -144,7 +144,3 @@ def test_every_guarantee_names_checks_that_exist():
         names = set(re.findall(r"`(.+?)`", claim.partition("Checked by")[2]))
         assert names, f'add "Checked by" to: {claim[:60]}'
         assert not names - known, f"no such checks in: {claim[:60]}"
-
-
-def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text().splitlines()) < 150

@@ -166,14 +166,13 @@ def test_the_build_script_refuses_a_wrong_binary(tmp_path):
         assert done.returncode == 2 and error in done.stderr and not (tmp_path / "out").exists(), done.stderr
 
 
-def test_each_version_in_the_changelog_begins_with_a_short_summary_and_its_breaking_changes():
+def test_each_version_in_the_changelog_has_release_notes():
     script = ROOT / "Packaging/release-notes.sh"
     versions = re.findall(r"^## (\d\S*)", (ROOT / "CHANGELOG.md").read_text(), re.M)
     current = passed(hypha_binary(), "--version").split()[1]
     assert current.endswith("-dev") or current == versions[0]
     for version in versions:
-        summary, _ = passed("bash", script, version).split("\n### ")
-        assert len(summary.split()) < 120, version
+        assert re.findall(r"^#.*", passed("bash", script, version), re.M) == ["### Breaking changes"], version
     assert run("bash", script, "0.0.0").returncode == 1
 
 

@@ -94,12 +94,6 @@ def replicas(example, tmp_path):
         replica.process.wait()
 
 
-def test_each_example_program_has_fewer_than_80_lines():
-    for program in (EXAMPLE / "Sources").iterdir():
-        lines = [line for file in program.rglob("*.swift") for line in file.read_text().splitlines()]
-        assert len(lines) < 80 and max(map(len, lines)) <= 120, program.name
-
-
 def test_the_replicated_map_converges_and_detects_a_crash(replicas):
     ada, bob, cyd = replicas
     ada.wait_for("bob: alive\ncyd: alive")

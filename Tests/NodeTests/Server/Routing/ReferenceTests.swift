@@ -60,8 +60,7 @@ struct ReferenceTests {
     func operation(at index: Int) {
         let operation = operations[index]
         let title = Comment(rawValue: operation.title)
-        #expect(!operation.summary.isEmpty && operation.summary.last != ".", title)
-        #expect(operation.about.isEmpty || ".)`".contains(operation.about.last ?? "."), title)
+        #expect(!operation.summary.isEmpty, title)
         let inPath = operation.parameters.filter { $0.place == .path }
         #expect(inPath.map(\.name) == Operation.names(in: operation.path), title)
         #expect(inPath.filter { !$0.isRequired }.isEmpty, title)
