@@ -94,8 +94,8 @@ package struct Engine: ~Copyable, Sendable {
     /// When to search for orphaned fields again.
     var orphanSearchDue = Instant(microseconds: 0)
 
-    /// The disk journal of a durable node; nil for an in-memory node.
-    var journal: Journal?
+    /// The write-ahead log of a durable node; nil for an in-memory node.
+    var wal: WriteAheadLog?
     var store = StoreState()
     var history = History()
     package var blobs: BlobStore
@@ -154,8 +154,8 @@ package struct Engine: ~Copyable, Sendable {
     package func checkInvariants() {
         let end = cluster.log.end
         precondition(index.end <= end, "the index ends at \(index.end), after the log's end \(end)")
-        if let noted = journal?.noted {
-            precondition(noted <= end, "the journal has noted \(noted) entries, and the log ends at \(end)")
+        if let noted = wal?.noted {
+            precondition(noted <= end, "the write-ahead log has noted \(noted) entries, and the log ends at \(end)")
         }
         precondition(dryRun == nil, "a dry run of \(dryRun?.bytes ?? 0) bytes has outlived its request")
         precondition(!cluster.hasWrittenInRequest, "a request that wrote before position \(end) is still open")
@@ -196,7 +196,7 @@ package struct Engine: ~Copyable, Sendable {
         if !declarations.evictsBlocks { history.blobs.follow(cluster.log, in: &blobs) }
         countDocumentReferences()
         ledger.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
-        if journal != nil { tickStore(&reaction) }
+        if wal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)
         confirmDroppedKeys()
@@ -263,7 +263,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(blobs.wake)
         consider(storeWake)
         if settings.isDurable { consider(history.archive?.wake) }
-        if transfers.merge != nil, journal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
+        if transfers.merge != nil, wal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
         if staleness.isStale, let until = staleness.wake, until > reaction.now {
             consider(until)
         }
@@ -405,7 +405,7 @@ package struct Engine: ~Copyable, Sendable {
             kind, time: time, body: body.span.bytes, by: currentRequest.caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
         scratch = consume body
-        // Journal the entry before the next write can evict it.
+        // Record the entry before the next write can evict it.
         noteEntries()
         trimIndex()
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
@@ -416,7 +416,7 @@ package struct Engine: ~Copyable, Sendable {
     /// index after a write.
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
-    /// Applies the new entries of the log, in order. The journal gets them first, because the next write may drop
+    /// Applies the new entries of the log, in order. The write-ahead log gets them first, because the next write may drop
     /// them from memory.
     mutating func applyNewEntries(_ reaction: inout Reaction) {
         noteEntries()

@@ -143,8 +143,8 @@ extension Engine {
         case .recovering: recovering != nil
         case .joining: !admission.hasState
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
-        case .diskFull: settings.isDurable && journal?.hasCapacity == false
-        case .throttled: settings.isDurable && (isArchiveBehind || journal?.isBehind == true)
+        case .diskFull: settings.isDurable && wal?.hasCapacity == false
+        case .throttled: settings.isDurable && (isArchiveBehind || wal?.isBehind == true)
         case .safe: settings.isSafeMode
         case .stale: staleness.isStale
         case .copying: if case .copying = admission { true } else { false }

@@ -4,13 +4,13 @@ import ServiceKit
 
 /// The measurements outside a core, which the server attaches to `GET /api/usage`.
 package struct HostUsage: Sendable {
-    /// The size of the core's journal and snapshots.
-    let journalBytes: Int
+    /// The size of the core's write-ahead log and snapshots.
+    let storeBytes: Int
     /// The totals of each tenant; empty in a tenant's own core.
     let tenants: [String: UsageReport.Amount]
 
-    package init(journalBytes: Int, tenants: [String: UsageReport.Amount]) {
-        (self.journalBytes, self.tenants) = (journalBytes, tenants)
+    package init(storeBytes: Int, tenants: [String: UsageReport.Amount]) {
+        (self.storeBytes, self.tenants) = (storeBytes, tenants)
     }
 }
 
@@ -90,7 +90,7 @@ extension NodeCore {
             let (caller, host) = (core.engine.currentRequest.caller, request.attachment as? HostUsage)
             if let owner = query.owner, owner != caller.owner.name { try core.engine.check([.read(.cluster, "usage")]) }
             let only = caller.may(.read, .cluster, "usage") ? query.owner : caller.owner.name
-            let amounts = UsageReport(core.engine, journalBytes: host?.journalBytes ?? 0).amounts
+            let amounts = UsageReport(core.engine, storeBytes: host?.storeBytes ?? 0).amounts
             let owners = amounts.filter { only == nil || $0.key == only }
                 .map { UsageRow(name: $0.key, amount: $0.value.values.reduce(UsageReport.Amount(), +)) }
                 .sorted(by: UsageRow.isOrdered).prefix(query.largest)

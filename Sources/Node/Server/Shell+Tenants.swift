@@ -113,10 +113,10 @@ extension Shell {
 
     func usage(around instance: Instance) -> HostUsage {
         let totals = (instance === own ? Array(tenants.instances.values) : []).map {
-            ($0.tenant, UsageReport.total(of: $0.core.engine, journalBytes: $0.store?.health?.usedBytes ?? 0))
+            ($0.tenant, UsageReport.total(of: $0.core.engine, storeBytes: $0.store?.health?.usedBytes ?? 0))
         }
         return HostUsage(
-            journalBytes: instance.store?.health?.usedBytes ?? 0, tenants: Dictionary(totals, uniquingKeysWith: +))
+            storeBytes: instance.store?.health?.usedBytes ?? 0, tenants: Dictionary(totals, uniquingKeysWith: +))
     }
 
     /// Keeps `Tenants.olderThanVote` up to date.

@@ -16,7 +16,7 @@ struct CoordinatorChangeTests {
 
     init() throws {
         world.hasNetwork = true
-        for _ in 0..<3 { try world.addWithJournal(profile: .fast) }
+        for _ in 0..<3 { try world.addWithStore(profile: .fast) }
         world.run(milliseconds: 2_000)
     }
 

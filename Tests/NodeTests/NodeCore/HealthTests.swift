@@ -10,11 +10,11 @@ import Testing
 
 extension NodeWorld {
     /// Three nodes that have found each other.
-    fileprivate static func three(withJournals: Bool = false) throws -> NodeWorld {
+    fileprivate static func three(withStores: Bool = false) throws -> NodeWorld {
         var world = NodeWorld(clocksAheadMs: [], profile: .fast)
         world.hasNetwork = true
         for _ in 0..<3 {
-            if withJournals { try world.addWithJournal(profile: .fast) } else { world.add(profile: .fast) }
+            if withStores { try world.addWithStore(profile: .fast) } else { world.add(profile: .fast) }
         }
         world.run(milliseconds: 2_000)
         return world
@@ -91,7 +91,7 @@ struct HealthTests {
 
     @Test("A node with a full disk coordinates nothing and serves no stale reads until it has space again")
     func fullDisk() throws {
-        var world = try NodeWorld.three(withJournals: true)
+        var world = try NodeWorld.three(withStores: true)
         #expect(world.coordinates(2, at: 0))
         world.fullDisks = [2]
         for number in 1...2 {

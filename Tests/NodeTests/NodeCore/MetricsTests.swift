@@ -195,11 +195,11 @@ struct MetricsTests {
         store.isPrompt = false
         store.feed(.request(RequestID(1), .postEvent, by: .local), anyEvent)
         store.feed(.turnEnded)
-        let before = try #require(store.node.engine.journal?.counters)
+        let before = try #require(store.node.engine.wal?.counters)
         store.now = store.now.advanced(milliseconds: 7)
         let size = try #require(store.jobs.first?.bytes.count)
         while !store.jobs.isEmpty { store.work() }
-        let after = try #require(store.node.engine.journal?.counters)
+        let after = try #require(store.node.engine.wal?.counters)
         #expect(after.commitTimes.count == before.commitTimes.count + 1)
         #expect(after.commitTimes.sum == before.commitTimes.sum + 7_000)
         #expect(after.commitSizes.sum == before.commitSizes.sum + UInt64(size))

@@ -151,7 +151,7 @@ struct NodeWorld {
     }
     /// For each node, the types of frame that never reach it. Its links stay open.
     var lostFrames: [Int: [Frame.FrameType]] = [:]
-    /// Nodes whose disk has only its reserve left. That affects their blobs, and their journal if they have one.
+    /// Nodes whose disk has only its reserve left. That affects their blobs, and their write-ahead log if they have one.
     var fullDisks: Set<Int> = []
     /// Responses must conform to their schemas. Off for tests that forge events, which a node serves as they are stored.
     var checksResponses = true
@@ -166,13 +166,13 @@ struct NodeWorld {
     private var requests: [Int: [RequestID: Request]] = [:]
     private var repairsBySnapshot = false
     private var runningBlobJobs: Set<Int> = []
-    private var journaled: Set<Int> = []
+    private var withStore: Set<Int> = []
 
     /// Milliseconds since the Unix epoch on an exact clock, when a test begins.
     static let startMs: UInt64 = 1_740_000_030_123
 
     /// Creates one node per element of `clocksAheadMs`, which gives its clock offset. Replica ids are 0xa1, 0xa2 and so
-    /// on. The nodes in `durable` advertise themselves as durable, but have no journal.
+    /// on. The nodes in `durable` advertise themselves as durable, but have no write-ahead log.
     init(
         clocksAheadMs: [Int64] = [0], logBytes: Int = 1 << 30, replication: Replication.Settings? = nil,
         profile: Profile = .lan, clockWaitMs: UInt64 = 2_000, durable: Set<Int> = [], router: Router = .standard
@@ -216,8 +216,8 @@ struct NodeWorld {
         wakes.append(hasNetwork ? now : nil)
     }
 
-    /// Adds a node with a journal. Its disk confirms every job and stores nothing.
-    mutating func addWithJournal(profile: Profile) throws {
+    /// Adds a node with a write-ahead log. Its disk confirms every job and stores nothing.
+    mutating func addWithStore(profile: Profile) throws {
         add(profile: profile, isDurable: true)
         let i = nodes.count - 1
         let settings = nodes[i].engine.settings
@@ -228,7 +228,7 @@ struct NodeWorld {
                 wallMilliseconds: Self.startMs + now.milliseconds - 1_000, now: now,
                 rng: SeededRandom(seed: UInt64(i) + 1)
             ) { _, _ in })
-        journaled.insert(i)
+        withStore.insert(i)
     }
 
     // MARK: - Requests
@@ -376,7 +376,7 @@ struct NodeWorld {
         if case .request(let id, let request, _, _, _) = input { requests[i, default: [:]][id] = request }
         nodes[i].core.handle(input, bytes.span.bytes, now: now, into: &effects)
         nodes[i].core.checkInvariants()
-        if journaled.contains(i) { nodes[i].core.handle(.turnEnded, RawSpan(), now: now, into: &effects) }
+        if withStore.contains(i) { nodes[i].core.handle(.turnEnded, RawSpan(), now: now, into: &effects) }
         return carryOut(effects, of: i)
     }
 

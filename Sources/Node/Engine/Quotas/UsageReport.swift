@@ -5,7 +5,7 @@ import JSON
 /// The memory and the disk space of one core, by owner and by kind.
 ///
 /// Documents and archived events are counted as they are written. Events in memory are attributed only on request,
-/// from a sample, so that publishing pays nothing for it. The journal and the snapshots store the same data as the
+/// from a sample, so that publishing pays nothing for it. The write-ahead log and the snapshots store the same data as the
 /// memory, so their size is divided in the same proportions.
 package struct UsageReport: Sendable {
     package struct Amount: Equatable, Sendable {
@@ -28,8 +28,8 @@ package struct UsageReport: Sendable {
     /// By `Owner.name`, and then by kind.
     package private(set) var amounts: [Name: [String: Amount]] = [:]
 
-    /// - Parameter journalBytes: The size of the journal and the snapshots, which only the server can measure.
-    package init(_ engine: borrowing Engine, journalBytes: Int) {
+    /// - Parameter journalBytes: The size of the write-ahead log and the snapshots, which only the server can measure.
+    package init(_ engine: borrowing Engine, storeBytes: Int) {
         engine.documents.forEachUsage { owner, kind, used in
             add(Amount(count: used.count, memoryBytes: used.bytes), kind, Owner(owner).name)
         }
@@ -42,7 +42,7 @@ package struct UsageReport: Sendable {
         let log = engine.cluster.log
         add(entries: log.start..<log.end, of: log, as: "log-entry")
         add(entries: log.keptOrder.prefix { $0 < log.start }, of: log, as: "kept-event")
-        divide(diskBytes: journalBytes)
+        divide(diskBytes: storeBytes)
         for share in (engine.history.archive?.contents?.shares ?? []).joined() {
             add(Amount(count: share.count, diskBytes: share.bytes), "archived-event", share.owner)
         }
@@ -54,7 +54,7 @@ package struct UsageReport: Sendable {
     }
 
     /// The sum of a core's documents, signals, log and files, which takes constant time.
-    package static func total(of engine: borrowing Engine, journalBytes: Int) -> Amount {
+    package static func total(of engine: borrowing Engine, storeBytes: Int) -> Amount {
         let archive = engine.history.archive?.contents
         let (live, garbage) = (engine.blobs.table.live, engine.blobs.table.garbage)
         let blobs = Amount(count: live.count + garbage.count, diskBytes: live.bytes + garbage.bytes)
@@ -62,7 +62,7 @@ package struct UsageReport: Sendable {
             count: engine.documents.count + engine.signals.count + engine.cluster.log.heldEntries
                 + (archive?.events ?? 0),
             memoryBytes: engine.documentsBytes + engine.cluster.log.heldBytes,
-            diskBytes: journalBytes + (archive?.bytes ?? 0)) + blobs
+            diskBytes: storeBytes + (archive?.bytes ?? 0)) + blobs
     }
 
     private mutating func add(_ amount: Amount, _ kind: String, _ owner: Name) {

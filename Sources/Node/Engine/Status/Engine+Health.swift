@@ -155,7 +155,7 @@ extension Engine {
         announceRecovery(&reaction)
         vetoRemovals(&reaction)
         lag.check(cluster, settings.profile, now: reaction.now)
-        diskWatch.check(writingSince: journal?.hasCapacity == true ? journal?.flight?.since : nil, now: reaction.now)
+        diskWatch.check(writingSince: wal?.hasCapacity == true ? wal?.flight?.since : nil, now: reaction.now)
         advanceAdmission(&reaction)
         let (me, problem) = (cluster.membership.me, serviceProblem)
         // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would

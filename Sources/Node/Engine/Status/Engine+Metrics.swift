@@ -31,7 +31,7 @@ extension Engine {
         cluster.writeLinkMetrics(into: &out)
         cluster.writeKeyMetrics(into: &out)
         // The disk of a durable node.
-        journal?.writeMetrics(heldBy: store.barrier, into: &out)
+        wal?.writeMetrics(heldBy: store.barrier, into: &out)
         writeHistoryMetrics(into: &out)
         measureBlobs(into: &out)
     }

@@ -7,7 +7,7 @@ extension Engine {
         var readings = Readings()
         (readings.tenant, readings.levels) = (settings.tenant, levels)
         (readings.nearShare, readings.atShare) = (ledger.nearShare, ledger.atShare)
-        if let level = journal?.level { readings.levels.append(level) }
+        if let level = wal?.level { readings.levels.append(level) }
         if !isLeaving { readings.membership = [voterWarning, majorityWarning].compactMap { $0 } }
         return readings
     }

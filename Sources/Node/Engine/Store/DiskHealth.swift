@@ -14,7 +14,7 @@ package struct DiskHealth: Sendable {
     package var unremoved = 0
     /// Bytes preallocated after the end of the newest segment.
     package var reservedBytes = 0
-    /// The size of the journal and the snapshots, and the free space of the file system, as of a recent job.
+    /// The size of the write-ahead log and the snapshots, and the free space of the file system, as of a recent job.
     package var usedBytes: Int?, freeBytes: Int?
     package var waitingJobs = 0
     /// How long the current job has been running; 0 if there is none.
@@ -30,9 +30,9 @@ package struct DiskHealth: Sendable {
         out.counter("disk_snapshots_lost_total", "Snapshots that could not be written.", snapshotsLost)
         out.counter("disk_refusals_total", "Commits that failed because the disk was full.", refusals)
         out.counter("disk_unremoved_total", "Files that could not be removed.", unremoved)
-        out.gauge("disk_reserved_bytes", "Disk space reserved for the journal.", reservedBytes)
+        out.gauge("disk_reserved_bytes", "Disk space reserved for the write-ahead log.", reservedBytes)
         if let usedBytes {
-            out.gauge("disk_used_bytes", "Disk space that the journal and the snapshots take.", usedBytes)
+            out.gauge("disk_used_bytes", "Disk space that the write-ahead log and the snapshots take.", usedBytes)
         }
         if let freeBytes { out.gauge("disk_free_bytes", "Free space on the data directory's file system.", freeBytes) }
         out.gauge("disk_waiting_jobs", "Jobs queued for the disk.", waitingJobs)

@@ -57,16 +57,16 @@ extension Engine {
         self.init(settings, declarations, wallMilliseconds: wallMs, now: now, rng: rng)
     }
 
-    /// Ends recovery: the engine takes the given node id, and starts a new journal segment.
+    /// Ends recovery: the engine takes the given node id, and starts a new write-ahead log segment.
     mutating func begin(
-        _ journal: Journal, node: ReplicaID, epoch: UInt64, _ affiliation: Affiliation, remembered: [Member],
+        _ wal: WriteAheadLog, node: ReplicaID, epoch: UInt64, _ affiliation: Affiliation, remembered: [Member],
         now: Instant
     ) {
         (settings.replica, settings.epoch) = (node, epoch)
         _ = cluster.assume(
             Cluster.Settings(settings, affiliation, nonce: rng.next(), remembered: remembered), now: now,
             rng: SeededRandom(seed: rng.next()))
-        self.journal = journal
+        self.wal = wal
         joining.isProvisional = affiliation.isProvisional
         if admission == .founding {
             let listeningMs = JoinProgress.listeningIntervals * settings.profile.announceIntervalMs
@@ -86,7 +86,7 @@ extension Engine {
         store.recordSeal = settings.secrets.map { RecordSeal($0) }
         documents.leads = cluster.log.leads
         noteEverything()
-        self.journal?.noted = cluster.log.end
+        self.wal?.noted = cluster.log.end
         cluster.syncedDigest = cluster.log.digest
         cluster.syncedRoster = cluster.rosterHash()
         retractCopies()

@@ -53,7 +53,7 @@ extension Engine {
     mutating func advanceRecovery(_ reaction: inout Reaction) {
         guard transfers.merge == nil, transfers.incoming == nil, !cluster.replication.isRepairing,
             !cluster.replication.isBehindPeer,
-            journal?.takesMore == true, let waiting = recovering
+            wal?.takesMore == true, let waiting = recovering
         else { return }
         // While still waiting, connect to all members, because a distant one may have entries that the neighbours lack.
         guard canStopWaitingForPeers(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
@@ -61,7 +61,7 @@ extension Engine {
         let needed = waiting.postponed.filter { [log = cluster.log] in !log.hasRead($0.heads.included) }
         if let next = needed.first {
             recovering?.postponed = Array(needed.dropFirst())
-            // Journal it again, so that a restart repeats the merge at this point.
+            // Record it again, so that a restart repeats the merge at this point.
             for part in next.parts { notePart(part) }
             return startMerge(next.parts, next.heads, &reaction)
         }

@@ -41,13 +41,13 @@ extension Engine {
     private static let partsInARow = 16
 
     mutating func beginSaving(_ reaction: inout Reaction) {
-        guard let number = journal?.number else { return }
-        journal?.beganSnapshot()
+        guard let number = wal?.number else { return }
+        wal?.beganSnapshot()
         store.saving = SavingState(
             number: number, snapshot: Snapshot(self, for: nil), start: cluster.log.start, nextPart: reaction.now)
         var out: [UInt8] = []
         Record.appendPreamble(.snapshot, version: settings.version.active, into: &out)
-        let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
+        let head = SegmentHead(settings, cluster, follows: wal?.commits ?? 0)
         var body: [UInt8] = []
         head.encode(into: &body)
         store.saving?.append(.head, body, into: &out)
@@ -71,7 +71,7 @@ extension Engine {
         var (out, body) = ([UInt8](), [UInt8]())
         guard let part = store.saving?.snapshot.nextPart(index) else {
             // Recovery from a snapshot needs the segment that follows it, so that segment is written first.
-            guard journal?.needsSegment != true else {
+            guard wal?.needsSegment != true else {
                 store.saving?.nextPart = nil
                 return reaction.effects.append(.disk(.probeSpace))
             }
@@ -115,7 +115,7 @@ extension Engine {
     mutating func saved(_ number: UInt64, _ reaction: inout Reaction) {
         guard let done = store.saving, done.number == number else { return }
         store.saving = nil
-        journal?.savedSnapshot(
-            Journal.Saved(number: number, start: done.start, bytes: done.bytes), into: &reaction.effects)
+        wal?.savedSnapshot(
+            WriteAheadLog.Saved(number: number, start: done.start, bytes: done.bytes), into: &reaction.effects)
     }
 }

@@ -2,26 +2,26 @@ import CRDT
 import JSON
 import Gossip
 
-/// The write path of a durable node: changes are recorded in the journal, and their effects are released only once the
+/// The write path of a durable node: changes are recorded in the write-ahead log, and their effects are released only once the
 /// records are on the disk.
 extension Engine {
     /// Whether all records are on the disk, so that a response is sent immediately.
-    package var isSynced: Bool { journal?.isUnsynced != true }
+    package var isSynced: Bool { wal?.isUnsynced != true }
 
-    // Reading `journal` costs as much as copying it, so an in-memory node checks the setting first.
-    package var isDurable: Bool { settings.isDurable && journal != nil }
+    // Reading `wal` costs as much as copying it, so an in-memory node checks the setting first.
+    package var isDurable: Bool { settings.isDurable && wal != nil }
 
     /// Ends an iteration of the event loop. The writes of all its inputs go to the disk in one commit.
     package mutating func endTurn(_ reaction: inout Reaction) {
         launch(&reaction)
-        guard let journal, journal.isOpened, !journal.isDirty, !journal.isOpening else { return }
+        guard let wal, wal.isOpened, !wal.isDirty, !wal.isOpening else { return }
         // All records have been submitted, so a new segment can begin here. Do not save a snapshot while one from a
         // peer is being received or merged. Recovery replays only the records after the saved snapshot, so it would
-        // miss the peer's parts that were journaled before it.
+        // miss the peer's parts that were recorded before it.
         let isComplete = allows(.read) && transfers.incoming == nil
         let isSnapshotDue =
-            journal.isSnapshotDue && store.saving == nil && journal.hasCapacity && isComplete && !isLeaving
-        guard isSnapshotDue || journal.isSegmentLong else { return }
+            wal.isSnapshotDue && store.saving == nil && wal.hasCapacity && isComplete && !isLeaving
+        guard isSnapshotDue || wal.isSegmentLong else { return }
         beginSegment()
         if isSnapshotDue { beginSaving(&reaction) }
         launch(&reaction)
@@ -36,14 +36,14 @@ extension Engine {
         return work
     }
 
-    /// Journals the applied changes, and releases the effects from `start` on that need not wait for the disk.
+    /// Records the applied changes, and releases the effects from `start` on that need not wait for the disk.
     package mutating func holdOrRelease(_ work: inout Effects, from start: Int, _ reaction: inout Reaction) {
         noteChanges()
         swap(&work, &store.barrier.waiting)
-        guard let journal else { return }
-        if !journal.isUnsynced {
+        guard let wal else { return }
+        if !wal.isUnsynced {
             store.barrier.releaseAll(&reaction)
-        } else if journal.isOpened {
+        } else if wal.isOpened {
             store.barrier.pass(from: start, { $0.passesBarrier }, &reaction)
         } else {
             // Until the first segment of this run is on the disk, not even a datagram may be sent.
@@ -58,36 +58,36 @@ extension Engine {
         }
     }
 
-    /// Pauses reading entries from peers while the journal cannot accept them.
+    /// Pauses reading entries from peers while the write-ahead log cannot accept them.
     package mutating func checkReading() {
-        let takesMore = journal?.takesMore ?? true && !isArchiveBehind
+        let takesMore = wal?.takesMore ?? true && !isArchiveBehind
         if cluster.replication.isReading != takesMore { cluster.setReading(takesMore) }
     }
 
-    // MARK: - Journaling
+    // MARK: - Recording
 
-    /// Journals the entries that were applied since the last call.
+    /// Records the entries that were applied since the last call.
     mutating func noteEntries() {
-        guard let noted = journal?.noted else { return }
+        guard let noted = wal?.noted else { return }
         for position in noted..<max(noted, cluster.log.end) where cluster.log.holds(position) {
-            journal?.note(position, of: cluster.log, sealedBy: &store.recordSeal)
+            wal?.note(position, of: cluster.log, sealedBy: &store.recordSeal)
         }
-        journal?.noted = cluster.log.end
+        wal?.noted = cluster.log.end
     }
 
     private mutating func noteChanges() {
         noteEntries()
         let members = cluster.memberChanges
-        if journal?.notedMembers != members {
-            journal?.notedMembers = members
+        if wal?.notedMembers != members {
+            wal?.notedMembers = members
             let epoch = cluster.membership.me.incarnation.epoch
             if epoch != settings.epoch {
                 settings.epoch = epoch
-                journal?.note(.epoch) { $0.append(varint: epoch) }
+                wal?.note(.epoch) { $0.append(varint: epoch) }
             }
             var rumors: [UInt8] = []
             cluster.encodeStoredMembers(into: &rumors)
-            journal?.note(members: rumors)
+            wal?.note(members: rumors)
         }
     }
 
@@ -95,44 +95,44 @@ extension Engine {
 
     /// Submits the buffered records to the disk, and assigns the waiting effects to that commit.
     private mutating func launch(_ reaction: inout Reaction) {
-        guard journal?.launch(lastTime: cluster.hybrid.last, now: reaction.now, into: &reaction.effects) ?? false else {
+        guard wal?.launch(lastTime: cluster.hybrid.last, now: reaction.now, into: &reaction.effects) ?? false else {
             return
         }
         store.barrier.launch()
         store.launchedDigest = cluster.log.digest
-        if journal?.notedMembers == cluster.memberChanges {
+        if wal?.notedMembers == cluster.memberChanges {
             store.launchedMembership = (cluster.rosterHash(), admission)
         }
     }
 
     mutating func beginSegment() {
-        let head = SegmentHead(settings, cluster, follows: journal?.commits ?? 0)
-        journal?.beginSegment(head, version: settings.version.active, end: cluster.log.end)
+        let head = SegmentHead(settings, cluster, follows: wal?.commits ?? 0)
+        wal?.beginSegment(head, version: settings.version.active, end: cluster.log.end)
     }
 
     package mutating func receive(_ result: DiskResult, _ reaction: inout Reaction) {
-        let hadCapacity = journal?.hasCapacity ?? true
+        let hadCapacity = wal?.hasCapacity ?? true
         switch result {
         case .committed(let hasCapacity):
-            journal?.committed(hasCapacity: hasCapacity, now: reaction.now)
+            wal?.committed(hasCapacity: hasCapacity, now: reaction.now)
             cluster.syncedDigest = store.launchedDigest
             if let launched = store.launchedMembership { (cluster.syncedRoster, store.syncedAdmission) = launched }
-            if journal?.isUnsynced ?? false {
+            if wal?.isUnsynced ?? false {
                 store.barrier.release(&reaction)
             } else {
                 store.barrier.releaseAll(&reaction)
             }
             logDiskSpace(before: hadCapacity, &reaction)
         case .full:
-            let number = journal?.number
-            journal?.foundFull(now: reaction.now)
-            // The new segment did not fit, so the journal continues in the previous one. The snapshot is tied to the
+            let number = wal?.number
+            wal?.foundFull(now: reaction.now)
+            // The new segment did not fit, so the write-ahead log continues in the previous one. The snapshot is tied to the
             // start of the new segment, and must be abandoned.
-            if journal?.number != number { dropSaving(&reaction) }
-            if journal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
+            if wal?.number != number { dropSaving(&reaction) }
+            if wal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
             logDiskSpace(before: hadCapacity, &reaction)
         case .room(let isThere):
-            journal?.setHasSpace(isThere, now: reaction.now, into: &reaction.effects)
+            wal?.setHasSpace(isThere, now: reaction.now, into: &reaction.effects)
             logDiskSpace(before: hadCapacity, &reaction)
             continueSaving(now: reaction.now)
         case .snapshotSaved(let number): saved(number, &reaction)
@@ -148,7 +148,7 @@ extension Engine {
     }
 
     private func logDiskSpace(before hadCapacity: Bool, _ reaction: inout Reaction) {
-        guard let hasCapacity = journal?.hasCapacity, hasCapacity != hadCapacity else { return }
+        guard let hasCapacity = wal?.hasCapacity, hasCapacity != hadCapacity else { return }
         reaction.effects.append(
             hasCapacity
                 ? .log(.info, "the disk has free space again: this node accepts writes")
@@ -162,7 +162,7 @@ extension Engine {
         let cause =
             isArchiveBehind
             ? "this node cannot write its history to the disk fast enough"
-            : "the disk of this node cannot keep up, and \(journal?.unsyncedBytes ?? 0) bytes are waiting for it"
+            : "the disk of this node cannot keep up, and \(wal?.unsyncedBytes ?? 0) bytes are waiting for it"
         return .unavailable("\(cause); retry in a moment or at another node")
     }
 
@@ -171,26 +171,26 @@ extension Engine {
     /// When `tickStore` is due.
     var storeWake: Instant? {
         guard isDurable else { return nil }
-        return .earliest(journal?.wake, store.saving?.nextPart)
+        return .earliest(wal?.wake, store.saving?.nextPart)
     }
 
     mutating func tickStore(_ reaction: inout Reaction) {
         for (level, text) in store.openingLog { reaction.effects.append(.log(level, text)) }
         store.openingLog.removeAll()
-        if !store.leftovers.isEmpty, journal?.isOpened ?? false {
+        if !store.leftovers.isEmpty, wal?.isOpened ?? false {
             reaction.effects.append(.disk(.remove(store.leftovers)))
             store.leftovers.removeAll()
         }
-        journal?.tick(now: reaction.now, into: &reaction.effects)
+        wal?.tick(now: reaction.now, into: &reaction.effects)
         advanceSaving(&reaction)
         // Record the time periodically, so that stamps keep increasing even if the wall clock is set back while this
         // node is down.
         let clock = cluster.stampMs(reaction.now)
         let windowMs = min(settings.replication.operationsMs, settings.replication.tombstonesMs)
         let everyMs = min(Self.clockMarkMs, windowMs / 4)
-        if let journal, clock > (journal.lastTime >> 16) + everyMs, cluster.membership.members.count > 1 {
+        if let wal, clock > (wal.lastTime >> 16) + everyMs, cluster.membership.members.count > 1 {
             cluster.observe(clock << 16, now: reaction.now)
-            self.journal?.touch()
+            self.wal?.touch()
         }
     }
 

@@ -41,7 +41,7 @@ struct Recovery: ~Copyable {
     private var segments: [Segment] = []
     /// Snapshots, the newest first.
     private var snapshots: [(file: DataFile, size: UInt64)] = []
-    private var found = Journal.Found()
+    private var found = WriteAheadLog.Found()
     package private(set) var epoch: UInt64 = 0
     /// The node's id, as the last readable record gives it.
     package private(set) var node: ReplicaID
@@ -143,7 +143,7 @@ struct Recovery: ~Copyable {
             }
             if let first, segments[at].file.number >= first { endHistory() }
             try read(at, &directory, progress)
-            found.sealed.append(Journal.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
+            found.sealed.append(WriteAheadLog.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
         }
         endHistory()
         // A node that has never joined has stored its release's lowest version, and has no upgrade that it could finish.
@@ -170,7 +170,7 @@ struct Recovery: ~Copyable {
                     damagedFiles.insert(file)
                     continue
                 }
-                found.saved.insert(Journal.Saved(number: file.number, start: 0, bytes: Int(size)), at: 0)
+                found.saved.insert(WriteAheadLog.Saved(number: file.number, start: 0, bytes: Int(size)), at: 0)
                 continue
             }
             if let problem = try load(file, size, &directory) {
@@ -183,7 +183,7 @@ struct Recovery: ~Copyable {
             first = file.number
             // The entries that were in memory when the snapshot was taken are restored next, starting at this position.
             let start = engine.cluster.log.end
-            found.saved.insert(Journal.Saved(number: file.number, start: start, bytes: Int(size)), at: 0)
+            found.saved.insert(WriteAheadLog.Saved(number: file.number, start: start, bytes: Int(size)), at: 0)
         }
         if first == nil, let oldest = segments.first, oldest.file.number > 1 {
             lose("the state before \(oldest.file) is lost: there is no intact snapshot", nil)
@@ -536,7 +536,7 @@ struct Recovery: ~Copyable {
             (node, epoch) = (opening.freshReplica, 0)
         }
         found.commits = lastCommit ?? 0
-        var limits = Journal.Limits()
+        var limits = WriteAheadLog.Limits()
         limits.segmentBytes =
             engine.settings.segmentBytes
             ?? min(max(engine.settings.replication.retention.bytes / 8, Self.leastSegmentBytes), limits.segmentBytes)
@@ -566,7 +566,7 @@ struct Recovery: ~Copyable {
                 ))
         }
         engine.begin(
-            Journal(found, limits: limits), node: node, epoch: epoch + 1, affiliation,
+            WriteAheadLog(found, limits: limits), node: node, epoch: epoch + 1, affiliation,
             remembered: remembered, now: now)
     }
 

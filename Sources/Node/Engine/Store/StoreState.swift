@@ -1,6 +1,6 @@
 import Gossip
 
-/// A durable node's work in progress on its data directory, apart from the `Journal`.
+/// A durable node's work in progress on its data directory, apart from the `WriteAheadLog`.
 struct StoreState: Sendable {
     /// Encrypts confidential records; nil for a cluster without a key.
     var recordSeal: RecordSeal?

@@ -72,7 +72,7 @@ extension Engine {
     private mutating func enter(
         _ id: ClusterID, as admission: Admission, calling peers: [Address], _ reaction: inout Reaction
     ) {
-        journal?.note(.cluster) { ClusterID.encode(id, into: &$0) }
+        wal?.note(.cluster) { ClusterID.encode(id, into: &$0) }
         restartMembership(Affiliation(id, admission), nonce: cluster.membership.me.nonce, &reaction)
         cluster.call(peers, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         receive(.tick, RawSpan(), &reaction)

@@ -44,7 +44,7 @@ extension Engine {
     /// Continues the merge until its budget for this event loop iteration is used up.
     mutating func advanceMerge(_ reaction: inout Reaction) {
         let slice = meter.slice(steps: Meter.stepsPerPage / 2)
-        while !meter.isOver(slice), journal?.takesMore ?? true, var current = transfers.merge.take() {
+        while !meter.isOver(slice), wal?.takesMore ?? true, var current = transfers.merge.take() {
             var isDone = false
             do throws(DecodeError) {
                 isDone = try step(&current, now: reaction.now) { $0.applyNewEntries(&reaction) }
@@ -128,7 +128,7 @@ extension Engine {
             settleHistory()
             noteEntries()
             let applied = cluster.log.vector
-            journal?.note(.settled) { applied.encode(into: &$0) }
+            wal?.note(.settled) { applied.encode(into: &$0) }
         }
         transfers.isMergingIntoState = false
         counters.droppedByMerges += done.documents.dropped + done.signals.dropped
@@ -148,7 +148,7 @@ extension Engine {
     /// Handles a forked log: a clone of a running process has written different entries to it.
     mutating func noteFork(of log: ReplicaID, _ reaction: inout Reaction) {
         applyNewEntries(&reaction)
-        journal?.note(.forked) { $0.append(replica: log) }
+        wal?.note(.forked) { $0.append(replica: log) }
         if log == cluster.log.me { beginLog(&reaction) }
     }
 
@@ -170,7 +170,7 @@ extension Engine {
         endSessions(code: 1_012, reason: "this node takes a new id; connect again", &reaction)
         let (old, replica) = (settings.replica, ReplicaID(rng.next() | 1))
         (settings.replica, settings.epoch) = (replica, 1)
-        journal?.note(.renewed) { $0.append(replica: replica) }
+        wal?.note(.renewed) { $0.append(replica: replica) }
         if let other {
             if !settings.seeds.contains(other) { settings.seeds.append(other) }
             settings.joins = true

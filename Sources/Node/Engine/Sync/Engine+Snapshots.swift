@@ -158,7 +158,7 @@ extension Engine {
     }
 
     /// Whether requests wait for a merge to end. They are refused instead if a full disk has stopped it.
-    package var postponesClients: Bool { transfers.isMergingIntoState && journal?.hasCapacity ?? true }
+    package var postponesClients: Bool { transfers.isMergingIntoState && wal?.hasCapacity ?? true }
 
     // MARK: - Sending
 
@@ -198,7 +198,7 @@ extension Engine {
         guard part.kind.rawValue >= transfers.incoming?.parts.last?.kind.rawValue ?? 0 else {
             throw .badValue(field: "order of parts")
         }
-        guard journal?.takesMore ?? true else { return close(link, &reaction) }
+        guard wal?.takesMore ?? true else { return close(link, &reaction) }
         // Validate each chunk on arrival. A merge treats data that the snapshot lacks as deleted, so skipping a
         // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
@@ -207,12 +207,12 @@ extension Engine {
         transfers.incoming?.parts.append(part)
     }
 
-    /// Journals a part of a peer's snapshot. Its entries are journaled later, when they are appended.
+    /// Records a part of a peer's snapshot. Its entries are recorded later, when they are appended.
     mutating func notePart(_ part: SnapshotPart) {
         if part.kind == .unserved {
-            journal?.note(.part, sealedBy: &store.recordSeal) { part.encode(into: &$0) }
+            wal?.note(.part, sealedBy: &store.recordSeal) { part.encode(into: &$0) }
         } else if part.kind != .entries {
-            journal?.note(.part) { part.encode(into: &$0) }
+            wal?.note(.part) { part.encode(into: &$0) }
         }
     }
 
@@ -227,11 +227,11 @@ extension Engine {
         transfers.isMergingIntoState = !isFirst && recovering == nil
     }
 
-    /// Starts merging a snapshot whose parts are in the journal.
+    /// Starts merging a snapshot whose parts are in the write-ahead log.
     mutating func startMerge(_ parts: [SnapshotPart], _ heads: Heads, _ reaction: inout Reaction) {
         applyNewEntries(&reaction)
         let base: VersionVector? = recovering == nil ? nil : cluster.log.vector
-        journal?.note(.merged) { out in
+        wal?.note(.merged) { out in
             out.append(varint: UInt64(parts.count { $0.kind != .entries }))
             heads.encode(into: &out)
             base?.encode(into: &out)

@@ -47,7 +47,7 @@ extension Engine {
     /// Puts a new version on the disk ahead of all data in its formats.
     mutating func storeVersion(_ version: ClusterVersion, _ reaction: inout Reaction) {
         if version.required > settings.version.required { reaction.effects.append(.requireVersion(version.required)) }
-        if version.active > settings.version.active { journal?.note(.version) { $0.append(version.active) } }
+        if version.active > settings.version.active { wal?.note(.version) { $0.append(version.active) } }
         settings.version = version
     }
 

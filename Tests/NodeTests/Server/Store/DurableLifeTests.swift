@@ -5,7 +5,7 @@ import Testing
 
 @testable import Server
 
-@Suite("A durable node on a faulty disk: journal, writer and recovery together")
+@Suite("A durable node on a faulty disk: write-ahead log, writer and recovery together")
 struct DurableLifeTests {
     /// Runs a node that crashes `deaths` times, each time after at most `steps` steps.
     private static func live(seed: UInt64, steps: Int, deaths: Int, longest: Int) throws -> DurableLife {

@@ -1,11 +1,11 @@
 import CRDT
 import Gossip
 
-/// The write-ahead log of a durable node: every change to its state, in order.
+/// The write-ahead log (WAL) of a durable node: every change to its state, in order.
 ///
 /// Records accumulate in a buffer. At the end of each event loop iteration they go to the disk as one commit, or with
-/// the next one if the disk is still busy (group commit). The journal does not interpret records.
-struct Journal: Sendable {
+/// the next one if the disk is still busy (group commit). The write-ahead log does not interpret records.
+struct WriteAheadLog: Sendable {
     /// The job that the disk is working on.
     struct Flight: Sendable {
         let job: DiskJob
@@ -35,7 +35,7 @@ struct Journal: Sendable {
     struct Limits: Sendable {
         /// The approximate size of a segment.
         var segmentBytes = 64 << 20
-        /// At this many unsynced bytes, the journal accepts no more writes.
+        /// At this many unsynced bytes, the write-ahead log accepts no more writes.
         var unsyncedBytes = 64 << 20
         /// A snapshot is due after this many bytes of records, or after the size of the last snapshot if that is
         /// larger.
@@ -64,11 +64,11 @@ struct Journal: Sendable {
     /// Whether the disk has space beyond the job in flight.
     private(set) var hasCapacity = true
     private var probeSpaceAt: Instant?
-    /// The log position up to which entries have been journaled (exclusive).
+    /// The log position up to which entries have been recorded (exclusive).
     var noted = 0
     /// The highest hybrid clock value (`HybridTimestamp.time`) in any record or commit.
     private(set) var lastTime: UInt64 = 0
-    /// `Cluster.memberChanges` when the members were last journaled.
+    /// `Cluster.memberChanges` when the members were last recorded.
     var notedMembers: Int?
     private var members: [UInt8] = []
     var sealed: [Sealed] = []
@@ -87,7 +87,7 @@ struct Journal: Sendable {
         var timesFull = 0
     }
 
-    /// The state that recovery found on the disk, from which the journal continues.
+    /// The state that recovery found on the disk, from which the write-ahead log continues.
     struct Found: Sendable {
         var segment: UInt64 = 0
         var commits: UInt64 = 0
@@ -118,7 +118,7 @@ struct Journal: Sendable {
     var isOpening: Bool { opening != nil || flight?.opensSegment == true }
     /// Whether the disk is idle and there is a job to submit.
     var canLaunch: Bool { flight == nil && (isDirty || opening != nil) }
-    /// Whether the journal accepts more writes.
+    /// Whether the write-ahead log accepts more writes.
     var takesMore: Bool { hasCapacity && !isBehind }
     /// Whether too many bytes wait for the disk.
     var isBehind: Bool { unsyncedBytes >= limits.unsyncedBytes }

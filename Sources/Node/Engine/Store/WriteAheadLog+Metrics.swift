@@ -1,14 +1,14 @@
-extension Journal {
+extension WriteAheadLog {
     func writeMetrics(heldBy barrier: CommitBarrier, into out: inout MetricsWriter) {
         out.histogram("commit_seconds", "Time from submitting a commit to its sync.", counters.commitTimes)
         out.histogram("commit_bytes", "Size of commits.", counters.commitSizes)
-        out.counter("journal_entries_total", "Entries of all logs written to the journal.", counters.entries)
-        out.counter("journal_segments_total", "Journal segments started.", counters.segments)
+        out.counter("journal_entries_total", "Entries of all logs written to the write-ahead log.", counters.entries)
+        out.counter("journal_segments_total", "Segments of the write-ahead log started.", counters.segments)
         out.counter("journal_full_total", "Times the disk ran out of space.", counters.timesFull)
         out.gauge(
             "journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", hasCapacity ? 1 : 0
         )
-        out.gauge("unsynced_bytes", "Journal bytes that are not yet on disk.", unsyncedBytes)
+        out.gauge("unsynced_bytes", "Bytes of the write-ahead log that are not yet on disk.", unsyncedBytes)
         out.gauge(
             "gate_effects", "Responses, frames and messages held until the writes that they depend on are on disk.",
             barrier.count
