@@ -59,7 +59,7 @@ final class BlobClient {
     ) {
         noteDisturbance()
         pendingCount += 1
-        cluster.send(request, body, by: node.operatorClaim, ack: level, to: node) {
+        cluster.send(request, body, by: node.operatorCredential, ack: level, to: node) {
             [self] (response) throws(Violation) in
             pendingCount -= 1
             responses.append(response)

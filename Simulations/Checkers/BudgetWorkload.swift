@@ -105,7 +105,7 @@ final class BudgetWorkload: Workload {
     }
 
     private func change(_ request: Request, _ body: String, at node: Node, onSuccess: @escaping (Response) -> Void) {
-        cluster.send(request, body, by: node.operatorClaim, to: node) { [self] (response) throws(Violation) in
+        cluster.send(request, body, by: node.operatorCredential, to: node) { [self] (response) throws(Violation) in
             switch response.status {
             case 200, 201: onSuccess(response)
             case 503: break

@@ -73,7 +73,7 @@ final class PaymentWorkload: Workload {
         for agent in [Self.payer] + Self.payees { cluster.introduce(agent, at: node) }
         fundings.requests += 1
         let body = #"{"amount":\#(Self.funding)}"#
-        cluster.send(.post("/api/accounts/\(Self.payer)/grants"), body, by: node.operatorClaim, to: node) {
+        cluster.send(.post("/api/accounts/\(Self.payer)/grants"), body, by: node.operatorCredential, to: node) {
             [self] response in
             if response.isSuccess { fundings.successes.append(response.source) }
         }
@@ -87,7 +87,7 @@ final class PaymentWorkload: Workload {
             ? .post("/api/accounts/\(order.payee)/grants") : .post("/api/accounts/\(Self.payer)/transfers")
         let body =
             #"{"id":"\#(payment.id)","amount":\#(order.amount)\#(order.isGrant ? "" : #","to":"\#(order.payee)""#)}"#
-        cluster.send(request, body, by: node.operatorClaim, to: node) { (response) throws(Violation) in
+        cluster.send(request, body, by: node.operatorCredential, to: node) { (response) throws(Violation) in
             switch response.status {
             case 200: payment.successes.append(response.source)
             // The node has lost the agents, does not know the operator's key yet, or cannot reach the credits.

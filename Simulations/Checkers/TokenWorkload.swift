@@ -24,7 +24,7 @@ final class TokenWorkload: Workload {
 
         init(id: String, expiresMs: UInt64?) { (self.id, self.expiresMs) = (id, expiresMs) }
 
-        var claim: Claim { Claim(nil, .token(id, digest: TokenWorkload.digest)) }
+        var credential: Credential { Credential(nil, .token(id, digest: TokenWorkload.digest)) }
 
         /// The most rights that the token may have, given the reductions that these nodes have shown.
         func limit(where counts: (Acknowledgement) -> Bool) -> Rights {
@@ -61,19 +61,21 @@ final class TokenWorkload: Workload {
         let token = Token(id: "t\(tokens.count)", expiresMs: expiresMs)
         tokens.append(token)
         cluster.send(
-            .put("/api/access/roles/\(token.id)"), #"{"grants":["\#(Self.grant)"]}"#, by: node.operatorClaim, to: node)
+            .put("/api/access/roles/\(token.id)"), #"{"grants":["\#(Self.grant)"]}"#, by: node.operatorCredential,
+            to: node)
         let body =
             #"{"subject":"\#(token.id)","roles":["\#(token.id)"],"grants":["read cluster status"],"#
             + #""expires_at":\#(expiresMs?.description ?? "null")}"#
         let new = NewToken(id: token.id, text: "hyt_\(token.id)_secret", digest: Self.digest)
-        cluster.send(.post("/api/access/tokens").attaching(new), body, by: node.operatorClaim, to: node) { response in
+        cluster.send(.post("/api/access/tokens").attaching(new), body, by: node.operatorCredential, to: node) {
+            response in
             if response.isSuccess { token.created = response.source }
         }
     }
 
     private func reduce(_ token: Token, to rights: Rights, _ request: Request, _ body: String = "", at node: Node) {
         token.requested = min(token.requested, rights)
-        cluster.send(request, body, by: node.operatorClaim, to: node) { response in
+        cluster.send(request, body, by: node.operatorCredential, to: node) { response in
             // Status 201 means that the node did not know the role yet. This restriction, and later ones that build
             // only on it, are then concurrent with the role's creation and may be overwritten by it. So they are not
             // recorded here, but only once a node that knows the token has enforced them.
@@ -87,7 +89,7 @@ final class TokenWorkload: Workload {
     private func use(_ token: Token, at node: Node) {
         let limit = token.limit { $0.node == node.index && $0.history == node.history }
         let sentMs = cluster.wallMs
-        cluster.send(Self.probe, by: token.claim, to: node) { [self] (response) throws(Violation) in
+        cluster.send(Self.probe, by: token.credential, to: node) { [self] (response) throws(Violation) in
             guard let rights = Self.rights(response.status, response.json) else { return }
             try verify(token, has: rights, atMost: limit, sentMs: sentMs, at: node)
             if rights < limit { token.reductions.append((rights, response.source)) }
@@ -120,12 +122,12 @@ final class TokenWorkload: Workload {
             let limit = token.limit { cluster.survives($0) }
             let mustWork = token.requested != .revoked && token.created.map { cluster.survives($0) } == true
             for node in cluster.running {
-                let forged = Claim(nil, .token(token.id, digest: Self.digest.dropLast() + [8]))
+                let forged = Credential(nil, .token(token.id, digest: Self.digest.dropLast() + [8]))
                 guard try cluster.response(Self.probe, by: forged, at: node.index).0 == 401 else {
                     throw Violation("a token with a wrong secret is refused", "token \(token.id) at node \(node.index)")
                 }
                 let sentMs = cluster.wallMs
-                let (status, json) = try cluster.response(Self.probe, by: token.claim, at: node.index)
+                let (status, json) = try cluster.response(Self.probe, by: token.credential, at: node.index)
                 let rights = Self.rights(status, json)
                 if let rights { try verify(token, has: rights, atMost: limit, sentMs: sentMs, at: node) }
                 let mayBeExpired = token.expiresMs ?? .max < cluster.wallMs + cluster.clockSpreadMs

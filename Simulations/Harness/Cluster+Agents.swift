@@ -129,8 +129,8 @@ extension Cluster {
             if trace.isWritten { trace.line(at: now, "request \(call + 1) is \(act.operation)") }
             if case .take(let agent, _) = act.operation { collaboration.mail.begin(call, agent, at: now) }
             checkEffects(act.operation, call, at: node) {
-                let claim = act.needsOperator ? node.operatorClaim : .local
-                feed(node, .request(id, act.request, by: claim, after: clock, ack: level), act.body(place))
+                let credential = act.needsOperator ? node.operatorCredential : .local
+                feed(node, .request(id, act.request, by: credential, after: clock, ack: level), act.body(place))
             }
         case .read(.event(let place)):
             feed(node, .request(id, .get("/api/events/\(ledger[place].key.text)"), by: .local, after: clock))

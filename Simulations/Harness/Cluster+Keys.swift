@@ -47,7 +47,7 @@ extension Cluster {
             node,
             .request(
                 RequestID(1 << 42), .post("/api/cluster/keys", query: ["evict": name]).attaching(KeyMaterial(random)),
-                by: node.operatorClaim)
+                by: node.operatorCredential)
         )
     }
 
@@ -156,5 +156,5 @@ final class ToyCipher: DatagramCipher, @unchecked Sendable {
 
 extension Node {
     /// The credential of an operator at this node: the newest cluster key, if there is one.
-    var operatorClaim: Claim { secrets?.ring.live.first.map { Claim(nil, .key($0.id)) } ?? .local }
+    var operatorCredential: Credential { secrets?.ring.live.first.map { Credential(nil, .key($0.id)) } ?? .local }
 }

@@ -176,7 +176,8 @@ extension Cluster {
         // As in the server's event loop, plain posts are collected and delivered last, as one burst.
         var (posts, bodies) = ([NodeCore.BurstItem](), [UInt8]())
         for (input, bytes) in backlog {
-            guard case .request(let id, let request, Claim.local, nil, .local) = input, request === Request.postEvent
+            guard case .request(let id, let request, Credential.local, nil, .local) = input,
+                request === Request.postEvent
             else {
                 feed(node, input, bytes)
                 continue

@@ -69,7 +69,7 @@ extension Cluster {
         // If enough nodes have run, they may be founding a cluster by themselves. The operator returns if that fails.
         let size = operatorState.clusterSize
         let mayBeFounding = size > 1 && nodes.count { $0.life > 0 } >= size
-        send(.post("/api/cluster"), by: node.operatorClaim, to: node) { (response) throws(Violation) in
+        send(.post("/api/cluster"), by: node.operatorCredential, to: node) { (response) throws(Violation) in
             if [201, 503, 507].contains(response.status) || response.status == 409 && mayBeFounding { return }
             throw Violation("an empty node founds a cluster on request", "\(response.status) \(response.json)")
         }
@@ -169,7 +169,7 @@ extension Cluster {
         trace.line(at: now, "the operator removes \(member.name) at n\(node.index)\(force ? " by force" : "")")
         let request = Request.delete(
             "/api/cluster/members/\(member.replica.description)", query: ["force": force ? "true" : nil])
-        send(request, by: node.operatorClaim, to: node) { [unowned self] response in
+        send(request, by: node.operatorCredential, to: node) { [unowned self] response in
             operatorState.lastRemoval.wasRefused = response.status == 409
             if response.isSuccess { statistics.add(.removals) }
             if response.status == 409, let place = operatorState.unrefusedRemovals.firstIndex(of: member.replica) {
@@ -188,7 +188,7 @@ extension Cluster {
             operatorState.lastGivenUpAt = now
             trace.line(at: now, "the operator gives up the earlier disk of n\(node.index)")
             let request = Request.delete("/api/cluster/members/\(node.replica.description)", query: ["force": "true"])
-            return send(request, by: node.operatorClaim, to: node)
+            return send(request, by: node.operatorCredential, to: node)
         }
     }
 

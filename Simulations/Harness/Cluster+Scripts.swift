@@ -50,7 +50,7 @@ extension Cluster {
         try expect(
             status..<status + 1, "a removal needs a majority, or force",
             .delete("/api/cluster/members/\(nodes[member].name)", query: ["force": force ? "true" : nil]),
-            by: nodes[index].operatorClaim, [], at: index)
+            by: nodes[index].operatorCredential, [], at: index)
         if status == 204 { removedByOperator.insert(nodes[member].replica) }
     }
 

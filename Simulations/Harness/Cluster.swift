@@ -391,7 +391,7 @@ final class Cluster {
     /// Sends a checker's request directly to a node, bypassing the network. The response is normally immediate. If it
     /// has to wait for a disk, a blob, a clock or a coordinator, this advances time by up to about two seconds.
     func ask(
-        _ node: Node, _ request: Request, by caller: Claim = .local, after clock: CompactVector? = nil,
+        _ node: Node, _ request: Request, by caller: Credential = .local, after clock: CompactVector? = nil,
         _ body: [UInt8] = []
     ) throws(Violation) -> (status: UInt16, body: [UInt8]) {
         queries += 1

@@ -57,7 +57,7 @@ enum PeerMessages {
         for (node, command) in zip(cluster.nodes, commands) {
             try cluster.run(milliseconds: 1_000)
             let session = SessionID(1 << 30)
-            cluster.feed(node, .subjects(.opened(session, SubjectClient(), credential: Claim.local.credential)))
+            cluster.feed(node, .subjects(.opened(session, SubjectClient(), identity: Credential.local.identity)))
             cluster.feed(node, .subjects(.commands(session, [command])), Array("jobscrewinboxtext".utf8))
         }
     }

@@ -107,7 +107,7 @@ extension Cluster {
         if gateway.links[node.index]?.life != node.life {
             gateway.lastSession += 1
             gateway.links[node.index] = SimulatedGateway.Link(life: node.life, session: SessionID(gateway.lastSession))
-            feed(node, .sessionOpened(SessionID(gateway.lastSession), by: node.operatorClaim))
+            feed(node, .sessionOpened(SessionID(gateway.lastSession), by: node.operatorCredential))
         }
         var announcement = Announcement()
         (announcement.name, announcement.models) = ("gateway", ["m": [ModelRoute(provider: "p", model: "m")]])
@@ -129,11 +129,11 @@ extension Cluster {
             gateway.links[node.index]?.hasHeartbeat = true
             eventQueue.add(.gateway(node: node.index, life: node.life, attempt: 0, frames: []), at: now + 500_000)
         }
-        var claim = node.operatorClaim
-        claim.agent = Name(call.agent)
+        var credential = node.operatorCredential
+        credential.agent = Name(call.agent)
         var request = Request.post("/v1/chat/completions")
         if let task = call.task { request = request.attaching(ModelKey.TaskReference(id: Name(task), token: nil)) }
-        send(request, String(decoding: call.encoded(), as: UTF8.self), by: claim, to: node, handle)
+        send(request, String(decoding: call.encoded(), as: UTF8.self), by: credential, to: node, handle)
     }
 
     /// Delivers frames of a node's gateway. Without frames, it is the heartbeat, at which clients also leave their streams.

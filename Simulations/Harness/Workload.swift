@@ -143,14 +143,15 @@ extension Cluster {
 
     /// Sends a request without waiting. `handle` is called if and when the node responds; it must not send requests.
     func send(
-        _ request: Request, _ body: String = "", by claim: Claim = .local, ack: AckLevel = .local, to node: Node,
+        _ request: Request, _ body: String = "", by credential: Credential = .local, ack: AckLevel = .local,
+        to node: Node,
         _ handle: @escaping (Response) throws(Violation) -> Void = { _ in }
     ) {
         guard node.takesClients else { return }
         let source = Acknowledgement(node: node.index, history: node.history, at: now)
         workloads.nextID += 1
         workloads.pending[workloads.nextID] = Workloads.Pending(source: source, handle: handle)
-        feed(node, .request(RequestID(workloads.nextID), request, by: claim, ack: ack), Array(body.utf8))
+        feed(node, .request(RequestID(workloads.nextID), request, by: credential, ack: ack), Array(body.utf8))
     }
 
     /// Passes a response to its workload. Returns false if no workload has sent the request.

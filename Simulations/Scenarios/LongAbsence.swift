@@ -102,9 +102,9 @@ struct WaitingShare: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         func operate(_ request: Request, _ body: String = "", at node: Int) throws(Violation) {
-            let claim = cluster.nodes[node].operatorClaim
+            let credential = cluster.nodes[node].operatorCredential
             try cluster.expect(
-                200..<300, "an operator's request succeeds", request, by: claim, Array(body.utf8), at: node)
+                200..<300, "an operator's request succeeds", request, by: credential, Array(body.utf8), at: node)
         }
         func pay(_ statuses: Range<Int>, _ invariant: String, at node: Int) throws(Violation) {
             let body = Array(#"{"to":"agent-2","amount":100}"#.utf8)
@@ -131,7 +131,8 @@ struct WaitingShare: Scenario {
 extension Cluster {
     /// Sends a request, and throws unless the status is in `statuses`.
     func expect(
-        _ statuses: Range<Int>, _ invariant: String, _ request: Request, by caller: Claim = .local, _ body: [UInt8],
+        _ statuses: Range<Int>, _ invariant: String, _ request: Request, by caller: Credential = .local,
+        _ body: [UInt8],
         at node: Int
     ) throws(Violation) {
         let (status, json) = try response(request, by: caller, body, at: node)

@@ -34,7 +34,7 @@ struct RetiredAndChatting: Scenario {
         for reader in [nil, AgentAction.name(0)] {
             try cluster.everywhere(
                 "a message sent after a removal is kept and tagged", messages,
-                by: Claim(reader.map { Name($0) }, .loopback)
+                by: Credential(reader.map { Name($0) }, .loopback)
             ) {
                 _, list in
                 find(after, list)?["after_removal"] == .bool(true)
@@ -43,7 +43,7 @@ struct RetiredAndChatting: Scenario {
         }
         try cluster.everywhere(
             "a message sent after a removal is hidden from non-admins", messages,
-            by: Claim(Name(AgentAction.name(2)), .loopback)
+            by: Credential(Name(AgentAction.name(2)), .loopback)
         ) {
             status, list in
             status == 200 && find(after, list) == nil && find(before, list) != nil

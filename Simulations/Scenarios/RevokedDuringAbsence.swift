@@ -17,11 +17,12 @@ struct RevokedDuringAbsence: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         let token = NewToken(id: "t1", text: "hyt_t1_secret", digest: [UInt8](repeating: 7, count: 32))
-        let claim = Claim(nil, .token(token.id, digest: token.digest))
+        let credential = Credential(nil, .token(token.id, digest: token.digest))
         try cluster.setUpAgents()
         cluster.send(.post("/api/access/tokens").attaching(token), #"{"subject":"ada"}"#, to: cluster.nodes[0])
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 3_000)
-        try cluster.everywhere("a valid token works at every node", .get("/api/access/me"), by: claim) { status, _ in
+        try cluster.everywhere("a valid token works at every node", .get("/api/access/me"), by: credential) {
+            status, _ in
             status == 200
         }
         try cluster.isolate([2])
@@ -31,7 +32,7 @@ struct RevokedDuringAbsence: Scenario {
         try cluster.run(milliseconds: 60_000)
         cluster.heal()
         try cluster.awaitConvergence(trustMs: 60_000, eventsMs: 30_000)
-        try cluster.everywhere("a revoked token stays revoked", .get("/api/access/me"), by: claim) { status, _ in
+        try cluster.everywhere("a revoked token stays revoked", .get("/api/access/me"), by: credential) { status, _ in
             status == 401
         }
     }
@@ -60,7 +61,7 @@ struct RevokedWhileOff: Scenario {
         cluster.start(1)
         try cluster.eventually("a revoked token stays revoked", withinMs: 60_000) { (cluster) throws(Violation) in
             let status = try cluster.response(
-                .get("/api/access/me"), by: Claim(nil, .token(token.id, digest: token.digest)), at: 1
+                .get("/api/access/me"), by: Credential(nil, .token(token.id, digest: token.digest)), at: 1
             )
             .0
             guard status != 200 else { throw Violation(Self.invariant, "200 at node 1") }

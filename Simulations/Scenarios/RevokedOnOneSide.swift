@@ -17,12 +17,12 @@ struct RevokedOnOneSide: Scenario {
         let minority = cluster.drawMinority()
         let (one, other) = Cluster.ends(minority, of: cluster.nodes.count)
         func status(_ node: Node) throws(Violation) -> UInt16 {
-            let caller = Claim(nil, .token("t1", digest: digest))
+            let caller = Credential(nil, .token("t1", digest: digest))
             return try cluster.ask(node, .get("/api/access/me"), by: caller).status
         }
         func operate(_ request: Request, _ wanted: UInt16, _ body: String = "") throws(Violation) {
             let response = try cluster.ask(
-                cluster.nodes[one], request, by: cluster.nodes[one].operatorClaim, Array(body.utf8))
+                cluster.nodes[one], request, by: cluster.nodes[one].operatorCredential, Array(body.utf8))
             guard response.status == wanted else {
                 throw Violation("a valid request is accepted", "\(request): \(response.status)")
             }

@@ -46,7 +46,7 @@ extension Cluster {
 
     /// Sends a request to a node, and returns the status and the parsed body.
     func response(
-        _ request: Request, by caller: Claim = .local, _ body: [UInt8] = [], at node: Int
+        _ request: Request, by caller: Credential = .local, _ body: [UInt8] = [], at node: Int
     ) throws(Violation) -> (Int, JSON) {
         let (status, bytes) = try ask(nodes[node], request, by: caller, body)
         return (Int(status), (try? JSONReader.parse(bytes)) ?? .null)
@@ -54,7 +54,7 @@ extension Cluster {
 
     /// Sends a request to every running node, and throws unless each response satisfies `isRight`.
     func everywhere(
-        _ invariant: String, _ request: Request, by caller: Claim = .local, _ isRight: (Int, JSON) -> Bool
+        _ invariant: String, _ request: Request, by caller: Credential = .local, _ isRight: (Int, JSON) -> Bool
     ) throws(Violation) {
         for node in running {
             let (status, json) = try response(request, by: caller, at: node.index)

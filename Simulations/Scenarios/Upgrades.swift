@@ -224,7 +224,7 @@ extension Cluster {
         if status == 200 { upgrade?.finishing.insert(nodes[index].clusterID) }
         try expect(
             status..<status + 1, "an upgrade can be finished once every member runs the new release",
-            .post("/api/cluster/upgrade"), by: nodes[index].operatorClaim, [], at: index)
+            .post("/api/cluster/upgrade"), by: nodes[index].operatorCredential, [], at: index)
     }
 
     fileprivate func awaitUpgrade(_ state: String) throws(Violation) {

@@ -42,15 +42,17 @@ struct Script: ~Copyable {
         return script.pair.record
     }
 
-    private mutating func send(_ request: Request, _ body: some Sequence<UInt8>, by claim: Claim, to node: Int) {
+    private mutating func send(
+        _ request: Request, _ body: some Sequence<UInt8>, by credential: Credential, to node: Int
+    ) {
         requests += 1
-        pair.feed(.request(RequestID(requests), request, by: claim), Array(body), to: node)
+        pair.feed(.request(RequestID(requests), request, by: credential), Array(body), to: node)
     }
 
     private mutating func perform(_ line: [UInt8]) {
         let (node, caller) = (Int(line[0] & 1), Array("oab".utf8).firstIndex(of: line[1]) ?? 3)
-        let credential = [
-            Credential.loopback, .token("a", digest: Self.digest), .token("b", digest: Self.digest), .network,
+        let identity = [
+            Credential.Identity.loopback, .token("a", digest: Self.digest), .token("b", digest: Self.digest), .network,
         ][caller]
         let words = line[2...].split(separator: UInt8(ascii: " "), maxSplits: 1)
         guard let verb = words.first.map({ String(decoding: $0, as: UTF8.self) }) else { return }
@@ -70,20 +72,20 @@ struct Script: ~Copyable {
             let staged = StagedBlob(
                 number: requests, info: BlobInfo(digest: digest, size: rest.count, owner: .operator))
             send(
-                Request.post("/api/blobs").attaching(BlobUpload.received(staged)), [], by: Claim(nil, credential),
+                Request.post("/api/blobs").attaching(BlobUpload.received(staged)), [], by: Credential(nil, identity),
                 to: node)
         case "ws":
             // The transport passes on only valid UTF-8.
             guard String(validating: rest, as: UTF8.self) != nil else { return }
             if sessions.insert([node, caller, 0]).inserted {
-                pair.feed(.sessionOpened(socket, by: Claim(nil, credential)), to: node)
+                pair.feed(.sessionOpened(socket, by: Credential(nil, identity)), to: node)
             }
             pair.feed(.sessionText(socket), rest, to: node)
         case "nats":
             if sessions.insert([node, caller, 1]).inserted {
                 var client = SubjectClient()
                 (client.wantsHeaders, client.wantsNoResponders) = (true, true)
-                pair.feed(.subjects(.opened(nats, client, credential: credential)), to: node)
+                pair.feed(.subjects(.opened(nats, client, identity: identity)), to: node)
             }
             let bytes = rest.flatMap { $0 == UInt8(ascii: "~") ? [13, 10] : [$0] }
             pair.feed(.subjects(.commands(nats, Self.commands(in: bytes))), bytes, to: node)
@@ -92,7 +94,7 @@ struct Script: ~Copyable {
             guard let target = parts.first.flatMap({ String(validating: $0, as: UTF8.self) }),
                 let (request, agent) = Self.route(verb, target)
             else { return }
-            send(request, parts.dropFirst().joined(), by: Claim(agent, credential), to: node)
+            send(request, parts.dropFirst().joined(), by: Credential(agent, identity), to: node)
         }
     }
 

@@ -99,10 +99,10 @@ extension NodeCore {
         let owner = digests.isEmpty ? nil : sender(of: input, now: now)
         let missing = owner == nil ? [] : engine.fetchBlobs(digests, since: now)
         guard !missing.isEmpty || connections.contains(where: gate.holds) else { return false }
-        if case .burst(let request, let claim, let items, let ack) = input, items.count > 1 {
+        if case .burst(let request, let credential, let items, let ack) = input, items.count > 1 {
             // A burst has the posts of several connections, and only some of them have to wait.
             for (id, body) in items {
-                let single = Input.burst(request, by: claim, [(id, 0..<body.count)], ack: ack)
+                let single = Input.burst(request, by: credential, [(id, 0..<body.count)], ack: ack)
                 if !holdForBlobs(single, bytes.extracting(body), &reaction) {
                     resume(single, bytes.extracting(body), &reaction)
                 }

@@ -5,28 +5,28 @@ import JSON
 /// Checks that the server makes before it spends memory or time on a client. They grant no access, and write nothing.
 extension NodeCore {
     /// The owner to charge for a client with this credential; nil if the credential is invalid or has no grants.
-    package mutating func owner(of credential: Credential, now: Instant) -> Owner? {
+    package mutating func owner(of identity: Credential.Identity, now: Instant) -> Owner? {
         var none = Effects()
         var silent = Reaction(now: now, taking: &none)
         let access = services.accessEntry
-        return engine.withTransaction(services.directory, &silent) { access.service.owner(of: credential, $0) }
+        return engine.withTransaction(services.directory, &silent) { access.service.owner(of: identity, $0) }
     }
 
     /// Returns the error for a credential without an owner. The next input records it in the audit log.
-    package mutating func refuse(_ credential: Credential, now: Instant) -> NodeError {
+    package mutating func refuse(_ identity: Credential.Identity, now: Instant) -> NodeError {
         engine.counters.refused += 1
         // During a merge, a valid token may be missing.
         guard !engine.postponesClients else { return .catchingUp }
         var none = Effects()
         let silent = Reaction(now: now, taking: &none)
         defer { engine.currentRequest.caller = .nobody }
-        do throws(NodeError) { try services.admit(Claim(nil, credential), &engine, silent) } catch { return error }
+        do throws(NodeError) { try services.admit(Credential(nil, identity), &engine, silent) } catch { return error }
         return .catchingUp
     }
 
     /// Authorises an upload or a download again while it runs. `addedBytes` of an upload count against the rate limit
     /// only if the caller's role sets one, because the default is meant for bodies that the core has to parse.
-    package mutating func checkTransfer(_ request: Request, by claim: Claim, addedBytes: Int, now: Instant)
+    package mutating func checkTransfer(_ request: Request, by credential: Credential, addedBytes: Int, now: Instant)
         throws(NodeError)
     {
         // During a merge, a valid token may be missing.
@@ -34,7 +34,7 @@ extension NodeCore {
         var none = Effects()
         let silent = Reaction(now: now, taking: &none)
         defer { engine.currentRequest.caller = .nobody }
-        try services.admit(claim, request, bodyBytes: nil, &engine, silent)
+        try services.admit(credential, request, bodyBytes: nil, &engine, silent)
         let rights = engine.currentRequest.caller.rights
         guard addedBytes > 0, rights.limits.bytes != nil else { return }
         try services.access.rates.charge(requests: 0, bytes: addedBytes, to: rights, now: now)

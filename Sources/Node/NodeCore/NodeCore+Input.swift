@@ -14,19 +14,19 @@ extension NodeCore {
         /// A client request; the bytes are its body. `after` is the client's causal token (`Hypha-Clock`): the request
         /// waits until this node has applied the writes that it names, or times out. The response to a write waits
         /// until as many nodes have the write as `ack` requires.
-        case request(RequestID, Request, by: Claim, after: CompactVector? = nil, ack: AckLevel = .local)
+        case request(RequestID, Request, by: Credential, after: CompactVector? = nil, ack: AckLevel = .local)
         /// Several writes to the same route, from one or more clients. Each gets, in order, the response of a `request`
         /// without a causal token. The per-input work is done once for all of them, and so is the request to the peers
         /// to confirm them. While a client waits for a response, all of its bursts must have the same level.
-        case burst(Request, by: Claim, [BurstItem], ack: AckLevel = .local)
+        case burst(Request, by: Credential, [BurstItem], ack: AckLevel = .local)
         /// The client has disconnected. Ignored if the request already has a response.
         case requestAbandoned(RequestID)
         /// The client has closed its sending side, and may be gone. It can still read.
         case requestClosing(RequestID)
         /// A client connected to `/ws`. If the core refuses it, the session stays unknown and its input is dropped.
-        case sessionOpened(SessionID, by: Claim)
+        case sessionOpened(SessionID, by: Credential)
         /// A client on `/ws` has re-authenticated. `ref` is JSON that the reply repeats.
-        case sessionAuthenticated(SessionID, Credential, ref: [UInt8]? = nil)
+        case sessionAuthenticated(SessionID, Credential.Identity, ref: [UInt8]? = nil)
         /// Operations of NATS clients; ranges point into the bytes.
         case subjects(SubjectInput)
         /// A client sent one text message, which is the bytes.

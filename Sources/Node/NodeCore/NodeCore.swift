@@ -41,7 +41,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     private struct Waiting: Sendable {
         let request: Request
-        let claim: Claim
+        let credential: Credential
         let ack: AckLevel
         let body: [UInt8]
         var unmet = Engine.UnmetToken()
@@ -124,10 +124,10 @@ package struct NodeCore: ~Copyable, Sendable {
             engine.receive(result, &reaction)
             services.schedule(&engine)
             engine.finish(.earliest(services.wake, gate.wake), &reaction)
-        case .request(let id, let request, let claim, _, _) where request.isAboutNode:
+        case .request(let id, let request, let credential, _, _) where request.isAboutNode:
             // Respond to a status request at once: it does not depend on unsynced writes, and must work while the disk
             // is stuck. Do no other work here, because its effects would overtake those that still wait for the disk.
-            respond(id, request, request.traits, claim, .local, Engine.UnmetToken(), .new, bytes, &reaction)
+            respond(id, request, request.traits, credential, .local, Engine.UnmetToken(), .new, bytes, &reaction)
         default:
             var cutOff: SessionID?
             if case .sessionOverran(let session, _) = input { cutOff = session }
@@ -148,13 +148,13 @@ package struct NodeCore: ~Copyable, Sendable {
     @inline(__always)
     mutating func dispatch(_ input: Input, _ bytes: RawSpan, mayRefer: Bool, _ reaction: inout Reaction) {
         switch input {
-        case .request(let id, let request, let claim, let token, let ack):
-            admit(id, request, claim, after: token, ack, mayRefer ? .new : .plain, bytes, &reaction)
-        case .burst(let request, let claim, let items, let ack):
+        case .request(let id, let request, let credential, let token, let ack):
+            admit(id, request, credential, after: token, ack, mayRefer ? .new : .plain, bytes, &reaction)
+        case .burst(let request, let credential, let items, let ack):
             if case .local = ack {
-                respond(request, by: claim, items, mayRefer ? .new : .plain, bytes, &reaction)
+                respond(request, by: credential, items, mayRefer ? .new : .plain, bytes, &reaction)
             } else {
-                respond(request, by: claim, items, ack: ack, mayRefer ? .new : .plain, bytes, &reaction)
+                respond(request, by: credential, items, ack: ack, mayRefer ? .new : .plain, bytes, &reaction)
             }
         case .requestAbandoned(let id):
             waiting[id] = nil
@@ -162,9 +162,9 @@ package struct NodeCore: ~Copyable, Sendable {
             earlyLists.removeAll { $0.id == id }
             engine.abandoned(id, &reaction)
         case .requestClosing(let id): engine.noteClosing(id)
-        case .sessionOpened(let session, let claim): open(session, claim, &reaction)
-        case .sessionAuthenticated(let session, let credential, let ref):
-            authenticate(session, credential, ref, &reaction)
+        case .sessionOpened(let session, let credential): open(session, credential, &reaction)
+        case .sessionAuthenticated(let session, let identity, let ref):
+            authenticate(session, identity, ref, &reaction)
         case .sessionText(let session): perform(session, bytes, mayRefer: mayRefer, &reaction)
         case .sessionBinary(let session): services.take(binary: bytes, from: session, &engine, &reaction)
         case .subjects(let input): services.take(input, bytes, &engine, &reaction)
@@ -220,9 +220,9 @@ package struct NodeCore: ~Copyable, Sendable {
     /// The owner to charge for a client's input; nil if it has no valid credential.
     mutating func sender(of input: Input, now: Instant) -> Owner? {
         switch input {
-        case .request(_, _, let claim, _, _), .burst(_, let claim, _, _), .sessionOpened(_, let claim):
-            owner(of: claim.credential, now: now)
-        case .subjects(.opened(_, _, let credential)): owner(of: credential, now: now)
+        case .request(_, _, let credential, _, _), .burst(_, let credential, _, _), .sessionOpened(_, let credential):
+            owner(of: credential.identity, now: now)
+        case .subjects(.opened(_, _, let identity)): owner(of: identity, now: now)
         case .subjects(let input): service(Subjects.self).caller(of: input.session)?.owner
         case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
         default: nil
@@ -302,7 +302,7 @@ package struct NodeCore: ~Copyable, Sendable {
             let id = earlyLists.remove(at: at).id
             guard let kept = waiting.removeValue(forKey: id) else { continue }
             respond(
-                id, kept.request, kept.request.traits, kept.claim, kept.ack, kept.unmet, .afterBacklog, RawSpan(),
+                id, kept.request, kept.request.traits, kept.credential, kept.ack, kept.unmet, .afterBacklog, RawSpan(),
                 &reaction)
             if engine.meter.isExhausted { return }
         }
@@ -359,31 +359,31 @@ package struct NodeCore: ~Copyable, Sendable {
     // MARK: - Requests
 
     private mutating func admit(
-        _ id: RequestID, _ request: Request, _ claim: Claim, after token: CompactVector?, _ ack: AckLevel,
+        _ id: RequestID, _ request: Request, _ credential: Credential, after token: CompactVector?, _ ack: AckLevel,
         _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let traits = request.traits
         // A client may send an ack level with any request, but it has no meaning for a read.
         let ack = traits.isWrite ? ack : .local
         guard token != nil else {
-            return respond(id, request, traits, claim, ack, Engine.UnmetToken(), stage, bytes, &reaction)
+            return respond(id, request, traits, credential, ack, Engine.UnmetToken(), stage, bytes, &reaction)
         }
         // Only an authorised request may wait. It is checked again afterwards.
         defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {
-            try services.admit(claim, request, bodyBytes: bytes.byteCount, &engine, reaction)
+            try services.admit(credential, request, bodyBytes: bytes.byteCount, &engine, reaction)
         } catch {
             return refuse(id, request, error, &reaction)
         }
         switch engine.admit(id, traits, after: token, ack, bodyBytes: bytes.byteCount, &reaction) {
-        case .respond(let unmet): respond(id, request, traits, claim, ack, unmet, .afterClock, bytes, &reaction)
-        case .wait: waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
+        case .respond(let unmet): respond(id, request, traits, credential, ack, unmet, .afterClock, bytes, &reaction)
+        case .wait: waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: bytes.array)
         case .refused: return
         }
     }
 
     private mutating func respond(
-        _ request: Request, by claim: Claim, _ items: [BurstItem], _ stage: Stage, _ bytes: RawSpan,
+        _ request: Request, by credential: Credential, _ items: [BurstItem], _ stage: Stage, _ bytes: RawSpan,
         _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
@@ -394,7 +394,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 refuseOverWorkLimit(id, &reaction)
                 continue
             }
-            respond(id, request, traits, claim, .local, unmet, stage, bytes.extracting(body), &reaction)
+            respond(id, request, traits, credential, .local, unmet, stage, bytes.extracting(body), &reaction)
         }
         engine.endBurst(&reaction)
     }
@@ -402,7 +402,8 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Handles a burst whose responses wait for other nodes. It has its own loop so that plain posts do not pay for
     /// ordering the responses.
     @inline(never) private mutating func respond(
-        _ request: Request, by claim: Claim, _ items: [BurstItem], ack: AckLevel, _ stage: Stage, _ bytes: RawSpan,
+        _ request: Request, by credential: Credential, _ items: [BurstItem], ack: AckLevel, _ stage: Stage,
+        _ bytes: RawSpan,
         _ reaction: inout Reaction
     ) {
         let (traits, unmet) = (request.traits, Engine.UnmetToken())
@@ -413,7 +414,7 @@ package struct NodeCore: ~Copyable, Sendable {
             if engine.meter.isOver(slice) {
                 refuseOverWorkLimit(id, &reaction)
             } else {
-                respond(id, request, traits, claim, ack, unmet, stage, bytes.extracting(body), &reaction)
+                respond(id, request, traits, credential, ack, unmet, stage, bytes.extracting(body), &reaction)
             }
             engine.keepInOrder(id, from: start, &reaction)
         }
@@ -438,7 +439,7 @@ package struct NodeCore: ~Copyable, Sendable {
         _ kept: Waiting, _ id: RequestID, _ unmet: Engine.UnmetToken, _ reaction: inout Reaction
     ) {
         respond(
-            id, kept.request, kept.request.traits, kept.claim, kept.ack, unmet, .afterClock, kept.body.span.bytes,
+            id, kept.request, kept.request.traits, kept.credential, kept.ack, unmet, .afterClock, kept.body.span.bytes,
             &reaction)
     }
 
@@ -453,7 +454,7 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     private mutating func respond(
-        _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ claim: Claim, _ ack: AckLevel,
+        _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ credential: Credential, _ ack: AckLevel,
         _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
         let before = engine.ownHead
@@ -463,12 +464,13 @@ package struct NodeCore: ~Copyable, Sendable {
         let work = engine.meter.beginRequest()
         defer { services.endRequest(work, &engine) }
         do throws(NodeError) {
-            try services.admit(claim, request, bodyBytes: stage.hasWaited ? nil : bytes.byteCount, &engine, reaction)
+            try services.admit(
+                credential, request, bodyBytes: stage.hasWaited ? nil : bytes.byteCount, &engine, reaction)
             goal = try engine.goal(of: ack)
             if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
                 try addEarlyList(id, round: round)
-                waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: [], unmet: unmet)
+                waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: [], unmet: unmet)
                 return
             }
             engine.currentRequest.isHandlingClient = !traits.frees
@@ -489,7 +491,7 @@ package struct NodeCore: ~Copyable, Sendable {
             if traits.kind == .stream, error.status == 503, request.dialect.streamsToBrowsers {
                 if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
                     earlyStreams.append(id)
-                    waiting[id] = Waiting(request: request, claim: claim, ack: ack, body: bytes.array)
+                    waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: bytes.array)
                 } else {
                     engine.postpone(id, error, &reaction)
                 }
@@ -542,12 +544,12 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Gives a session on `/ws` the rights of its new credential.
     private mutating func authenticate(
-        _ session: SessionID, _ credential: Credential, _ ref: [UInt8]?, _ reaction: inout Reaction
+        _ session: SessionID, _ identity: Credential.Identity, _ ref: [UInt8]?, _ reaction: inout Reaction
     ) {
         guard let old = engine.sessions[session]?.caller else { return }
         defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {
-            try services.admit(Claim(old.agent, credential), &engine, reaction)
+            try services.admit(Credential(old.agent, identity), &engine, reaction)
             let new = engine.currentRequest.caller
             guard engine.change(session, to: new, &reaction) else { return }
             let name = new.rights.subject
@@ -562,11 +564,11 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Authenticates a client that has connected to `/ws`, and opens or refuses its session.
-    private mutating func open(_ session: SessionID, _ claim: Claim, _ reaction: inout Reaction) {
+    private mutating func open(_ session: SessionID, _ credential: Credential, _ reaction: inout Reaction) {
         defer { engine.currentRequest.caller = .nobody }
         do throws(NodeError) {
-            try services.admit(claim, &engine, reaction)
-            engine.opened(session, .webSocket, agent: claim.agent, &reaction)
+            try services.admit(credential, &engine, reaction)
+            engine.opened(session, .webSocket, agent: credential.agent, &reaction)
         } catch {
             engine.counters.refused += 1
             // 1008 tells a client that its token is invalid, and 1013 that it should try again.

@@ -10,23 +10,24 @@ extension ServiceSet {
         nonmutating _modify { yield &accessEntry.service }
     }
 
-    /// Authenticates the identity that a client presents (`claim`), makes it the current caller, and checks its rate
-    /// limits and its permissions for the request.
+    /// Verifies a client's credential, makes the client the current caller, and checks its rate limits and its
+    /// permissions for the request.
     ///
     /// - Parameter bodyBytes: The size to count against the caller's limits; nil if the request was counted before.
     mutating func admit(
-        _ claim: Claim, _ request: Request, bodyBytes: Int?, _ engine: inout Engine, _ reaction: borrowing Reaction
+        _ credential: Credential, _ request: Request, bodyBytes: Int?, _ engine: inout Engine,
+        _ reaction: borrowing Reaction
     ) throws(NodeError) {
         // Skip routes without authentication, and requests that the router has refused, whose errors reveal no state.
         guard request.needsAuthentication else { return }
-        try identify(claim, &engine, reaction)
+        try identify(credential, &engine, reaction)
         guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys, let endpoint = request.endpoint,
             endpoint.operation.tag.label != "health"
         else { return }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
         let needs = endpoint.operation.needs.compactMap { $0.resolved(request.parameters) }
         do throws(NodeError) {
-            if !claim.isForStream {
+            if !credential.isForStream {
                 try engine.currentRequest.caller.rights.checkAudience(endpoint.operation.tag.dialect.audience)
             }
             try engine.check(needs)
@@ -34,8 +35,10 @@ extension ServiceSet {
     }
 
     /// Authenticates a client that opens a connection, and checks that it has at least one permission.
-    mutating func admit(_ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction) throws(NodeError) {
-        try identify(claim, &engine, reaction)
+    mutating func admit(_ credential: Credential, _ engine: inout Engine, _ reaction: borrowing Reaction)
+        throws(NodeError)
+    {
+        try identify(credential, &engine, reaction)
         do throws(NodeError) {
             try engine.currentRequest.caller.rights.checkAudience(nil)
             try engine.checkIsKnown()
@@ -43,18 +46,18 @@ extension ServiceSet {
     }
 
     private mutating func identify(
-        _ claim: Claim, _ engine: inout Engine, _ reaction: borrowing Reaction
+        _ credential: Credential, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
-        if let caller = Access.localOperator(claim, anonymous: engine.settings.anonymous) {
+        if let caller = Access.localOperator(credential, anonymous: engine.settings.anonymous) {
             return engine.currentRequest.caller = caller
         }
-        // Verifying a claim produces no effects, so a throwaway buffer will do.
+        // Verifying a credential produces no effects, so a throwaway buffer will do.
         var none = Effects()
         var silent = Reaction(now: reaction.now, taking: &none)
         let access = accessEntry
         do throws(NodeError) {
             let (caller, isDueEarlier) = try engine.withTransaction(directory, &silent) { (tx) throws(NodeError) in
-                let caller = try access.service.admit(claim, tx)
+                let caller = try access.service.admit(credential, tx)
                 // Schedule a check for when the credential expires, because the caller may still be waiting or
                 // connected then.
                 return (caller, access.service.watchExpiry(of: caller, tx))
@@ -62,7 +65,7 @@ extension ServiceSet {
             engine.currentRequest.caller = caller
             if isDueEarlier { due = nil }
         } catch {
-            if error.status != 503 { access.service.refusals.note(failed: claim, error, reaction.now) }
+            if error.status != 503 { access.service.refusals.note(failed: credential, error, reaction.now) }
             due = nil
             throw error
         }
@@ -85,16 +88,16 @@ extension ServiceSet {
         }
         do throws(NodeError) {
             switch input {
-            case .opened(_, _, let credential):
-                try admit(Claim(nil, credential), &engine, reaction)
+            case .opened(_, _, let identity):
+                try admit(Credential(nil, identity), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             case .commands(let session, let commands):
-                guard let credential = subjects.service.caller(of: session)?.credential else { return }
-                try admit(Claim(nil, credential), &engine, reaction)
+                guard let identity = subjects.service.caller(of: session)?.identity else { return }
+                try admit(Credential(nil, identity), &engine, reaction)
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
             case .pass(let session, _):
-                guard let credential = subjects.service.caller(of: session)?.credential else { return }
-                try admit(Claim(nil, credential), &engine, reaction)
+                guard let identity = subjects.service.caller(of: session)?.identity else { return }
+                try admit(Credential(nil, identity), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             // These need no check. An adapter's response belongs to a request that was already authorised and charged.
             case .respond, .closed: break
@@ -123,7 +126,7 @@ extension ServiceSet {
         let isOperator = engine.currentRequest.caller.isOperator
         guard !isOperator || engine.settings.tenant != nil else { return }
         // A busy tenant must not keep the cluster's operator from setting its cap.
-        if isOperator, case .key? = engine.currentRequest.caller.credential { return }
+        if isOperator, case .key? = engine.currentRequest.caller.identity { return }
         try access.rates.charge(
             requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
         // Charge for parsing the body.

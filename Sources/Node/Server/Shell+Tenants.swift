@@ -144,18 +144,18 @@ extension Shell {
     }
 
     /// Re-authenticates a client on `/ws`. If its tenant changes, the session moves to that tenant's core.
-    func authenticate(_ session: SessionID, _ credential: Credential, _ ref: [UInt8]?) {
+    func authenticate(_ session: SessionID, _ identity: Credential.Identity, _ ref: [UInt8]?) {
         let old = tenants[session.rawValue]
-        let resolved = tenants.resolve(credential)
+        let resolved = tenants.resolve(identity)
         let new = resolved?.0
-        let plain = resolved?.1 ?? credential
+        let plain = resolved?.1 ?? identity
         if old !== new {
             // A session that was refused or has ended stays closed.
             guard let caller = (old ?? own).core.engine.sessions[session]?.caller else { return }
             feed(.sessionClosed(session), to: old)
             clients.perform(.setChannel(session, nil), RawSpan())
             tenants[session.rawValue] = new
-            feed(.sessionOpened(session, by: Claim(caller.agent, plain)), to: new)
+            feed(.sessionOpened(session, by: Credential(caller.agent, plain)), to: new)
         }
         feed(.sessionAuthenticated(session, plain, ref: ref), to: new)
     }

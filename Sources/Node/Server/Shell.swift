@@ -97,7 +97,7 @@ final class Shell {
         if options.discovers { datagrams.join(SocketAddress(Address.multicastGroup(port: bound.port))) }
         let urls = try listenForClients(options, descriptors: descriptors)
         publishAuthorities()
-        try clients.updateCredentials {
+        try clients.updateCredentialReader {
             $0.webTokens = try WebTokens(options.webTokens)
             ($0.tickets, $0.operatorTokens) = (Tickets(found.secrets), Self.operatorTokens(found.secrets))
         }
@@ -303,7 +303,7 @@ final class Shell {
         // Rebuild the TLS identity, so that client certificates signed with a dropped key are no longer accepted.
         renewCertificate()
         let (tickets, tokens) = (Tickets(secrets), Self.operatorTokens(secrets))
-        clients.updateCredentials { ($0.tickets, $0.operatorTokens) = (tickets, tokens) }
+        clients.updateCredentialReader { ($0.tickets, $0.operatorTokens) = (tickets, tokens) }
         publishAuthorities()
     }
 
@@ -445,7 +445,7 @@ final class Shell {
         clients.use(Self.gate(options))
         do throws(Problem) {
             let tokens = try WebTokens(options.webTokens)
-            clients.updateCredentials { $0.webTokens = tokens }
+            clients.updateCredentialReader { $0.webTokens = tokens }
             clients.reportWebTokens()
         } catch {
             log(.error, "the keys for JSON Web Tokens were not reloaded: \(error)")
@@ -497,8 +497,8 @@ final class Shell {
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan) {
         if case .signers(let source, let signers) = input { return trust(signers, from: source) }
         guard !tenants.isEmpty else { return take(input, bytes, own) }
-        if case .sessionAuthenticated(let session, let credential, let ref) = input {
-            return authenticate(session, credential, ref)
+        if case .sessionAuthenticated(let session, let identity, let ref) = input {
+            return authenticate(session, identity, ref)
         }
         var input = input
         guard let tenant = tenants.route(&input) else { return take(input, bytes, own) }
@@ -506,9 +506,9 @@ final class Shell {
     }
 
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) {
-        if case .request(let id, let request, let claim, let token, let ack) = input, request.needsAttachment {
+        if case .request(let id, let request, let credential, let token, let ack) = input, request.needsAttachment {
             let completed = attachment(for: request, instance).map(request.attaching) ?? request
-            instance.handle(.request(id, completed, by: claim, after: token, ack: ack), bytes, at: loop.now)
+            instance.handle(.request(id, completed, by: credential, after: token, ack: ack), bytes, at: loop.now)
         } else {
             instance.handle(input, bytes, at: loop.now)
         }
@@ -522,7 +522,7 @@ final class Shell {
         if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) { $0.fingerprint } }
         if type == HostUsage.self { return usage(around: instance) }
         if type == NewToken.self {
-            return try? Credentials.draw(own.core.engine.cluster.secrets?.fingerprint, tenant: instance.tenant)
+            return try? CredentialReader.draw(own.core.engine.cluster.secrets?.fingerprint, tenant: instance.tenant)
         }
         if loop.now >= warnings.allowed { checkWarnings() }
         let metrics = ServerMetrics(

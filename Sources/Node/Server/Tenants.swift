@@ -67,20 +67,20 @@ struct Tenants {
     /// core, which refuses unknown tenants.
     mutating func route(_ input: inout NodeCore.Input) -> Instance? {
         switch input {
-        case .request(let id, let request, var claim, let token, let ack):
-            guard let instance = takeTenant(of: &claim) else { return nil }
+        case .request(let id, let request, var credential, let token, let ack):
+            guard let instance = takeTenant(of: &credential) else { return nil }
             clients[id.rawValue] = instance
-            input = .request(id, request, by: claim, after: token, ack: ack)
+            input = .request(id, request, by: credential, after: token, ack: ack)
             return instance
-        case .burst(let request, var claim, let items, let ack):
-            guard let instance = takeTenant(of: &claim) else { return nil }
+        case .burst(let request, var credential, let items, let ack):
+            guard let instance = takeTenant(of: &credential) else { return nil }
             for item in items { clients[item.id.rawValue] = instance }
-            input = .burst(request, by: claim, items, ack: ack)
+            input = .burst(request, by: credential, items, ack: ack)
             return instance
-        case .sessionOpened(let session, var claim):
-            guard let instance = takeTenant(of: &claim) else { return nil }
+        case .sessionOpened(let session, var credential):
+            guard let instance = takeTenant(of: &credential) else { return nil }
             clients[session.rawValue] = instance
-            input = .sessionOpened(session, by: claim)
+            input = .sessionOpened(session, by: credential)
             return instance
         case .requestClosing(let id): return clients[id.rawValue]
         case .requestAbandoned(let id): return clients.removeValue(forKey: id.rawValue)
@@ -92,17 +92,17 @@ struct Tenants {
         }
     }
 
-    private func takeTenant(of claim: inout Claim) -> Instance? {
-        guard let (instance, credential) = resolve(claim.credential) else { return nil }
-        claim.credential = credential
+    private func takeTenant(of credential: inout Credential) -> Instance? {
+        guard let (instance, identity) = resolve(credential.identity) else { return nil }
+        credential.identity = identity
         return instance
     }
 
     /// The core that a credential is for, and the credential without the tenant's name. Nil if it names no tenant, an
     /// unknown one, or an earlier tenant of the same name.
-    func resolve(_ credential: Credential) -> (Instance, Credential)? {
-        guard case .tenant(let name, let inner, let issuedMs) = credential, let identity = current[name],
-            issuedMs >= identity.notBeforeMs, let instance = instances[identity.id]
+    func resolve(_ identity: Credential.Identity) -> (Instance, Credential.Identity)? {
+        guard case .tenant(let name, let inner, let issuedMs) = identity, let tenant = current[name],
+            issuedMs >= tenant.notBeforeMs, let instance = instances[tenant.id]
         else { return nil }
         return (instance, inner)
     }

@@ -111,7 +111,7 @@ struct RegistryTests {
     mutating func connected() {
         world.link(0, 1)
         _ = register(0, #"{"name":"w"}"#)
-        world.feed(.sessionOpened(SessionID(5), by: Claim("w", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: Credential("w", .loopback)), [], to: 0)
         world.deliver()
         world.pass(milliseconds: 400_000)
         // A node that stood still for so long closes its links.

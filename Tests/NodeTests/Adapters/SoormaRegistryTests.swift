@@ -168,7 +168,7 @@ struct SoormaRegistryTests {
         world.link(0, 1)
         _ = register(0, Self.agent)
         _ = register(0, #"{"agent":{"agentId":"v","name":"V","description":""}}"#)
-        world.feed(.sessionOpened(SessionID(5), by: Claim("v", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(5), by: Credential("v", .loopback)), [], to: 1)
         world.deliver()
         world.pass(milliseconds: 300_000)
         #expect(ids(0) == ["v", "w"])

@@ -14,7 +14,7 @@ extension NodeWorld {
         var settings = SubjectClient()
         (settings.name, settings.wantsHeaders, settings.wantsNoResponders) = ("c\(session)", true, true)
         change(&settings)
-        feed(.subjects(.opened(SessionID(session), settings, credential: .loopback)), [], to: i)
+        feed(.subjects(.opened(SessionID(session), settings, identity: .loopback)), [], to: i)
     }
 
     mutating func subscribe(_ session: UInt64, _ subject: String, queue: String = "", as number: UInt32 = 1, at i: Int)

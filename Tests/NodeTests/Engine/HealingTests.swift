@@ -91,7 +91,7 @@ import Testing
         for id in ["t1", "t2"] { #expect(world.send(side, .delete("/api/access/tokens/\(id)")).status == 204) }
         world.run(milliseconds: 100)
         for (id, name) in [("t1", "ada"), ("t3", "bob")] {
-            let caller = Claim(nil, .token(id, digest: digest))
+            let caller = Credential(nil, .token(id, digest: digest))
             let body = #"{"topic":"jobs","type":"t","source":"\#(name)"}"#
             let response = world.feed(.request(RequestID(1), .postEvent, by: caller), Array(body.utf8), to: 2 - side)
             #expect(response?.status == 201)

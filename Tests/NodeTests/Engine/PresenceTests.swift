@@ -139,7 +139,7 @@ struct PresenceTests {
     @Test("Every node sees a connected agent, until the agent's node is dead and the grace period is over")
     func cluster() {
         var it = GroupWorld(nodes: 3)
-        it.world.feed(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
+        it.world.feed(.sessionOpened(SessionID(1), by: Credential("ada", .loopback)), [], to: 0)
         it.world.open(2, at: 1)
         it.world.sendText(2, #"{"type":"identify","agent_id":"ada"}"#, to: 1)
         it.world.open(3, at: 1)

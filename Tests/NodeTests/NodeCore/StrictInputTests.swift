@@ -38,7 +38,8 @@ struct StrictInputTests {
         }
         let url = query.reduce("\(encoded: path)" as URLText) { $0.adding($1.key, $1.value) }
         let request = Request.make(operation.method, url)
-        return world.feed(.request(RequestID(1), request, by: Claim("ada", .loopback)), body?.encoded() ?? [], to: 0)
+        return world.feed(
+            .request(RequestID(1), request, by: Credential("ada", .loopback)), body?.encoded() ?? [], to: 0)
     }
 
     private func expectRefusal(_ response: TestResponse?, naming name: String, _ endpoint: Endpoint) {
@@ -85,7 +86,7 @@ struct StrictInputTests {
     @Test("Every command on /ws refuses an unknown field")
     func commands() {
         var world = NodeWorld()
-        world.feed(.sessionOpened(SessionID(1), by: Claim("ada", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(1), by: Credential("ada", .loopback)), [], to: 0)
         for command in Router.standard.commands {
             let field = command.signature.selector.map { "\($0)" }
             let selector = field.map { $0 == "channels" ? #","channels":[]"# : #","\#($0)":"a""# } ?? ""

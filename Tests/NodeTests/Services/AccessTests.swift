@@ -99,7 +99,7 @@ struct GrantTests {
 @Suite("Tokens")
 struct AccessTests {
     private static let digest = [UInt8](repeating: 7, count: 32)
-    private let token = Credential.token("t1", digest: digest)
+    private let token = Credential.Identity.token("t1", digest: digest)
 
     private func create(_ world: inout NodeWorld, at i: Int, _ body: String, id: String = "t1") -> TestResponse {
         let new = NewToken(id: id, text: "hyt_\(id)_secret", digest: Self.digest)
@@ -111,7 +111,7 @@ struct AccessTests {
     )
         -> TestResponse
     {
-        world.feed(.request(RequestID(1), request, by: Claim(agent, token)), Array(body.utf8), to: i)!
+        world.feed(.request(RequestID(1), request, by: Credential(agent, token)), Array(body.utf8), to: i)!
     }
 
     private func event(_ topic: String, by source: String) -> String {
@@ -142,8 +142,9 @@ struct AccessTests {
         var world = NodeWorld()
         let until = NodeWorld.startMs + 10_000
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"],"expires_at":\#(until)}"#).status == 201)
-        func reason(_ credential: Credential) -> String {
-            world.feed(.request(RequestID(1), .get("/api/access/me"), by: Claim(nil, credential)), [], to: 0)!.message
+        func reason(_ identity: Credential.Identity) -> String {
+            world.feed(.request(RequestID(1), .get("/api/access/me"), by: Credential(nil, identity)), [], to: 0)!
+                .message
         }
         #expect(reason(token) == "" && reason(.token("t1", digest: [1])).contains("is invalid"))
         #expect(reason(.token("t2", digest: Self.digest)).contains("is unknown at this node"))
@@ -158,7 +159,7 @@ struct AccessTests {
             &world, at: 0,
             #"{"subject":"eve","grants":["read topic >","read context >","not read context pay","not read topic x.>"]}"#
         )
-        world.feed(.sessionOpened(SessionID(5), by: Claim(nil, token)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: Credential(nil, token)), [], to: 0)
         world.sendText(5, #"{"type":"subscribe","filter":{"topic":">"}}"#, to: 0)
         for topic in ["a", "x.b"] { _ = world.send(0, .postEvent, event(topic, by: "bob")) }
         for namespace in ["pay", "open"] {

@@ -198,8 +198,8 @@ struct AgentTests {
         world.link(0, 1)
         _ = register(0, "a")
         for i in 0...1 {
-            world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: i)
-            world.feed(.sessionOpened(SessionID(6), by: Claim("b", .loopback)), [], to: i)
+            world.feed(.sessionOpened(SessionID(5), by: Credential("a", .loopback)), [], to: i)
+            world.feed(.sessionOpened(SessionID(6), by: Credential("b", .loopback)), [], to: i)
         }
         world.deliver()
         #expect(world.send(1, .delete("/api/agents/a")).status == 204)
@@ -211,7 +211,7 @@ struct AgentTests {
         // After registering again, the agent may connect again.
         _ = register(0, "a")
         world.deliver()
-        world.feed(.sessionOpened(SessionID(7), by: Claim("a", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(7), by: Credential("a", .loopback)), [], to: 1)
         #expect(world.send(0, .patch("/api/agents/a"), #"{"status":"idle"}"#).status == 200)
         world.deliver()
         #expect(world.closedSessions[1].count == 1)
@@ -226,8 +226,8 @@ struct AgentTests {
             return [manifest["online_status"] as? String, manifest["last_seen_at"] as? String]
         }
         #expect(status(&world, 0) == ["offline", nil])
-        world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 1)
-        world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: Credential("a", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(5), by: Credential("a", .loopback)), [], to: 0)
         world.deliver()
         for i in 0...1 { #expect(status(&world, i) == ["online", nil]) }
         world.close(5, at: 1)
@@ -241,13 +241,13 @@ struct AgentTests {
         let entries = world.nodes[0].engine.cluster.log.end
         for (laterMs, isWritten) in [(9_999, false), (1, true)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
-            world.feed(.sessionOpened(SessionID(8), by: Claim("a", .loopback)), [], to: 0)
+            world.feed(.sessionOpened(SessionID(8), by: Credential("a", .loopback)), [], to: 0)
             world.close(8, at: 0)
             world.deliver()
             #expect((status(&world, 1)[1] != seen) == isWritten)
         }
         // For an unregistered agent, a connection writes only its mailbox.
-        world.feed(.sessionOpened(SessionID(9), by: Claim("stranger", .loopback)), [], to: 0)
+        world.feed(.sessionOpened(SessionID(9), by: Credential("stranger", .loopback)), [], to: 0)
         let strangers = world.nodes[0].engine.cluster.log.end
         world.close(9, at: 0)
         #expect(world.nodes[0].engine.cluster.log.end == strangers && strangers > entries)
@@ -260,7 +260,7 @@ struct AgentTests {
         for _ in 0..<3 { world.add(profile: .fast) }
         world.run(milliseconds: 2_000)
         _ = world.send(0, .put("/api/agents/a"), "{}")
-        world.feed(.sessionOpened(SessionID(5), by: Claim("a", .loopback)), [], to: 2)
+        world.feed(.sessionOpened(SessionID(5), by: Credential("a", .loopback)), [], to: 2)
         world.run(milliseconds: 500)
         #expect(world.send(0, .get("/api/agents/a")).text.contains(#""online_status":"online""#))
         world.cutOff = [2]

@@ -16,7 +16,7 @@ struct AuthorityTests {
     @Test("Input of a session that was refused, has closed or never existed is dropped", arguments: 0..<3)
     func unknownSession(variant: Int) {
         var world = NodeWorld(clocksAheadMs: [0])
-        if variant == 0 { world.feed(.sessionOpened(SessionID(5), by: Claim(nil, .network)), [], to: 0) }
+        if variant == 0 { world.feed(.sessionOpened(SessionID(5), by: Credential(nil, .network)), [], to: 0) }
         if variant == 1 {
             world.open(5, at: 0)
             world.close(5, at: 0)
@@ -33,7 +33,7 @@ struct AuthorityTests {
         let (request, clock) = (Request.get("/api/events?limit=1"), CompactVector(ReplicaID(99), sequence: 7))
         #expect(world.feed(.request(RequestID(1), request, by: .local, after: clock), [], to: 0) == nil)
         #expect(
-            world.feed(.request(RequestID(2), request, by: Claim(nil, .network), after: clock), [], to: 0)?.status
+            world.feed(.request(RequestID(2), request, by: Credential(nil, .network), after: clock), [], to: 0)?.status
                 == 401)
     }
 
@@ -41,7 +41,7 @@ struct AuthorityTests {
     func forwardedCaller() throws {
         let grants = Grants(try ["act agent {me}", "not read task a.*", "read task >"].map { try Grant($0, me: "*") })
         let rights = Rights(subject: "*", isAuthenticated: true, grants: grants, limits: .init(documentsBytes: 9))
-        for caller in [Caller("*", credential: nil, rights: rights), .node(as: "é"), .nobody] {
+        for caller in [Caller("*", identity: nil, rights: rights), .node(as: "é"), .nobody] {
             var bytes: [UInt8] = []
             caller.encode(into: &bytes)
             var cursor = ByteCursor(bytes.span.bytes)
@@ -52,13 +52,14 @@ struct AuthorityTests {
     @Test("A signed credential and its session end when its key is no longer trusted")
     func signers() {
         var world = NodeWorld(clocksAheadMs: [0])
-        let claim = Claim(nil, .statement(.init(subject: "ada", roles: ["agent"], untilMs: 1 << 50, signers: ["k"])))
+        let credential = Credential(
+            nil, .statement(.init(subject: "ada", roles: ["agent"], untilMs: 1 << 50, signers: ["k"])))
         func status() -> UInt16? {
-            world.feed(.request(RequestID(1), .get("/api/access/me"), by: claim), [], to: 0)?.status
+            world.feed(.request(RequestID(1), .get("/api/access/me"), by: credential), [], to: 0)?.status
         }
         #expect(status() == 401)
         world.feed(.signers(.webTokens, ["k"]), [], to: 0)
-        world.feed(.sessionOpened(SessionID(5), by: claim), [], to: 0)
+        world.feed(.sessionOpened(SessionID(5), by: credential), [], to: 0)
         #expect(status() == 200 && world.nodes[0].engine.sessions.ids.count == 1)
         world.feed(.signers(.webTokens, ["other"]), [], to: 0)
         #expect(world.nodes[0].engine.sessions.ids.isEmpty && status() == 401)

@@ -189,7 +189,7 @@ struct ChatFaultTests {
             func send(_ request: Request, _ agent: Name? = nil, _ body: String = "") -> String {
                 world.feed(
                     .request(
-                        RequestID(UInt64(world.replies.count) + 100), request, by: Claim(agent, .loopback)),
+                        RequestID(UInt64(world.replies.count) + 100), request, by: Credential(agent, .loopback)),
                     body)
                 world.feed(.turnEnded)
                 return world.replies.last?.text ?? ""

@@ -28,7 +28,7 @@ struct ChatStreamTests {
         _ world: inout NodeWorld, _ session: UInt64, at i: Int, as agent: Name?, _ filter: String = wish,
         cursor: String? = nil
     ) {
-        world.feed(.sessionOpened(SessionID(session), by: Claim(agent, .loopback)), [], to: i)
+        world.feed(.sessionOpened(SessionID(session), by: Credential(agent, .loopback)), [], to: i)
         let cursor = cursor.map { #","cursor":"\#($0)""# } ?? ""
         world.sendText(session, #"{"type":"subscribe","ref":1,"filter":\#(filter)\#(cursor)}"#, to: i)
     }

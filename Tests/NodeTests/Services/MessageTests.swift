@@ -186,7 +186,7 @@ struct MessageTests {
         _ = world.send(0, message(1, to: "bob"))
         world.deliver()
         #expect(world.taken(1, "eve") == [], "taking opens a mailbox")
-        world.feed(.sessionOpened(SessionID(5), by: Claim("ada", .loopback)), [], to: 2)
+        world.feed(.sessionOpened(SessionID(5), by: Credential("ada", .loopback)), [], to: 2)
         world.deliver()
         #expect(world.send(2, message(2, to: "broadcast", type: "broadcast")).status == 201)
         world.deliver()
@@ -260,7 +260,7 @@ struct MessageTests {
     @Test("reach connected agents at once and stay until taken")
     func live() {
         var world = NodeWorld.linked(2)
-        world.feed(.sessionOpened(SessionID(1), by: Claim("bob", .loopback)), [], to: 1)
+        world.feed(.sessionOpened(SessionID(1), by: Credential("bob", .loopback)), [], to: 1)
         world.open(2, at: 1)
         world.deliver()
         let posted = world.send(0, message(1))

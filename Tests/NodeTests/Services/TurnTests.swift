@@ -20,7 +20,7 @@ extension NodeWorld {
     ) -> TestResponse {
         forget(i, 7)
         if let response = feed(
-            .request(RequestID(7), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
+            .request(RequestID(7), request, by: Credential(agent, .loopback)), Array(body.utf8), to: i)
         {
             deliver()
             return response

@@ -242,7 +242,7 @@ struct NodeWorld {
     mutating func forget(_ i: Int, _ request: UInt64) { replies[i].removeAll { $0.request == request } }
 
     mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: [UInt8]) -> TestResponse {
-        feed(.request(RequestID(1), request, by: Claim(agent, .loopback)), body, to: i)!
+        feed(.request(RequestID(1), request, by: Credential(agent, .loopback)), body, to: i)!
     }
 
     mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> TestResponse {
@@ -250,7 +250,7 @@ struct NodeWorld {
     }
     /// Sends a request whose response may come later; `responses` returns it.
     mutating func begin(_ request: Request, by agent: Name? = nil, _ body: String = "", at i: Int, id: UInt64 = 7) {
-        feed(.request(RequestID(id), request, by: Claim(agent, .loopback)), Array(body.utf8), to: i)
+        feed(.request(RequestID(id), request, by: Credential(agent, .loopback)), Array(body.utf8), to: i)
     }
 
     mutating func post(_ i: Int, _ event: String) -> TestResponse { send(i, .postEvent, event) }

@@ -3,27 +3,27 @@ import JSON
 
 /// A verified identity with its rights.
 ///
-/// There is no default caller. The `Access` service creates one from a client's `Claim`, and code that needs the node's
-/// own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so an access check that runs
-/// there by mistake denies access.
+/// There is no default caller. The `Access` service creates one from a client's `Credential`, and code that needs the
+/// node's own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so an access check
+/// that runs there by mistake denies access.
 package struct Caller: Equatable, Sendable {
     /// The agent on whose behalf the caller acts. Nil for an operator who names none, and for a caller who may not act
     /// as any agent.
     package var agent: Name?
-    /// The credential, for checking the caller again later. Nil if no client of this node presented one.
-    package let credential: Credential?
+    /// The identity in its credential, for checking it again later. Nil if no client of this node presented one.
+    package let identity: Credential.Identity?
     package let rights: Rights
 
-    package init(_ agent: Name?, credential: Credential?, rights: Rights) {
-        (self.agent, self.credential, self.rights) = (agent, credential, rights)
+    package init(_ agent: Name?, identity: Credential.Identity?, rights: Rights) {
+        (self.agent, self.identity, self.rights) = (agent, identity, rights)
     }
 
     /// The node itself, which may do everything. Use it for indexes and decisions, never for data that a client gets.
     package static var node: Caller { node(as: nil) }
     /// The node itself, acting as an agent.
-    package static func node(as agent: Name?) -> Caller { Caller(agent, credential: nil, rights: .unrestricted) }
+    package static func node(as agent: Name?) -> Caller { Caller(agent, identity: nil, rights: .unrestricted) }
     /// A caller without any grant.
-    package static var nobody: Caller { Caller(nil, credential: nil, rights: .empty) }
+    package static var nobody: Caller { Caller(nil, identity: nil, rights: .empty) }
 
     /// The name in its credential; nil for the node and for an operator without a credential.
     package var subject: String? { rights.subject.isEmpty ? nil : rights.subject }
@@ -32,7 +32,7 @@ package struct Caller: Equatable, Sendable {
     package var isOperator: Bool { rights.isOperator }
     package var owner: Owner { rights.owner }
     /// Whether this is `Caller.node` or `Caller.nobody`, and therefore no client.
-    var isNode: Bool { credential == nil && (rights === Rights.unrestricted || rights === Rights.empty) }
+    var isNode: Bool { identity == nil && (rights === Rights.unrestricted || rights === Rights.empty) }
     /// Whether it has presented a valid credential.
     package var isAuthenticated: Bool { rights.isAuthenticated }
     /// The caller's name in chats. It is nil for an operator who names no agent. For a caller who may not act as any
@@ -45,7 +45,7 @@ package struct Caller: Equatable, Sendable {
         let rights = Rights(
             subject: rights.subject, isAuthenticated: isAuthenticated, grants: Grants(grants.all + more),
             limits: self.rights.limits)
-        return Caller(agent, credential: nil, rights: rights)
+        return Caller(agent, identity: nil, rights: rights)
     }
 
     /// Whether it has a grant for a name, given as canonical JSON text.
@@ -195,7 +195,7 @@ extension Caller {
         let agent = flags & 1 != 0 ? Name(try cursor.text(bytes, limit: DocumentMap.maximumNameBytes)) : nil
         let (subject, isAuthenticated) = (try cursor.text(bytes, limit: DocumentMap.maximumNameBytes), flags & 2 != 0)
         guard flags & 4 == 0 else {
-            self.init(agent, credential: nil, rights: Rights(operator: subject, isAuthenticated: isAuthenticated))
+            self.init(agent, identity: nil, rights: Rights(operator: subject, isAuthenticated: isAuthenticated))
             return
         }
         let share = Int(clamping: try cursor.varint(bytes))
@@ -203,7 +203,7 @@ extension Caller {
         for _ in 0..<(try cursor.varint(bytes)) { grants.append(try Grant(&cursor, bytes)) }
         let limits = Rights.Limits(documentsBytes: share == 0 ? nil : share)
         self.init(
-            agent, credential: nil,
+            agent, identity: nil,
             rights: Rights(subject: subject, isAuthenticated: isAuthenticated, grants: Grants(grants), limits: limits))
     }
 }

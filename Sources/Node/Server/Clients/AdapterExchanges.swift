@@ -18,7 +18,7 @@ final class AdapterExchanges: LoopObserver {
         /// The subject of the NATS message that began the exchange.
         var subject = ""
         let client: Client
-        var claim: Claim
+        var credential: Credential
         /// The acknowledgement level of its writes.
         var ack = AckLevel.local
         /// The requests that the core has not responded to yet.
@@ -32,8 +32,8 @@ final class AdapterExchanges: LoopObserver {
 
         var socket: ConnectionID { inbox?.client ?? connection }
 
-        init(_ connection: ConnectionID, _ claim: Claim, _ client: Client) {
-            (self.connection, self.claim, self.client) = (connection, claim, client)
+        init(_ connection: ConnectionID, _ credential: Credential, _ client: Client) {
+            (self.connection, self.credential, self.client) = (connection, credential, client)
         }
     }
 
@@ -94,11 +94,11 @@ final class AdapterExchanges: LoopObserver {
 
     /// Begins an exchange for a request that a client waits for.
     func begin(
-        _ exchange: Exchange, _ connection: ConnectionID, _ credential: Credential, bytes: Int,
+        _ exchange: Exchange, _ connection: ConnectionID, _ identity: Credential.Identity, bytes: Int,
         after clock: CompactVector?,
         ack: AckLevel
     ) {
-        let new = Running(connection, Claim(exchange.agent.map { Name($0) }, credential), Client(clock))
+        let new = Running(connection, Credential(exchange.agent.map { Name($0) }, identity), Client(clock))
         (new.ack, new.bytes) = (ack, bytes)
         side.server.retainInput(bytes, for: connection)
         running[connection] = new
@@ -106,23 +106,25 @@ final class AdapterExchanges: LoopObserver {
     }
 
     /// Begins an exchange that runs for as long as a client's stream is open.
-    func begin(_ exchange: Exchange, besideStream client: ConnectionID, _ credential: Credential) {
-        var claim = Claim(exchange.agent.map { Name($0) }, credential)
-        claim.isForStream = true
-        begin(exchange, for: client, claim, subject: "", reply: "", bytes: 0)
+    func begin(_ exchange: Exchange, besideStream client: ConnectionID, _ identity: Credential.Identity) {
+        var credential = Credential(exchange.agent.map { Name($0) }, identity)
+        credential.isForStream = true
+        begin(exchange, for: client, credential, subject: "", reply: "", bytes: 0)
     }
 
     /// Begins an exchange for a NATS client's message.
-    func begin(_ exchange: Exchange, for client: ConnectionID, _ credential: Credential, call: SubjectCall, bytes: Int)
-    {
-        let claim = Claim(exchange.agent.map { Name($0) }, credential)
+    func begin(
+        _ exchange: Exchange, for client: ConnectionID, _ identity: Credential.Identity, call: SubjectCall, bytes: Int
+    ) {
+        let credential = Credential(exchange.agent.map { Name($0) }, identity)
         begin(
-            exchange, for: client, claim, subject: call.subject, reply: call.reply,
+            exchange, for: client, credential, subject: call.subject, reply: call.reply,
             bytes: bytes)
     }
 
     private func begin(
-        _ exchange: Exchange, for client: ConnectionID, _ claim: Claim, subject: String, reply: String, bytes: Int
+        _ exchange: Exchange, for client: ConnectionID, _ credential: Credential, subject: String, reply: String,
+        bytes: Int
     ) {
         let asking = clients[client] ?? Client()
         clients[client] = asking
@@ -136,7 +138,7 @@ final class AdapterExchanges: LoopObserver {
             return side.nats.respond(
                 ExchangeStep.Publication(subject: reply, payload: refusal.encoded()), to: client)
         }
-        let new = Running(side.server.makeConnectionID(), claim, asking)
+        let new = Running(side.server.makeConnectionID(), credential, asking)
         (new.inbox, new.subject, new.bytes) = ((client, reply), subject, bytes)
         side.server.retainInput(bytes, for: client)
         running[new.connection] = new
@@ -228,21 +230,22 @@ final class AdapterExchanges: LoopObserver {
         }
         let limit = transfer == nil ? 1 << 20 : APIRequest.maximumBlobBytes
         guard body.count <= limit else { throw Refusal(.tooLarge, "the body is larger than \(limit >> 20) MiB") }
-        var claim = exchange.claim
+        var credential = exchange.credential
         if routed.endpoint?.operation.tag.readsAgent != true {
-            claim.agent = nil
-        } else if let agent = claim.agent {
+            credential.agent = nil
+        } else if let agent = credential.agent {
             guard (1...Name.maximumBytes).contains(agent.text.utf8.count), CombiningMarks.areFew(in: agent.text) else {
                 throw Refusal(.invalidRequest, "Hypha-Agent: expected an agent's id, 1 to 1024 bytes")
             }
         }
         if let transfer {
             let call = ClientTransfer.Call(
-                id: id, client: .exchange, request: routed, claim: claim, clock: exchange.client.clock,
+                id: id, client: .exchange, request: routed, credential: credential, clock: exchange.client.clock,
                 ack: exchange.ack)
             return side.transfers.begin(transfer, call, body: body.span.bytes)
         }
-        side.feed(.request(id, routed, by: claim, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
+        side.feed(
+            .request(id, routed, by: credential, after: exchange.client.clock, ack: exchange.ack), body.span.bytes)
     }
 
     /// Consumes a reply of the core if it belongs to an exchange. Returns false otherwise.
@@ -342,10 +345,10 @@ final class AdapterExchanges: LoopObserver {
                 pauses.append((loop.now + UInt64(milliseconds) * 1_000, exchange))
                 return startNextExchange(exchange)
             case .acting(let agent, let then):
-                exchange.claim.agent = Name(agent)
+                exchange.credential.agent = Name(agent)
                 exchange.next = then()
             case .beside(let other, let then):
-                let new = Running(side.server.makeConnectionID(), exchange.claim, exchange.client)
+                let new = Running(side.server.makeConnectionID(), exchange.credential, exchange.client)
                 new.inbox = exchange.inbox.map { ($0.client, "") }
                 running[new.connection] = new
                 exchange.client.exchanges += 1

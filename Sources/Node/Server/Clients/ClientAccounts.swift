@@ -22,15 +22,15 @@ final class ClientAccounts {
     private var now: Instant { Instant(microseconds: shell.loop.now) }
 
     /// The account of a credential; `unverified` if it is invalid or has no grants.
-    func account(of credential: Credential) -> ClientAccount {
-        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own!, credential)
+    func account(of identity: Credential.Identity) -> ClientAccount {
+        let (instance, plain) = shell.tenants.resolve(identity) ?? (shell.own!, identity)
         guard let owner = instance.core.owner(of: plain, now: now) else { return .unverified }
         return ClientAccount(owner.isOperator ? .operator : .caller, tenant: instance.realm, name: owner.key.text)
     }
 
     /// Records the refusal of a credential that has no account, and returns the error for its client.
-    func refuse(_ credential: Credential) -> NodeError {
-        let (instance, plain) = shell.tenants.resolve(credential) ?? (shell.own!, credential)
+    func refuse(_ identity: Credential.Identity) -> NodeError {
+        let (instance, plain) = shell.tenants.resolve(identity) ?? (shell.own!, identity)
         defer { shell.feed(.backgroundWork, to: instance) }
         return instance.core.refuse(plain, now: now)
     }
@@ -42,13 +42,13 @@ final class ClientAccounts {
 
     /// Throws if the caller of a running transfer has lost the right to it, or may not upload `addedBytes` more.
     func checkAgain(_ transfer: ClientTransfer, addedBytes: Int = 0) throws(NodeError) {
-        var claim = transfer.call.claim
-        let (instance, plain) = shell.tenants.resolve(claim.credential) ?? (shell.own!, claim.credential)
+        var credential = transfer.call.credential
+        let (instance, plain) = shell.tenants.resolve(credential.identity) ?? (shell.own!, credential.identity)
         guard instance.realm == transfer.account.tenant else {
             throw NodeError(.unauthenticated, "the caller's tenant has been removed; ask an operator for a new token")
         }
-        claim.credential = plain
-        try instance.core.checkTransfer(transfer.call.request, by: claim, addedBytes: addedBytes, now: now)
+        credential.identity = plain
+        try instance.core.checkTransfer(transfer.call.request, by: credential, addedBytes: addedBytes, now: now)
     }
 
     /// Throws unless a blob fits into the limits together with the blobs and the other uploads of all tenants.

@@ -7,8 +7,8 @@ import Transport
 /// Charges connections, buffers and processor time to callers.
 extension ClientSide {
     /// Charges a connection to the holder of a credential, and returns that account.
-    @discardableResult func assign(_ connection: ConnectionID, to credential: Credential) -> ClientAccount {
-        let account = accounts.account(of: credential)
+    @discardableResult func assign(_ connection: ConnectionID, to identity: Credential.Identity) -> ClientAccount {
+        let account = accounts.account(of: identity)
         server.assign(connection, to: account)
         return account
     }
@@ -20,15 +20,15 @@ extension ClientSide {
         do throws(Refusal) {
             _ = try passGate(connection, head, bytes)
             let (_, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
-            let credential =
+            let identity =
                 if endpoint.operation.tag.dialect.readsModelKey {
-                    try modelCaller(connection, head, bytes, named: agent).0.credential
+                    try modelCaller(connection, head, bytes, named: agent).0.identity
                 } else {
-                    try authenticatedCredential(connection, head, bytes, isStream: false)
+                    try authenticatedIdentity(connection, head, bytes, isStream: false)
                 }
             dialect = endpoint.operation.tag.dialect
-            let account = assign(connection, to: credential)
-            if account.kind == .unverified { throw Refusal(error: accounts.refuse(credential)) }
+            let account = assign(connection, to: identity)
+            if account.kind == .unverified { throw Refusal(error: accounts.refuse(identity)) }
             if server.isSpare(connection) { throw Self.connectionLimit }
             // An adapter parses its body before the core can refuse the request.
             if case .exchange = endpoint.target, let error = accounts.rateRefusal(of: account) {

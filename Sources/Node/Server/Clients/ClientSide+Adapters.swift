@@ -8,12 +8,12 @@ import Transport
 extension ClientSide {
     func call(
         of route: ExchangeRoute, _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan,
-        _ claim: Claim
+        _ credential: Credential
     ) -> AdapterCall {
         var call = AdapterCall()
         call.body = body.array
-        call.agent = claim.agent?.text
-        call.isAuthenticated = !claim.credential.isAnonymous
+        call.agent = credential.agent?.text
+        call.isAuthenticated = !credential.identity.isAnonymous
         call.base = base(of: connection, head, bytes)
         call.atMs = loop.now / 1_000
         call.acceptsStream =

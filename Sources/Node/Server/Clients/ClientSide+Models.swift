@@ -10,7 +10,7 @@ extension ClientSide {
     /// Reads the caller and the task from a model call's API key. `named` is the agent in `Hypha-Agent`.
     func modelCaller(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, named: Name?
-    ) throws(Refusal) -> (Claim, ModelKey.TaskReference?) {
+    ) throws(Refusal) -> (Credential, ModelKey.TaskReference?) {
         let key: ModelKey
         do throws(NodeError) {
             key = try ModelKey(
@@ -22,7 +22,7 @@ extension ClientSide {
         } catch {
             throw Refusal(error: error)
         }
-        return (Claim(key.agent ?? named, try authenticatedCredential(connection, key, head, bytes)), key.task)
+        return (Credential(key.agent ?? named, try authenticatedIdentity(connection, key, head, bytes)), key.task)
     }
 
     func relay(_ relayed: Relayed) {

@@ -38,7 +38,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// By port: the prefix of the routes that are served at the root there, for clients whose paths are fixed.
     var mounts: [UInt16: String] = [:]
     /// Reads the credentials of requests.
-    private(set) var credentials = Credentials()
+    private(set) var credentialReader = CredentialReader()
     /// The connections that carry the chunked response of a model call.
     var relays: Set<ConnectionID> = []
     var failures = FailedCredentials()
@@ -58,7 +58,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     let router: Router
     private var posts = PlainPosts()
     /// The exchanges that run beside open streams, or are about to (`Operation.companion`).
-    private var companions: [ConnectionID: (exchange: Exchange, credential: Credential)] = [:]
+    private var companions: [ConnectionID: (exchange: Exchange, identity: Credential.Identity)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
     private var echoes: Set<ConnectionID> = []
     /// The rest of each static file that is being sent. Clients need no credential for these, so they share one copy.
@@ -88,8 +88,8 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     /// Changes the accepted credentials, and discards results cached from earlier requests.
-    func updateCredentials(_ change: (inout Credentials) throws -> Void) rethrows {
-        try change(&credentials)
+    func updateCredentialReader(_ change: (inout CredentialReader) throws -> Void) rethrows {
+        try change(&credentialReader)
         routeAgain()
     }
 
@@ -107,53 +107,54 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
-    func authenticatedCredential(
+    func authenticatedIdentity(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
-    ) throws(Refusal) -> Credential {
+    ) throws(Refusal) -> Credential.Identity {
         try check(connection, forwardedFor: head.forwardedHost(in: bytes)) { () throws(Refusal) in
-            try credentials.read(head, bytes, query: key, isStream: isStream)
+            try credentialReader.read(head, bytes, query: key, isStream: isStream)
         }
     }
 
     /// The credential in a model call's API key.
-    func authenticatedCredential(
+    func authenticatedIdentity(
         _ connection: ConnectionID, _ key: ModelKey, _ head: HTTPRequestHead, _ bytes: RawSpan
-    ) throws(Refusal) -> Credential {
+    ) throws(Refusal) -> Credential.Identity {
         try check(connection, forwardedFor: head.forwardedHost(in: bytes)) { () throws(Refusal) in
             // SDKs insist on some key. In a cluster with keys, a made-up one is refused like any invalid credential.
-            if key.isPlaceholder, !credentials.operatorTokens.isEmpty {
+            if key.isPlaceholder, !credentialReader.operatorTokens.isEmpty {
                 throw Refusal(
                     .unauthenticated, "the API key is not a token of this cluster; `hypha token create` creates one")
             }
-            return try credentials.selectingTenant(
-                of: key.token.map { (token) throws(Refusal) in try credentials.check(token) }, head, bytes)
+            return try credentialReader.selectingTenant(
+                of: key.token.map { (token) throws(Refusal) in try credentialReader.check(token) }, head, bytes)
         }
     }
 
     /// The credential of a NATS client, with or without a token.
-    func authenticatedCredential(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential {
+    func authenticatedIdentity(_ connection: ConnectionID, token: String?) throws(Refusal) -> Credential.Identity {
         try check(connection, forwardedFor: forwardedSockets[connection]) { () throws(Refusal) in
             guard let token else { return nil }
-            return try credentials.check(token)
+            return try credentialReader.check(token)
         }
     }
 
     private func check(
-        _ connection: ConnectionID, forwardedFor forwarded: SocketAddress?, _ read: () throws(Refusal) -> Credential?
-    ) throws(Refusal) -> Credential {
+        _ connection: ConnectionID, forwardedFor forwarded: SocketAddress?,
+        _ read: () throws(Refusal) -> Credential.Identity?
+    ) throws(Refusal) -> Credential.Identity {
         // Only a proxy on this machine is trusted to name its client. Any other sender could evade the limit on failures.
         let host = server.host(connection).map { $0.isLoopback ? forwarded ?? $0 : $0 }
         defer { reportWebTokens() }
         do throws(Refusal) {
-            guard let credential = try read() else {
+            guard let identity = try read() else {
                 guard let peer = server.peer(connection) else {
                     return server.isLocal(connection) && forwarded == nil ? .loopback : .network
                 }
                 return .statement(
                     .init(subject: peer.subject, roles: ["agent"], untilMs: peer.untilMs, signers: peer.authorities))
             }
-            try failures.check(credential, of: connection, from: host, at: loop.now)
-            return credential
+            try failures.check(identity, of: connection, from: host, at: loop.now)
+            return identity
         } catch {
             guard error.status == 401 else { throw error }
             failures.note(host, at: loop.now)
@@ -165,20 +166,20 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     /// Notifies the core if the keys for JSON Web Tokens have changed, and logs why they could not be read.
     func reportWebTokens() {
-        if let problem = credentials.problem.take() { node.log(.error, problem) }
-        guard credentials.webTokens.signers != reportedSigners else { return }
-        reportedSigners = credentials.webTokens.signers
+        if let problem = credentialReader.problem.take() { node.log(.error, problem) }
+        guard credentialReader.webTokens.signers != reportedSigners else { return }
+        reportedSigners = credentialReader.webTokens.signers
         feed(.signers(.webTokens, reportedSigners), RawSpan())
     }
 
     // When to check the JWKS file again. Polling ensures that removing a key ends its connections even if no request
     // arrives.
-    var deadline: UInt64 { credentials.webTokens.areUsed ? nextKeySetCheck : .max }
+    var deadline: UInt64 { credentialReader.webTokens.areUsed ? nextKeySetCheck : .max }
 
     func endTurn(now: UInt64) {
         guard now >= deadline else { return }
         nextKeySetCheck = now + 500_000
-        credentials.refreshWebTokens()
+        credentialReader.refreshWebTokens()
         reportWebTokens()
     }
 
@@ -216,7 +217,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         guard let (input, bodies, route) = posts.take() else { return }
         // A token that was unknown when its head was cached may have arrived since.
         accounts.measure(
-            for: route.account.kind == .unverified ? accounts.account(of: route.claim.credential) : route.account
+            for: route.account.kind == .unverified ? accounts.account(of: route.credential.identity) : route.account
         ) { feed(input, bodies.span.bytes) }
         posts.reuse(bodies)
     }
@@ -243,12 +244,13 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     /// Like `assign`, but refuses the request if the connection remains beyond the connection limit.
-    private func assign(_ connection: ConnectionID, to credential: Credential, for request: Request) throws(Refusal)
+    private func assign(_ connection: ConnectionID, to identity: Credential.Identity, for request: Request)
+        throws(Refusal)
         -> ClientAccount
     {
         // A spare connection is enough for the node's status, so a health check closes nobody's connection.
-        if request.isForCore, server.isSpare(connection) { return accounts.account(of: credential) }
-        let account = assign(connection, to: credential)
+        if request.isForCore, server.isSpare(connection) { return accounts.account(of: identity) }
+        let account = assign(connection, to: identity)
         guard server.isSpare(connection) else { return account }
         failures.abandoned(connection)
         throw Self.connectionLimit
@@ -268,16 +270,17 @@ final class ClientSide: ClientHandler, LoopObserver {
             server.setMetricsLabel(connection, endpoint.label)
             switch endpoint.target {
             case .service where endpoint.operation.tag.dialect.readsModelKey:
-                let (claim, task) = try modelCaller(
+                let (credential, task) = try modelCaller(
                     connection, head, bytes, named: agent)
                 let request = task.map(request.attaching) ?? request
                 let token = try head.causalToken(bytes)
-                accounts.measure(for: try assign(connection, to: claim.credential, for: request)) {
-                    feed(.request(RequestID(connection.rawValue), request, by: claim, after: token), body)
+                accounts.measure(for: try assign(connection, to: credential.identity, for: request)) {
+                    feed(.request(RequestID(connection.rawValue), request, by: credential, after: token), body)
                 }
             case .service, .node:
                 let isStream = request.traits.kind == .stream
-                let claim = Claim(agent, try authenticatedCredential(connection, head, bytes, isStream: isStream))
+                let credential = Credential(
+                    agent, try authenticatedIdentity(connection, head, bytes, isStream: isStream))
                 if isStream, cause == .unnamed {
                     throw Refusal(
                         .forbidden,
@@ -285,13 +288,13 @@ final class ClientSide: ClientHandler, LoopObserver {
                             + "client")
                 }
                 let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-                let account = try assign(connection, to: claim.credential, for: request)
+                let account = try assign(connection, to: credential.identity, for: request)
                 if head.serial != 0, cause == .own, token == nil,
                     request === Request.postEvent || (request.isEventPost && head.parameter("ack", bytes) != nil),
-                    !server.isSecured(connection), !credentials.mayChange(claim.credential)
+                    !server.isSecured(connection), !credentialReader.mayChange(credential.identity)
                 {
                     posts.remember(
-                        head: head.serial, request, by: claim, account, ack: ack, label: endpoint.label,
+                        head: head.serial, request, by: credential, account, ack: ack, label: endpoint.label,
                         isLocal: server.isLocal(connection))
                     if ack != .local {
                         // Earlier posts of this connection may still be waiting, if another client has replaced the
@@ -302,24 +305,26 @@ final class ClientSide: ClientHandler, LoopObserver {
                 }
                 if let direction = endpoint.operation.transfer {
                     let call = ClientTransfer.Call(
-                        id: RequestID(connection.rawValue), client: .http(head.method), request: request, claim: claim,
+                        id: RequestID(connection.rawValue), client: .http(head.method), request: request,
+                        credential: credential,
                         clock: token, ack: ack)
                     return accounts.measure(for: account) { transfers.begin(direction, call, body: body) }
                 }
                 if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
-                    companions[connection] = (exchange, claim.credential)
+                    companions[connection] = (exchange, credential.identity)
                 }
                 accounts.measure(for: account) {
-                    feed(.request(RequestID(connection.rawValue), request, by: claim, after: token, ack: ack), body)
+                    feed(
+                        .request(RequestID(connection.rawValue), request, by: credential, after: token, ack: ack), body)
                 }
             case .exchange(let route):
-                let claim = Claim(agent, try authenticatedCredential(connection, head, bytes, isStream: false))
+                let credential = Credential(agent, try authenticatedIdentity(connection, head, bytes, isStream: false))
                 let (token, ack) = (try head.causalToken(bytes), try head.ackLevel(bytes))
-                accounts.measure(for: try assign(connection, to: claim.credential, for: request)) {
+                accounts.measure(for: try assign(connection, to: credential.identity, for: request)) {
                     let exchange = route.begin(
-                        call(of: route, connection, head, bytes, body: body, claim), request.parameters)
+                        call(of: route, connection, head, bytes, body: body, credential), request.parameters)
                     exchanges.begin(
-                        exchange, connection, claim.credential, bytes: body.byteCount, after: token, ack: ack)
+                        exchange, connection, credential.identity, bytes: body.byteCount, after: token, ack: ack)
                 }
             case .server(let route): try serve(route, request, connection, head, bytes)
             }
@@ -337,12 +342,12 @@ final class ClientSide: ClientHandler, LoopObserver {
         switch route {
         case .socket(let command):
             let query: ServerRoute.SocketQuery = try request.query()
-            let credential = try authenticatedCredential(connection, head, bytes, query: query.token, isStream: true)
+            let identity = try authenticatedIdentity(connection, head, bytes, query: query.token, isStream: true)
             failures.abandoned(connection)
-            _ = try assign(connection, to: credential, for: request)
+            _ = try assign(connection, to: identity, for: request)
             guard server.upgrade(connection, head, bytes) else { return }
             forwardedSockets[connection] = head.forwardedHost(in: bytes)
-            feed(.sessionOpened(SessionID(connection.rawValue), by: Claim(query.agent, credential)), RawSpan())
+            feed(.sessionOpened(SessionID(connection.rawValue), by: Credential(query.agent, identity)), RawSpan())
             guard let command else { return }
             return feed(.sessionText(SessionID(connection.rawValue)), Array(command.utf8).span.bytes)
         case .echo:
@@ -352,17 +357,17 @@ final class ClientSide: ClientHandler, LoopObserver {
             return
         case .resourceMetadata:
             let metadata = ServerRoute.ResourceMetadata(
-                base: base(of: connection, head, bytes), issuer: credentials.webTokens.issuer)
+                base: base(of: connection, head, bytes), issuer: credentialReader.webTokens.issuer)
             return respond(connection, 200, "application/json", HTTPHeaderLines(), metadata.encoded())
         case .ticket:
             let query: ServerRoute.TicketQuery = try request.query()
-            let credential = try authenticatedCredential(connection, head, bytes, isStream: false)
+            let identity = try authenticatedIdentity(connection, head, bytes, isStream: false)
             failures.abandoned(connection)
-            guard !credential.isAnonymous else {
+            guard !identity.isAnonymous else {
                 throw Refusal(
                     .unauthenticated, "a ticket needs a token; send one as Authorization: Bearer")
             }
-            let ticket = ServerRoute.Ticket(try credentials.tickets.make(credential, for: query.path))
+            let ticket = ServerRoute.Ticket(try credentialReader.tickets.make(identity, for: query.path))
             return respond(connection, 201, "application/json", HTTPHeaderLines(), ticket.encoded())
         case .authority:
             guard !authorities.text.isEmpty else {
@@ -467,11 +472,11 @@ final class ClientSide: ClientHandler, LoopObserver {
             guard let token = message["token"]?.string else {
                 throw Refusal(.invalidRequest, "token: required, a string", field: "token")
             }
-            let credential = try authenticatedCredential(connection, token: token)
+            let identity = try authenticatedIdentity(connection, token: token)
             failures.abandoned(connection)
             // The session keeps its old credential if the new one is refused.
-            if accounts.account(of: credential).kind != .unverified { assign(connection, to: credential) }
-            feed(.sessionAuthenticated(SessionID(connection.rawValue), credential, ref: ref?.encoded()), RawSpan())
+            if accounts.account(of: identity).kind != .unverified { assign(connection, to: identity) }
+            feed(.sessionAuthenticated(SessionID(connection.rawValue), identity, ref: ref?.encoded()), RawSpan())
         } catch {
             var text = Array(#"{"type":"error""#.utf8) + (ref.map { Array(#","ref":"#.utf8) + $0.encoded() } ?? [])
             error.error.appendFields(to: &text)
@@ -530,8 +535,8 @@ final class ClientSide: ClientHandler, LoopObserver {
             guard server.stream(connection) else {
                 return feed(.sessionClosed(SessionID(request.rawValue)), RawSpan())
             }
-            if let (exchange, credential) = companions[connection] {
-                exchanges.begin(exchange, besideStream: connection, credential)
+            if let (exchange, identity) = companions[connection] {
+                exchanges.begin(exchange, besideStream: connection, identity)
             }
         case .relay(let relayed): relay(relayed)
         case .notify(let session): server.notify(ConnectionID(session.rawValue))

@@ -13,7 +13,7 @@ import Transport
 final class NATSClients {
     private struct Client {
         var name = "nats"
-        var credential = Credential.network
+        var identity = Credential.Identity.network
         /// Non-numeric subscription ids, and the numbers that the core uses for them.
         var numbers: [[UInt8]: UInt32] = [:]
         var names: [UInt32: [UInt8]] = [:]
@@ -255,24 +255,24 @@ final class NATSClients {
         settings.wantsHeaders = options["headers"] == .bool(true)
         settings.wantsNoResponders = settings.wantsHeaders && options["no_responders"] == .bool(true)
         let token = ["auth_token", "pass", "jwt"].lazy.compactMap { options[$0]?.string }.first { !$0.isEmpty }
-        switch try? side.authenticatedCredential(connection, token: token) {
+        switch try? side.authenticatedIdentity(connection, token: token) {
         // Refuse a tenant's credential too. NATS input always goes to the node's own core, which a tenant's client must
         // never reach.
         case nil, .tenant?:
             refuse(connection, "Authorization Violation")
             return false
-        case let credential?:
-            side.assign(connection, to: credential)
+        case let identity?:
+            side.assign(connection, to: identity)
             guard !side.server.isSpare(connection) else {
                 refuse(connection, "maximum connections exceeded")
                 return false
             }
-            clients[connection]?.credential = credential
+            clients[connection]?.identity = identity
             if let name = settings.name { clients[connection]?.name = name }
             clients[connection]?.isOpen = true
             clients[connection]?.isVerbose = settings.isVerbose
             clients[connection]?.wantsUpdates = settings.wantsUpdates
-            side.feed(.subjects(.opened(SessionID(connection.rawValue), settings, credential: credential)), RawSpan())
+            side.feed(.subjects(.opened(SessionID(connection.rawValue), settings, identity: identity)), RawSpan())
             return true
         }
     }
@@ -345,9 +345,9 @@ final class NATSClients {
         let call = SubjectCall(
             subject: name, reply: bytes.text(reply), headers: bytes.extracting(headers).array,
             payload: bytes.extracting(payload).array, name: client.name,
-            isAuthenticated: !client.credential.isAnonymous)
+            isAuthenticated: !client.identity.isAnonymous)
         side.exchanges.begin(
-            route.begin(call), for: connection, client.credential, call: call, bytes: headers.count + payload.count)
+            route.begin(call), for: connection, client.identity, call: call, bytes: headers.count + payload.count)
     }
 
     /// Sends an adapter's message to the client that the adapter works for.

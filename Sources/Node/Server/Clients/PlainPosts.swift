@@ -13,7 +13,7 @@ struct PlainPosts {
     /// The cached routing result for a request head.
     struct Known {
         let request: Request
-        let claim: Claim
+        let credential: Credential
         let account: ClientAccount
         let ack: AckLevel
     }
@@ -32,11 +32,12 @@ struct PlainPosts {
     /// Caches the routing of a head. Later requests with this head have the same route, and the same caller if
     /// `isLocal` matches. `label` names the route in metrics.
     mutating func remember(
-        head serial: UInt64, _ request: Request, by claim: Claim, _ account: ClientAccount, ack: AckLevel, label: UInt8,
+        head serial: UInt64, _ request: Request, by credential: Credential, _ account: ClientAccount, ack: AckLevel,
+        label: UInt8,
         isLocal: Bool
     ) {
         heads[Int(serial & 3)] = (serial, label, isLocal)
-        known[Int(serial & 3)] = Known(request: request, claim: claim, account: account, ack: ack)
+        known[Int(serial & 3)] = Known(request: request, credential: credential, account: account, ack: ack)
     }
 
     /// Clears the cache, so that later requests are routed again. Posts that are already collected are unaffected.
@@ -68,7 +69,7 @@ struct PlainPosts {
         guard let route = route.take() else { return nil }
         let items = exchange(&self.items, with: [])
         self.items.reserveCapacity(items.count)
-        return (.burst(route.request, by: route.claim, items, ack: route.ack), exchange(&bodies, with: []), route)
+        return (.burst(route.request, by: route.credential, items, ack: route.ack), exchange(&bodies, with: []), route)
     }
 
     /// Takes back the buffer of the last burst for reuse.

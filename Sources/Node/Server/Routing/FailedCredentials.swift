@@ -14,29 +14,29 @@ struct FailedCredentials {
 
     private var counts = Cache<SocketAddress, (since: UInt64, count: Int)>(maximumCount: maximumRemembered)
     /// The credentials that the core has accepted.
-    private var accepted = Cache<Credential, Void>(maximumCount: maximumRemembered)
+    private var accepted = Cache<Credential.Identity, Void>(maximumCount: maximumRemembered)
     /// The credentials of requests that have no response yet.
-    private var asked: [ConnectionID: (credential: Credential, host: SocketAddress?)] = [:]
+    private var asked: [ConnectionID: (identity: Credential.Identity, host: SocketAddress?)] = [:]
 
     /// Refuses a host that has failed too often. `now` is in microseconds.
     mutating func check(
-        _ credential: Credential, of connection: ConnectionID, from host: SocketAddress?, at now: UInt64
+        _ identity: Credential.Identity, of connection: ConnectionID, from host: SocketAddress?, at now: UInt64
     ) throws(Refusal) {
-        guard accepted[credential] == nil else { return }
+        guard accepted[identity] == nil else { return }
         if let host, let known = counts[host], now < known.since + Self.minute, known.count >= Self.maximumPerMinute {
             let seconds = (known.since + Self.minute - now) / 1_000_000 + 1
             let message =
                 "too many invalid tokens came from \(HostPort("\(host)")?.host ?? "there"); retry in \(seconds) s"
             throw Refusal(error: NodeError(.rateLimited, message), header: ("Retry-After", "\(seconds)"))
         }
-        asked[connection] = (credential, host)
+        asked[connection] = (identity, host)
     }
 
     /// Records the request's credential as accepted, or as a failure if the status is 401.
     mutating func answered(_ connection: ConnectionID, status: UInt16, at now: UInt64) {
-        guard !asked.isEmpty, let (credential, host) = asked.removeValue(forKey: connection) else { return }
+        guard !asked.isEmpty, let (identity, host) = asked.removeValue(forKey: connection) else { return }
         if status == 401 { return note(host, at: now) }
-        accepted[credential] = ()
+        accepted[identity] = ()
     }
 
     /// Counts an invalid credential from a host.

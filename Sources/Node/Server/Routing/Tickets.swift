@@ -21,7 +21,7 @@ struct Tickets: Sendable {
     }
 
     /// Issues a ticket with the same rights as a credential.
-    func make(_ credential: Credential, for path: String) throws(Refusal) -> String {
+    func make(_ identity: Credential.Identity, for path: String) throws(Refusal) -> String {
         guard let key = keys.first, let library = try? OpenSSL.shared.get() else {
             throw Refusal(
                 .conflict, "this cluster has no key to sign a ticket with; `hypha key new` creates one")
@@ -29,8 +29,8 @@ struct Tickets: Sendable {
         var members: [(key: String, value: JSONValue)] = [
             ("until", .number("\(WallClock.milliseconds() + Self.lifetimeMs)")), ("path", .string(path)),
         ]
-        var holder = credential
-        if case .tenant(let name, let inner, let issuedMs) = credential {
+        var holder = identity
+        if case .tenant(let name, let inner, let issuedMs) = identity {
             members.append(("tenant", .string(name)))
             members.append(("issued", .number("\(min(issuedMs, WallClock.milliseconds()))")))
             holder = inner
@@ -51,19 +51,19 @@ struct Tickets: Sendable {
     }
 
     /// The credential in a ticket for this path; nil if the ticket is invalid or expired.
-    func open(_ ticket: String, for path: String) -> Credential? {
+    func open(_ ticket: String, for path: String) -> Credential.Identity? {
         let parts = ticket.split(separator: ".").map { Array($0.utf8) }
         guard parts.count == 2, let text = Self.bytes(parts[0]), let seal = Self.bytes(parts[1]),
             let library = try? OpenSSL.shared.get(),
             keys.contains(where: { library.mac($0, text).equalsInConstantTime(seal) }),
             let content = try? JSONValue(text), content["path"]?.string == path,
-            content["until"]?.double ?? 0 > Double(WallClock.milliseconds()), let holder = Self.credential(in: content)
+            content["until"]?.double ?? 0 > Double(WallClock.milliseconds()), let holder = Self.identity(in: content)
         else { return nil }
         guard let tenant = content["tenant"]?.string else { return holder }
         return .tenant(tenant, holder, issuedMs: content["issued"]?.whole ?? 0)
     }
 
-    private static func credential(in content: JSONValue) -> Credential? {
+    private static func identity(in content: JSONValue) -> Credential.Identity? {
         if let id = content["token"]?.string, let digest = content["digest"]?.string {
             return .token(id, digest: bytes(Array(digest.utf8)) ?? [])
         }

@@ -105,7 +105,7 @@ struct WebTokens: Sendable {
     }
 
     /// Returns the identity of a token's bearer. Throws the reason if the token is invalid.
-    func check(_ token: String) throws(Problem) -> Credential {
+    func check(_ token: String) throws(Problem) -> Credential.Identity {
         guard token.utf8.count <= Self.maximumBytes else {
             throw Problem("it has more than \(Self.maximumBytes) bytes")
         }
@@ -143,7 +143,7 @@ struct WebTokens: Sendable {
         return .object(fields.filter { $0.value != .null || $0.key == "crit" }.map { ($0.key.text, $0.value) })
     }
 
-    private func read(_ claims: JSONValue, signer: String) throws(Problem) -> Credential {
+    private func read(_ claims: JSONValue, signer: String) throws(Problem) -> Credential.Identity {
         func moment(_ name: String) throws(Problem) -> UInt64? {
             guard let value = claims[name] else { return nil }
             guard let seconds = value.double, seconds >= 0, seconds < 1e11 else {
@@ -172,7 +172,8 @@ struct WebTokens: Sendable {
                 throw Problem("roles: expected an array of strings")
             }
         }
-        let verified = Credential.statement(.init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
+        let verified = Credential.Identity.statement(
+            .init(subject: subject, roles: roles, untilMs: until, signers: [signer]))
         guard let tenant = claims["tenant"] else { return verified }
         guard let name = tenant.string else { throw Problem("tenant: expected a string") }
         return .tenant(name, verified, issuedMs: try moment("iat") ?? 0)

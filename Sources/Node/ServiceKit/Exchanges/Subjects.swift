@@ -4,7 +4,7 @@ import JSON
 /// An input from a client of the publish-subscribe protocol, in which messages are addressed by subject.
 package enum SubjectInput: Sendable {
     /// A client has connected and presented its options and credential.
-    case opened(SessionID, SubjectClient, credential: Credential)
+    case opened(SessionID, SubjectClient, identity: Credential.Identity)
     /// A batch of a client's commands, in order. Their ranges point into the bytes of the input.
     case commands(SessionID, [SubjectCommand])
     /// Deliver a message that an adapter is handling to its subscribers as well, if the client may publish it.

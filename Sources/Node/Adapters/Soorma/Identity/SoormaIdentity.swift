@@ -96,7 +96,7 @@ package struct SoormaIdentity: Service {
         let name = caller.isOperator ? "\(tenant).\(owner)" : Name(caller.rights.subject)
         let grants = try delegate(administration(tenant), from: caller, to: name)
         let key = try issue(grants, to: name, untilMs: expiry(of: caller), for: owner, &tx)
-        if case .token(let old, _)? = caller.credential {
+        if case .token(let old, _)? = caller.identity {
             _ = try tx.with(Access.self) { try $0.revoke(Name(old), &$1) }
         }
         return RotatedKey(id: (tx.call.attachment as? NewToken)?.id ?? "", key: key)

@@ -21,7 +21,7 @@ class ClientTransfer {
         let id: RequestID
         let client: Client
         let request: Request
-        let claim: Claim
+        let credential: Credential
         let clock: CompactVector?
         let ack: AckLevel
 

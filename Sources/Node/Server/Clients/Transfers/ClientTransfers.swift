@@ -50,9 +50,9 @@ final class ClientTransfers {
 
     /// Starts a request whose route has an `Operation.Transfer`. `body` is an upload's body, unless that is unread.
     func begin(_ direction: Operation.Transfer, _ call: ClientTransfer.Call, body: RawSpan) {
-        let account = side.accounts.account(of: call.claim.credential)
+        let account = side.accounts.account(of: call.credential.identity)
         guard account.kind != .unverified, let store = side.accounts.instance(of: account)?.blobs.store else {
-            return refuse(call, Refusal(error: side.accounts.refuse(call.claim.credential)))
+            return refuse(call, Refusal(error: side.accounts.refuse(call.credential.identity)))
         }
         do { try takeSlot(for: account) } catch { return refuse(call, error) }
         let transfer: ClientTransfer =

@@ -21,7 +21,7 @@ final class Download: ClientTransfer {
     private var repairs = 0
 
     override func start() {
-        side.feed(.request(call.id, call.request, by: call.claim, after: call.clock, ack: .local), RawSpan())
+        side.feed(.request(call.id, call.request, by: call.credential, after: call.clock, ack: .local), RawSpan())
     }
 
     override func take(_ reply: Reply, _ bytes: RawSpan) -> Bool {

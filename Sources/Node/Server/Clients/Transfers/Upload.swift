@@ -31,7 +31,7 @@ final class Upload: ClientTransfer {
 
     override func start() {
         let request = call.request.attaching(BlobUpload.announced(size: declaredSize))
-        side.feed(.request(call.id, request, by: call.claim, after: nil, ack: .local), RawSpan())
+        side.feed(.request(call.id, request, by: call.credential, after: nil, ack: .local), RawSpan())
     }
 
     override func take(_ reply: Reply, _ bytes: RawSpan) -> Bool {
@@ -94,7 +94,7 @@ final class Upload: ClientTransfer {
             try side.accounts.checkAgain(self)
             digest = staged.info.digest
             let request = call.request.attaching(BlobUpload.received(staged))
-            side.feed(.request(call.id, request, by: call.claim, after: call.clock, ack: call.ack), RawSpan())
+            side.feed(.request(call.id, request, by: call.credential, after: call.clock, ack: call.ack), RawSpan())
         }
     }
 }

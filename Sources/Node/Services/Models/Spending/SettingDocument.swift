@@ -89,7 +89,7 @@ package struct SettingDocument: Sendable {
 
 extension Transaction {
     /// Whether the caller is the cluster's operator inside a tenant. Only the token of the cluster's key can enter one.
-    var locksSettings: Bool { if case .key? = caller.credential { settings.tenant != nil } else { false } }
+    var locksSettings: Bool { if case .key? = caller.identity { settings.tenant != nil } else { false } }
 }
 
 extension JSONField {

@@ -123,7 +123,7 @@ extension Access {
 
     /// The token that the caller presented, if any.
     static func token(of caller: Caller, _ tx: borrowing Transaction) -> Token? {
-        guard case .token(let id, _)? = caller.credential else { return nil }
+        guard case .token(let id, _)? = caller.identity else { return nil }
         do { return try Token(Name(id), tx.documents) } catch { tx.report(error, while: "token \(id)") }
         return nil
     }

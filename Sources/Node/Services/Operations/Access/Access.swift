@@ -16,7 +16,7 @@ package struct Access: Service {
     private static let maximumKnown = 4_096
 
     /// Caches the rights of verified credentials. It is cleared when a token, role or key changes.
-    private var known = Cache<Credential, Rights>(maximumCount: maximumKnown)
+    private var known = Cache<Credential.Identity, Rights>(maximumCount: maximumKnown)
     /// Caches the rights of anonymous clients, by role and agent name.
     private var anonymous: [AnonymousRole: Cache<Name, Rights>] = [:]
     /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
@@ -39,19 +39,18 @@ package struct Access: Service {
 
     // MARK: - Identifying callers
 
-    /// Authenticates a new request or connection, and returns the caller with its rights. `claim` is the client's
-    /// credential and the agent that it wants to act as.
+    /// Authenticates a new request or connection, and returns the caller with its rights.
     ///
     /// - Throws: the errors of `identify`; 503 if the node may not know the credential yet, or that it was revoked.
     package mutating func admit(
-        _ claim: Claim, _ tx: borrowing Transaction
+        _ credential: Credential, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
-        switch claim.credential {
+        switch credential.identity {
         case .token, .statement, .tenant: try tx.cluster.checkJoined()
         case .loopback, .network, .key: break
         }
-        let caller = try identify(claim, tx)
-        switch claim.credential {
+        let caller = try identify(credential, tx)
+        switch credential.identity {
         case .token, .statement: if tx.cluster.mayLackRevocations { throw .catchingUp }
         case .loopback, .network, .key, .tenant: break
         }
@@ -60,9 +59,9 @@ package struct Access: Service {
 
     /// Returns an unrestricted caller for a loopback client without a credential, if the node treats such clients as
     /// operators (`--anonymous`). Otherwise returns nil.
-    package static func localOperator(_ claim: Claim, anonymous: AnonymousRole) -> Caller? {
-        guard case .loopback = claim.credential, anonymous == .operator else { return nil }
-        return Caller(claim.agent, credential: .loopback, rights: .unrestricted)
+    package static func localOperator(_ credential: Credential, anonymous: AnonymousRole) -> Caller? {
+        guard case .loopback = credential.identity, anonymous == .operator else { return nil }
+        return Caller(credential.agent, identity: .loopback, rights: .unrestricted)
     }
 
     /// Verifies a client's credential and that it may act as the agent that it names. Returns the caller with its
@@ -70,14 +69,14 @@ package struct Access: Service {
     ///
     /// - Throws: 401 if the credential is invalid, expired or revoked; 403 if it may not act as the claimed agent.
     package mutating func identify(
-        _ claim: Claim, _ tx: borrowing Transaction
+        _ credential: Credential, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
-        if let caller = Self.localOperator(claim, anonymous: tx.settings.anonymous) { return caller }
-        let rights = try rights(of: claim, tx)
-        signers.noteUse(of: claim.credential, tx)
-        var caller = Caller(claim.agent, credential: claim.credential, rights: rights)
+        if let caller = Self.localOperator(credential, anonymous: tx.settings.anonymous) { return caller }
+        let rights = try rights(of: credential, tx)
+        signers.noteUse(of: credential.identity, tx)
+        var caller = Caller(credential.agent, identity: credential.identity, rights: rights)
         guard let grants = rights.grants, !grants.all.isEmpty else { return caller }
-        guard let agent = claim.agent else {
+        guard let agent = credential.agent else {
             if caller.may(.act, .agent, Name(rights.subject)) { caller.agent = Name(rights.subject) }
             return caller
         }
@@ -91,20 +90,20 @@ package struct Access: Service {
     }
 
     /// The owner of a valid credential that has any grant. A refusal is not counted, because the request's own follows.
-    package mutating func owner(of credential: Credential, _ tx: borrowing Transaction) -> Owner? {
+    package mutating func owner(of identity: Credential.Identity, _ tx: borrowing Transaction) -> Owner? {
         let before = counters
         defer { counters = before }
-        guard let rights = try? rights(of: Claim(nil, credential), tx) else { return nil }
+        guard let rights = try? rights(of: Credential(nil, identity), tx) else { return nil }
         return rights.grants?.all.isEmpty == true ? nil : rights.owner
     }
 
-    private mutating func rights(of claim: Claim, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
-        let (credential, now) = (claim.credential, tx.nowMs)
-        if let found = known[credential], found.untilMs > now { return found }
+    private mutating func rights(of credential: Credential, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
+        let (identity, now) = (credential.identity, tx.nowMs)
+        if let found = known[identity], found.untilMs > now { return found }
         let found: Rights
-        switch credential {
-        case .loopback: return try rights(of: claim.agent, role: tx.settings.anonymous, tx.documents)
-        case .network: return try rights(of: claim.agent, role: tx.settings.networkAnonymous, tx.documents)
+        switch identity {
+        case .loopback: return try rights(of: credential.agent, role: tx.settings.anonymous, tx.documents)
+        case .network: return try rights(of: credential.agent, role: tx.settings.networkAnonymous, tx.documents)
         case .tenant(let name, _, let issuedMs):
             // The credential is for a tenant that is not running on this node. If the tenant exists, or this node
             // cannot know yet, respond with 503: the server starts tenants only after the node has loaded its main
@@ -147,7 +146,7 @@ package struct Access: Service {
                 throw refusal("has the reserved subject \(found.subject); ask its issuer for another one")
             }
         }
-        known[credential] = found
+        known[identity] = found
         return found
     }
 
@@ -261,7 +260,7 @@ package struct Access: Service {
                 tx.clients.end(session, code: 1_008, "the token is no longer valid")
             }
         }
-        for (id, caller) in tx.clients.waitingCallers where caller.credential != nil {
+        for (id, caller) in tx.clients.waitingCallers where caller.identity != nil {
             do throws(NodeError) {
                 guard try identifyAgain(caller, tx).grants != caller.grants else { continue }
                 throw .forbidden(
@@ -279,8 +278,8 @@ package struct Access: Service {
     package mutating func identifyAgain(
         _ caller: Caller, _ tx: borrowing Transaction
     ) throws(NodeError) -> Caller {
-        guard let credential = caller.credential else { throw refusal("is missing") }
-        let now = try identify(Claim(caller.agent, credential), tx)
+        guard let identity = caller.identity else { throw refusal("is missing") }
+        let now = try identify(Credential(caller.agent, identity), tx)
         guard !(now.grants?.all.isEmpty ?? false) else {
             throw NodeError(.forbidden, "\(now.rights.subject.shown) has no grants any more")
         }

@@ -38,7 +38,7 @@ package struct Author: Hashable, JSONRecord {
     /// The author of work started by this caller's request.
     package init(_ caller: Caller, _ tx: borrowing Transaction) {
         (subject, agent, isAuthenticated) = (Name(caller.rights.subject), caller.agent, caller.isAuthenticated)
-        switch caller.credential {
+        switch caller.identity {
         case .loopback: roles = Access.roles(tx.settings.anonymous)
         case .network: roles = Access.roles(tx.settings.networkAnonymous)
         case .key: roles = Access.roles(.operator)
@@ -48,7 +48,7 @@ package struct Author: Hashable, JSONRecord {
         case .statement(let statement): (signers, roles) = (statement.signers, statement.roles.map { Name($0) })
         case .tenant, nil: break
         }
-        if let signer = caller.credential.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
+        if let signer = caller.identity.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
             signers = [signer]
         }
     }
@@ -110,7 +110,7 @@ package struct Authors: Sendable {
             let rights = try Access.rights(
                 author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,
                 tx.documents)
-            return Caller(author.agent, credential: nil, rights: rights)
+            return Caller(author.agent, identity: nil, rights: rights)
         }
         known[author] = found
         return try found.get()

@@ -37,9 +37,9 @@ package struct RefusalAudit: Sendable {
     }
 
     /// Records a request whose credential was invalid, or did not allow it to act as the agent that it named.
-    package mutating func note(failed claim: Claim, _ error: NodeError, _ now: Instant) {
+    package mutating func note(failed credential: Credential, _ error: NodeError, _ now: Instant) {
         let (field, name) =
-            switch claim.credential {
+            switch credential.identity {
             case .token(let id, _): ("token", id)
             case .statement(let statement): ("subject", statement.subject)
             case .key(let id): ("key", "\(id)")

@@ -25,8 +25,8 @@ struct SignerRecord: Sendable {
 
     /// Returns the name of the flag that gives an anonymous client the role `agent`; nil for other clients. The flag is
     /// treated like a signing key, so that turning it off stops the background work that such clients started.
-    static func signer(ofAnonymous credential: Credential, _ settings: NodeSettings) -> String? {
-        switch credential {
+    static func signer(ofAnonymous identity: Credential.Identity, _ settings: NodeSettings) -> String? {
+        switch identity {
         case .loopback where settings.anonymous == .agent: "--anonymous"
         case .network where settings.networkAnonymous == .agent: "--network-anonymous"
         default: nil
@@ -47,10 +47,10 @@ struct SignerRecord: Sendable {
         tx.documents.value(of: signer, in: document) != nil
     }
 
-    mutating func noteUse(of credential: Credential, _ tx: borrowing Transaction) {
+    mutating func noteUse(of identity: Credential.Identity, _ tx: borrowing Transaction) {
         guard !isNeeded else { return }
-        if case .statement = credential { isNeeded = true }
-        isNeeded = isNeeded || Self.signer(ofAnonymous: credential, tx.settings) != nil
+        if case .statement = identity { isNeeded = true }
+        isNeeded = isNeeded || Self.signer(ofAnonymous: identity, tx.settings) != nil
         isStale = isStale || isNeeded
     }
 

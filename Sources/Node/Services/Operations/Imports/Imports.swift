@@ -72,7 +72,7 @@ package struct Imports: Service {
 
     static func checkCaller(_ tx: borrowing Transaction) throws {
         // Imported documents name their authors and owners, and include the caps of a tenant.
-        let isOfCluster = if case .key? = tx.caller.credential { true } else { tx.settings.tenant == nil }
+        let isOfCluster = if case .key? = tx.caller.identity { true } else { tx.settings.tenant == nil }
         guard tx.caller.isOperator, isOfCluster else {
             throw NodeError.forbidden("only the cluster's operators may import; use --key-file or --data")
         }

@@ -132,7 +132,7 @@ package struct Quarantine: Service {
     func end(_ document: Name, deleting: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
         // In safe mode, an operator may also delete a document that stalls nodes without crashing them.
         // A tenant may not, because it could delete its cap.
-        let mayDeleteAny = if case .key? = tx.caller.credential { true } else { tx.settings.tenant == nil }
+        let mayDeleteAny = if case .key? = tx.caller.identity { true } else { tx.settings.tenant == nil }
         let isAllowed =
             tx.cluster.quarantined.contains(document)
             || deleting && mayDeleteAny && tx.settings.isSafeMode && tx.documents.exists(document.text)

@@ -10,7 +10,7 @@ import Transport
 
 /// Extracts and checks the credentials of requests. Secrets never reach the core: it gets the id of a key, the digest
 /// of a token, or the verified claims of a JSON Web Token.
-struct Credentials {
+struct CredentialReader {
     /// The operator's tokens: one for each cluster key, and none for a cluster without keys.
     var operatorTokens: [(key: ClusterKey.ID, token: String)] = [] { didSet { known.removeAll() } }
     /// Issues and verifies tickets.
@@ -20,20 +20,20 @@ struct Credentials {
     /// The error from reloading the external key set, kept until it is logged.
     var problem: String?
     /// A cache of credentials by header value. Most clients send the same header with every request.
-    private var known = Cache<[UInt8], Credential>(maximumCount: 1_024)
+    private var known = Cache<[UInt8], Credential.Identity>(maximumCount: 1_024)
 
     /// The first credential in a request; nil if there is none. An invalid one is refused, never ignored.
     ///
     /// `isStream` means that the request opens a stream, for which a web page cannot send headers.
     mutating func read(
         _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool = false
-    ) throws(Refusal) -> Credential? {
+    ) throws(Refusal) -> Credential.Identity? {
         try selectingTenant(of: find(head, bytes, query: key, isStream: isStream), head, bytes)
     }
 
     /// Applies the header `Hypha-Tenant` to a request's credential.
-    func selectingTenant(of found: Credential?, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal)
-        -> Credential?
+    func selectingTenant(of found: Credential.Identity?, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal)
+        -> Credential.Identity?
     {
         guard let header = head.header("hypha-tenant", in: bytes) else { return found }
         let tenant = bytes.text(header)
@@ -50,7 +50,7 @@ struct Credentials {
 
     private mutating func find(
         _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String?, isStream: Bool
-    ) throws(Refusal) -> Credential? {
+    ) throws(Refusal) -> Credential.Identity? {
         if let header = head.header("authorization", in: bytes) {
             let text = bytes.extracting(header).array
             if let other = head.header("x-api-key", in: bytes),
@@ -83,16 +83,16 @@ struct Credentials {
     }
 
     /// Whether a cached credential can become invalid. A JSON Web Token does when its signing key is no longer trusted.
-    func mayChange(_ credential: Credential?) -> Bool {
-        switch credential {
+    func mayChange(_ identity: Credential.Identity?) -> Bool {
+        switch identity {
         case .statement, .tenant(_, .statement, _): true
         default: false
         }
     }
 
-    private func isStillValid(_ credential: Credential) -> Bool { !mayChange(credential) || !webTokens.hasChanged }
+    private func isStillValid(_ identity: Credential.Identity) -> Bool { !mayChange(identity) || !webTokens.hasChanged }
 
-    private mutating func note(_ header: [UInt8], _ token: String) throws(Refusal) -> Credential {
+    private mutating func note(_ header: [UInt8], _ token: String) throws(Refusal) -> Credential.Identity {
         let found = try check(token)
         known[header] = found
         return found
@@ -108,7 +108,7 @@ struct Credentials {
 
     /// Converts a token of any kind into a credential. Throws if it is malformed or fails a check that the server can
     /// make.
-    mutating func check(_ token: String) throws(Refusal) -> Credential {
+    mutating func check(_ token: String) throws(Refusal) -> Credential.Identity {
         let token = NewToken.unwrap(token) ?? token
         if webTokens.areUsed, !token.hasPrefix("hy"), token.contains(".") {
             refreshWebTokens()
@@ -128,7 +128,7 @@ struct Credentials {
                 "the credential is not a token of this cluster; `hypha token create` creates one")
         }
         let name = issued.name.split(separator: ".", omittingEmptySubsequences: false)
-        let verified = Credential.token(
+        let verified = Credential.Identity.token(
             String(name.last ?? ""), digest: try Self.digest(issued.secret))
         return name.count == 2 ? .tenant(String(name[0]), verified, issuedMs: .max) : verified
     }
