@@ -17,16 +17,15 @@ struct CostMeter {
     /// The number of times that a peer has declared a running member dead.
     var falseBeliefs = 0
     /// The incarnations that some peer has declared dead while they were running.
-    var falseDeaths: Set<Claim> = []
+    var falseDeaths: Set<MemberIncarnation> = []
     /// The incarnations that some peer has suspected.
-    var suspicions: Set<Claim> = []
+    var suspicions: Set<MemberIncarnation> = []
     /// The suspected incarnations that were running.
-    var falseSuspicions: Set<Claim> = []
+    var falseSuspicions: Set<MemberIncarnation> = []
     /// The incarnations that members have started in order to refute an accusation.
-    var refutations: Set<Claim> = []
+    var refutations: Set<MemberIncarnation> = []
 
-    /// One incarnation of one member.
-    struct Claim: Hashable {
+    struct MemberIncarnation: Hashable {
         let replica: UInt64
         let counter: UInt32
     }

@@ -248,24 +248,25 @@ final class CostWorld {
 
     private func believe(_ peer: CostPeer, _ member: Member) {
         guard let subject = indices[member.replica] else { return }
-        let claim = CostMeter.Claim(replica: member.replica.rawValue, counter: member.incarnation.counter)
+        let incarnation = CostMeter.MemberIncarnation(
+            replica: member.replica.rawValue, counter: member.incarnation.counter)
         let isCurrent = peers[subject].replica == member.replica
         let lives = isCurrent && peers[subject].isRunning
         if subject == peer.index {
-            if isCurrent, member.incarnation.counter > 0 { meter.refutations.insert(claim) }
+            if isCurrent, member.incarnation.counter > 0 { meter.refutations.insert(incarnation) }
             return
         }
         let place = peer.index * peers.count + subject
         guard !isCurrent || observedStates[place] != member.state.rawValue else { return }
         if member.state == .suspect {
-            meter.suspicions.insert(claim)
-            if lives { meter.falseSuspicions.insert(claim) }
+            meter.suspicions.insert(incarnation)
+            if lives { meter.falseSuspicions.insert(incarnation) }
         }
         guard isCurrent else { return }
         observedStates[place] = member.state.rawValue
         if lives, member.state == .dead {
             meter.falseBeliefs += 1
-            meter.falseDeaths.insert(claim)
+            meter.falseDeaths.insert(incarnation)
         }
     }
 

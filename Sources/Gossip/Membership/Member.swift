@@ -3,9 +3,9 @@ import CRDT
 /// The version of a member's state. `epoch` counts the member's restarts, and `counter` its refutations since the last
 /// one.
 ///
-/// Only the member itself raises them, so a claim with a higher incarnation is newer. This is the incarnation number of
-/// SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember its
-/// earlier refutations.
+/// Only the member itself raises them, so a report with a higher incarnation is newer. This is the incarnation number
+/// of SWIM (Das et al., DSN 2002, section 4.2). The epoch comes first, so that a restarted process need not remember
+/// its earlier refutations.
 package struct Incarnation: Hashable, Comparable, Sendable, CustomStringConvertible {
     /// Increases with every start of the member.
     package var epoch: UInt64
@@ -99,7 +99,7 @@ package struct Member: Equatable, Sendable {
         self.extra = extra.count > Self.extraLimit ? Array(extra.prefix(Self.extraLimit)) : extra
     }
 
-    /// Whether this claim about a member overrides another one.
+    /// Whether this report about a member overrides another one.
     ///
     /// SWIM section 4.2 as one total order, so that every order of arrival ends in the same state: alive(i) <
     /// suspect(i) < dead(i) < left(i) < alive(i + 1).

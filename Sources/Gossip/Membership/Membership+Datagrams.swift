@@ -296,9 +296,9 @@ extension Membership {
 
     /// Whether a rumor reports a member as not alive under an incarnation that the member has since refuted. Unless it
     /// is corrected, the rumor's sender would eventually declare the member dead.
-    private func isOutdated(_ claim: Member) -> Bool {
-        guard claim.state != .alive, let known = member(claim.replica) else { return false }
-        return claim.incarnation < known.incarnation
+    private func isOutdated(_ report: Member) -> Bool {
+        guard report.state != .alive, let known = member(report.replica) else { return false }
+        return report.incarnation < known.incarnation
     }
 
     /// Sends rumors that correct a member's outdated view in a separate datagram, at most once per member and gossip

@@ -117,17 +117,17 @@ extension Membership {
     mutating func accuse(_ member: Member, by accuser: ReplicaID, now: Instant, into effects: inout Effects) {
         guard let at = index(of: member.replica) else { return }
         let known = records[at].member
-        var claim = member
-        claim.state = .suspect
-        if claim.supersedes(known) {
-            suspicions.begin(Suspicion(of: claim.replica, by: accuser, at: now))
+        var report = member
+        report.state = .suspect
+        if report.supersedes(known) {
+            suspicions.begin(Suspicion(of: report.replica, by: accuser, at: now))
             counters.suspicions += 1
-            adopt(claim, accuser: accuser, now: now, into: &effects)
-        } else if known.state == .suspect, claim.incarnation == known.incarnation,
-            suspicions.confirm(claim.replica, by: accuser)
+            adopt(report, accuser: accuser, now: now, into: &effects)
+        } else if known.state == .suspect, report.incarnation == known.incarnation,
+            suspicions.confirm(report.replica, by: accuser)
         {
             counters.suspicions += 1
-            rumors.add(claim.replica, accuser: accuser)
+            rumors.add(report.replica, accuser: accuser)
         }
     }
 

@@ -1,6 +1,6 @@
 import CRDT
 
-/// A claim about a member. On the wire, little-endian:
+/// A report about a member. On the wire, little-endian:
 ///
 /// | bytes      | field                                                                                      |
 /// |------------|--------------------------------------------------------------------------------------------|

@@ -3,7 +3,7 @@ import CRDT
 /// The rumors that are still to be sent: at most one per member. Those sent least often go first, and of these the
 /// newest (SWIM section 4.1).
 ///
-/// The queue holds ids only. The claim is read from the member table when it is sent, so it is never out of date.
+/// The queue holds ids only. The report is read from the member table when it is sent, so it is never out of date.
 struct RumorQueue: Sendable {
     struct Item: Sendable {
         let replica: ReplicaID

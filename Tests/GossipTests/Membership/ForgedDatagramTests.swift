@@ -115,7 +115,7 @@ private struct Forger {
         choices[Int(rng.below(UInt64(choices.count)))]
     }
 
-    /// A datagram with false claims about these members, and its forged source address.
+    /// A datagram with false reports about these members, and its forged source address.
     mutating func datagram(about members: [Member]) -> (from: Address, bytes: [UInt8]) {
         let stranger = Member(
             replica: ReplicaID(rng.below(50) + 1_000), name: "stranger", gossip: MembershipWorld.address(90),
@@ -136,16 +136,17 @@ private struct Forger {
             message, from: sender, cluster: XXH64.hash(Array("test".utf8).span.bytes),
             into: &bytes)
         for _ in 0...rng.below(3) {
-            var claim = pick(members + [stranger])
-            claim.state = pick([.alive, .suspect, .dead, .left, .removed])
-            claim.incarnation.counter = pick([claim.incarnation.counter, claim.incarnation.counter + 1, 7, .max])
-            claim.incarnation.epoch = pick([
-                claim.incarnation.epoch, claim.incarnation.epoch, claim.incarnation.epoch + rng.below(1_000), 1 << 31,
+            var report = pick(members + [stranger])
+            report.state = pick([.alive, .suspect, .dead, .left, .removed])
+            report.incarnation.counter = pick([report.incarnation.counter, report.incarnation.counter + 1, 7, .max])
+            report.incarnation.epoch = pick([
+                report.incarnation.epoch, report.incarnation.epoch, report.incarnation.epoch + rng.below(1_000),
+                1 << 31,
                 .max,
             ])
-            if rng.below(3) == 0 { claim.gossip = pick(members.map(\.gossip) + [stranger.gossip]) }
-            if rng.below(3) == 0 { claim.nonce = rng.next() }
-            Rumor(member: claim, accuser: pick(members).replica, ageMs: rng.below(100_000)).encode(into: &bytes)
+            if rng.below(3) == 0 { report.gossip = pick(members.map(\.gossip) + [stranger.gossip]) }
+            if rng.below(3) == 0 { report.nonce = rng.next() }
+            Rumor(member: report, accuser: pick(members).replica, ageMs: rng.below(100_000)).encode(into: &bytes)
         }
         Datagram.seal(from: 0, &bytes)
         return (pick(members.map(\.gossip) + [stranger.gossip]), bytes)

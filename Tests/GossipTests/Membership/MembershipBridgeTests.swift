@@ -26,10 +26,10 @@ struct MembershipBridgeTests {
     }
 
     private func suspect(_ member: Member, counter: UInt32 = 0) -> Member {
-        var claim = member
-        claim.state = .suspect
-        claim.incarnation.counter = counter
-        return claim
+        var report = member
+        report.state = .suspect
+        report.incarnation.counter = counter
+        return report
     }
 
     @Test("A node attaches a suspicion to every message until it is refuted")

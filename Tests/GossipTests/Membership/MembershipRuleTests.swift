@@ -58,30 +58,30 @@ struct MembershipRuleTests {
         #expect(world.nodes[0].membership.finding(seed) == .join)
     }
 
-    @Test("Every claim overrides exactly the lower ones, for every order of three claims")
+    @Test("Every report overrides exactly the lower ones, for every order of three reports")
     func supersede() {
         let base = peer(7)
-        var claims: [Member] = []
+        var reports: [Member] = []
         for epoch in 1...2 as ClosedRange<UInt64> {
             for counter in 0...1 as ClosedRange<UInt32> {
                 for state in MemberState.allCases {
-                    var claim = base
-                    claim.incarnation = Incarnation(epoch: epoch, counter: counter)
-                    claim.state = state
-                    claims.append(claim)
+                    var report = base
+                    report.incarnation = Incarnation(epoch: epoch, counter: counter)
+                    report.state = state
+                    reports.append(report)
                 }
             }
         }
-        for (i, a) in claims.enumerated() {
-            for (j, b) in claims.enumerated() { #expect(a.supersedes(b) == (i > j), "\(a) over \(b)") }
+        for (i, a) in reports.enumerated() {
+            for (j, b) in reports.enumerated() { #expect(a.supersedes(b) == (i > j), "\(a) over \(b)") }
         }
-        for a in claims.indices {
-            for b in claims.indices where b != a {
-                for c in claims.indices where c != a && c != b {
+        for a in reports.indices {
+            for b in reports.indices where b != a {
+                for c in reports.indices where c != a && c != b {
                     var one = OneNode()
                     one.learn(base)
-                    for i in [a, b, c] { one.learn(claims[i]) }
-                    let highest = claims[max(a, b, c)]
+                    for i in [a, b, c] { one.learn(reports[i]) }
+                    let highest = reports[max(a, b, c)]
                     let believed = one.swim.member(base.replica)
                     #expect(believed?.incarnation == highest.incarnation && believed?.state == highest.state)
                     #expect(one.swim.suspicions.count == (highest.state == .suspect ? 1 : 0))

@@ -1,9 +1,9 @@
 import CRDT
 
-/// Applying claims about members. A *claim* is a member's attributes and state as reported by a rumor, a member table
+/// Applying reports about members. A *report* is a member's attributes and state according to a rumor, a member table
 /// or a handshake.
 extension Membership {
-    /// How a claim arrived.
+    /// How a report arrived.
     enum Source: Equatable, Sendable {
         /// From the member itself, in a link handshake.
         case handshake
@@ -16,31 +16,31 @@ extension Membership {
     }
 
     mutating func learn(_ rumor: Rumor, _ source: Source, now: Instant, into effects: inout Effects) {
-        let claim = rumor.member
-        guard claim.replica != me.replica else { return handleClaimAboutSelf(claim, now: now, into: &effects) }
-        guard claim.gossip.isSpecific else { return }
-        guard let at = index(of: claim.replica) else {
+        let report = rumor.member
+        guard report.replica != me.replica else { return handleReportAboutSelf(report, now: now, into: &effects) }
+        guard report.gossip.isSpecific else { return }
+        guard let at = index(of: report.replica) else {
             return discover(rumor, source, now: now, into: &effects)
         }
         let known = records[at].member
-        guard source == .handshake || claim.isCredible(after: known) else {
+        guard source == .handshake || report.isCredible(after: known) else {
             return counters.refused += 1
         }
         defer { learnCookie(of: rumor) }
-        switch claim.state {
+        switch report.state {
         case .suspect where source == .table, .dead where source == .table && known.isPresent:
             // Ignore a suspect or dead state in a peer's member table, which may be stale. If it is true, a rumor or
             // this node's own probes will confirm it. If it is false, the member refutes it when that peer contacts it.
             break
         case .suspect:
-            accuse(claim, by: rumor.accuser, now: now, into: &effects)
-        case .alive where source == .gossip && known.state >= .left && known.supersedes(claim):
+            accuse(report, by: rumor.accuser, now: now, into: &effects)
+        case .alive where source == .gossip && known.state >= .left && known.supersedes(report):
             // The sender believes that a departed member is alive, so gossip the departure again. Nodes that did not
             // know the member ignored its departure, and may have learned of it since from a delayed datagram.
             rumors.add(known.replica, accuser: records[at].accuser)
         case .alive, .dead, .left, .removed:
-            guard claim.supersedes(known) else { break }
-            adopt(claim, accuser: rumor.accuser, ageMs: rumor.ageMs, now: now, into: &effects)
+            guard report.supersedes(known) else { break }
+            adopt(report, accuser: rumor.accuser, ageMs: rumor.ageMs, now: now, into: &effects)
         }
     }
 
@@ -49,36 +49,38 @@ extension Membership {
 
     /// Handles a report about a member that is not in the member table.
     private mutating func discover(_ rumor: Rumor, _ source: Source, now: Instant, into effects: inout Effects) {
-        var claim = rumor.member
-        claim.since = now
-        switch claim.state {
+        var report = rumor.member
+        report.since = now
+        switch report.state {
         case .dead, .left, .removed:
             // An outdated table still lists a replaced member, whose record this node may have lost in a restart.
-            if replaced.isSettled(claim) { claim.state = .removed }
+            if replaced.isSettled(report) { report.state = .removed }
             // An unknown dead member enters the table only if it is durable, because it may return with entries that no
             // other node has.
-            guard claim.isDurable, rumor.ageMs < lifetimeMs(of: claim) else { return noteAbsent(claim, into: &effects) }
+            guard report.isDurable, rumor.ageMs < lifetimeMs(of: report) else {
+                return noteAbsent(report, into: &effects)
+            }
         case .alive, .suspect:
             break
         }
-        guard reserveRecord(for: claim, now: now, into: &effects) else {
+        guard reserveRecord(for: report, now: now, into: &effects) else {
             counters.refused += 1
             return
         }
-        absent[claim.replica] = nil
-        let suspected = claim.state == .suspect
-        if suspected { claim.state = .alive }
-        records.insert(Record(member: claim, finding: finding(by: source), accuser: rumor.accuser, forgetAt: now))
-        applyState(claim.replica, wasPresent: false, ageMs: rumor.ageMs, now: now)
+        absent[report.replica] = nil
+        let suspected = report.state == .suspect
+        if suspected { report.state = .alive }
+        records.insert(Record(member: report, finding: finding(by: source), accuser: rumor.accuser, forgetAt: now))
+        applyState(report.replica, wasPresent: false, ageMs: rumor.ageMs, now: now)
         learnCookie(of: rumor)
-        effects.list.append(.changed(claim, was: nil))
-        warnIfIncompatible(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
-        if claim.state == .alive {
+        effects.list.append(.changed(report, was: nil))
+        warnIfIncompatible(report.replica, report.protocols, at: report.gossip, now: now, into: &effects)
+        if report.state == .alive {
             // Other nodes already know most members of a large table, so do not gossip all of them.
             if source != .table || rumors.count < Self.tableRumors {
-                rumors.add(claim.replica, accuser: rumor.accuser)
+                rumors.add(report.replica, accuser: rumor.accuser)
             }
-            effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) joined from \(claim.gossip)"))
+            effects.list.append(.log(.info, "\(report.name) (\(report.replica)) joined from \(report.gossip)"))
         }
         if suspected { accuse(rumor.member, by: rumor.accuser, now: now, into: &effects) }
     }
@@ -98,7 +100,7 @@ extension Membership {
     }
 
     /// Adds a member from the roster that was stored before a restart. It counts as dead, under a lowered incarnation,
-    /// so that any claim with its last known incarnation or a later one revives it.
+    /// so that any report with its last known incarnation or a later one revives it.
     mutating func remember(_ member: Member, now: Instant) {
         var member = member
         member.state = .dead
@@ -132,35 +134,36 @@ extension Membership {
 
     /// Stores a newer state of a member in the table, and gossips it.
     mutating func adopt(
-        _ claim: Member, accuser: ReplicaID, ageMs: UInt64 = 0, now: Instant, into effects: inout Effects
+        _ report: Member, accuser: ReplicaID, ageMs: UInt64 = 0, now: Instant, into effects: inout Effects
     ) {
-        guard let at = index(of: claim.replica) else { return }
+        guard let at = index(of: report.replica) else { return }
         let was = records[at].member
-        assert(claim.supersedes(was), "\(claim) does not supersede \(was)")
-        var updated = claim
-        updated.since = claim.state == was.state ? was.since : now
+        assert(report.supersedes(was), "\(report) does not supersede \(was)")
+        var updated = report
+        updated.since = report.state == was.state ? was.since : now
         records[at].member = updated
-        if claim.gossip != was.gossip { records[at].isVerified = false }
-        if claim.nonce != was.nonce { records[at].cookie = 0 }
+        if report.gossip != was.gossip { records[at].isVerified = false }
+        if report.nonce != was.nonce { records[at].cookie = 0 }
         records[at].accuser = accuser
-        applyState(claim.replica, wasPresent: was.isPresent, ageMs: ageMs, now: now)
-        rumors.add(claim.replica, accuser: accuser)
+        applyState(report.replica, wasPresent: was.isPresent, ageMs: ageMs, now: now)
+        rumors.add(report.replica, accuser: accuser)
         effects.list.append(.changed(updated, was: was.state))
-        if claim.protocols != was.protocols {
-            warnIfIncompatible(claim.replica, claim.protocols, at: claim.gossip, now: now, into: &effects)
+        if report.protocols != was.protocols {
+            warnIfIncompatible(report.replica, report.protocols, at: report.gossip, now: now, into: &effects)
         }
-        guard claim.state != was.state else { return }
+        guard report.state != was.state else { return }
         let by = accuser == me.replica ? "this node" : member(accuser)?.name ?? accuser.description
-        switch claim.state {
-        case .alive: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) is alive again"))
-        case .suspect: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) is suspected by \(by)"))
-        case .dead: effects.list.append(.log(.warning, "\(claim.name) (\(claim.replica)) is dead, according to \(by)"))
-        case .left: effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) left"))
+        switch report.state {
+        case .alive: effects.list.append(.log(.info, "\(report.name) (\(report.replica)) is alive again"))
+        case .suspect: effects.list.append(.log(.info, "\(report.name) (\(report.replica)) is suspected by \(by)"))
+        case .dead:
+            effects.list.append(.log(.warning, "\(report.name) (\(report.replica)) is dead, according to \(by)"))
+        case .left: effects.list.append(.log(.info, "\(report.name) (\(report.replica)) left"))
         case .removed:
-            effects.list.append(.log(.info, "\(claim.name) (\(claim.replica)) was removed, according to \(by)"))
+            effects.list.append(.log(.info, "\(report.name) (\(report.replica)) was removed, according to \(by)"))
         }
-        if claim.state == .dead { counters.deaths += 1 }
-        if claim.state >= .dead { enforceDepartedLimit(now: now, into: &effects) }
+        if report.state == .dead { counters.deaths += 1 }
+        if report.state >= .dead { enforceDepartedLimit(now: now, into: &effects) }
     }
 
     /// Updates the probe ring, the suspicions and the expiry time after a member's state has changed.
@@ -198,17 +201,17 @@ extension Membership {
         }
     }
 
-    private mutating func replaceOthers(at claim: Member, now: Instant, into effects: inout Effects) {
-        if claim.gossip == me.gossip {
+    private mutating func replaceOthers(at report: Member, now: Instant, into effects: inout Effects) {
+        if report.gossip == me.gossip {
             effects.list.append(
                 .log(
                     .error,
-                    "\(claim.name) (\(claim.replica)) advertises this node's address \(me.gossip); fix --advertise"))
+                    "\(report.name) (\(report.replica)) advertises this node's address \(me.gossip); fix --advertise"))
         }
-        for other in records.all(at: claim.gossip).map(\.member)
-        where other.isOnRoster && claim.replaces(other, isNameShared: false) {
+        for other in records.all(at: report.gossip).map(\.member)
+        where other.isOnRoster && report.replaces(other, isNameShared: false) {
             // An old disk displaces its successor only once it has taken a new id.
-            if other.isDurable, replaced.contains(claim) { continue }
+            if other.isDurable, replaced.contains(report) { continue }
             remove(other.replica, now: now, into: &effects)
         }
     }
@@ -222,43 +225,43 @@ extension Membership {
     }
 
     /// Handles a rumor about this node: refutes a suspicion or death, and detects clones.
-    private mutating func handleClaimAboutSelf(_ claim: Member, now: Instant, into effects: inout Effects) {
+    private mutating func handleReportAboutSelf(_ report: Member, now: Instant, into effects: inout Effects) {
         guard phase == .present else { return }
-        guard claim.isCredible(after: me) else { return counters.refused += 1 }
-        let epoch = claim.incarnation.epoch
-        if epoch > me.incarnation.epoch || epoch == me.incarnation.epoch && claim.nonce != me.nonce {
-            let isReported = reportClone(epoch: epoch, nonce: claim.nonce, at: claim.gossip, now: now, into: &effects)
+        guard report.isCredible(after: me) else { return counters.refused += 1 }
+        let epoch = report.incarnation.epoch
+        if epoch > me.incarnation.epoch || epoch == me.incarnation.epoch && report.nonce != me.nonce {
+            let isReported = reportClone(epoch: epoch, nonce: report.nonce, at: report.gossip, now: now, into: &effects)
             // Another process with this node's id and address must be a predecessor, which this node has replaced. If
             // it is in fact still running, each would keep raising its epoch above the other's, so do this only as
             // often as the rate limit on clone reports allows.
-            let isReplaced = isReported && claim.gossip == me.gossip && claim.nonce != me.nonce
-            if claim.state >= .dead || isReplaced, epoch < .max {
+            let isReplaced = isReported && report.gossip == me.gossip && report.nonce != me.nonce
+            if report.state >= .dead || isReplaced, epoch < .max {
                 // The other process with this node's id is gone, but peers keep its state until a higher epoch
                 // overrides it. So move to the next epoch.
                 counters.refutations += 1
                 return advanceEpoch(epoch: epoch, "a copy of this node ran in that epoch", into: &effects)
             }
         }
-        if claim.incarnation.epoch < me.incarnation.epoch {
-            // The claim is about an earlier start of this node. Gossip the current incarnation.
+        if report.incarnation.epoch < me.incarnation.epoch {
+            // The report is about an earlier start of this node. Gossip the current incarnation.
             return gossipSelf()
         }
-        // Refute only a claim that this node is not alive, and only if it is about the current epoch and has not been
+        // Refute only a report that this node is not alive, and only if it is about the current epoch and has not been
         // refuted already.
-        guard claim.incarnation.epoch == me.incarnation.epoch, claim.state != .alive,
-            claim.incarnation >= me.incarnation
+        guard report.incarnation.epoch == me.incarnation.epoch, report.state != .alive,
+            report.incarnation >= me.incarnation
         else { return }
         counters.refutations += 1
-        guard claim.incarnation.counter < .max else {
+        guard report.incarnation.counter < .max else {
             return advanceEpoch(
-                epoch: claim.incarnation.epoch, "it was reported \(claim.state) at the highest incarnation number",
+                epoch: report.incarnation.epoch, "it was reported \(report.state) at the highest incarnation number",
                 into: &effects)
         }
         localHealth.worsen()
-        me.incarnation.counter = claim.incarnation.counter + 1
+        me.incarnation.counter = report.incarnation.counter + 1
         gossipSelf()
         effects.list.append(.changed(me, was: me.state))
-        effects.list.append(.log(.info, "refuting a rumor that this node is \(claim.state)"))
+        effects.list.append(.log(.info, "refuting a rumor that this node is \(report.state)"))
     }
 
     /// Sets this node's epoch (its restart count) to `epoch` + 1, so that its state overrides all rumors about it up to
@@ -273,7 +276,7 @@ extension Membership {
     }
 
     /// Reports another process with this node's id. The report repeats until one of the two takes a new id, because the
-    /// caller's connection attempt may fail. It is rate-limited, because such claims can be forged. Returns false if
+    /// caller's connection attempt may fail. It is rate-limited, because such reports can be forged. Returns false if
     /// the previous report is too recent.
     @discardableResult mutating func reportClone(
         epoch: UInt64, nonce: UInt64, at address: Address, now: Instant, into effects: inout Effects
@@ -294,12 +297,12 @@ extension Membership {
             reportClone(epoch: peer.incarnation.epoch, nonce: peer.nonce, at: peer.gossip, now: now, into: &effects)
             return
         }
-        var claim = peer
-        claim.state = .alive
-        learn(Rumor(member: claim, accuser: claim.replica), .handshake, now: now, into: &effects)
+        var report = peer
+        report.state = .alive
+        learn(Rumor(member: report, accuser: report.replica), .handshake, now: now, into: &effects)
         // Verify the address only if the table lists this very process. It may list a clone instead, whose address
         // could now belong to another member.
-        if member(peer.replica)?.nonce == peer.nonce { verify(claim.replica, now: now, into: &effects) }
+        if member(peer.replica)?.nonce == peer.nonce { verify(report.replica, now: now, into: &effects) }
         if isProbing(peer.replica, nonce: peer.nonce) { completeProbe(viaLink: true, now: now, into: &effects) }
         guard let at = index(of: peer.replica), records[at].member.state != .alive else { return }
         announce(to: records[at].member.gossip, now: now, into: &effects)
@@ -307,8 +310,8 @@ extension Membership {
 }
 
 extension Member {
-    /// Whether this claim's epoch is at most 1,000 above the known one. Epochs count restarts, so a larger jump is
-    /// forged. The limit keeps a forged claim from exhausting a member's epochs.
+    /// Whether this report's epoch is at most 1,000 above the known one. Epochs count restarts, so a larger jump is
+    /// forged. The limit keeps a forged report from exhausting a member's epochs.
     fileprivate func isCredible(after known: Member) -> Bool {
         incarnation.epoch <= known.incarnation.epoch || incarnation.epoch - known.incarnation.epoch <= 1_000
     }
@@ -361,10 +364,10 @@ extension Membership {
         return true
     }
 
-    private mutating func reserveRecord(for claim: Member, now: Instant, into effects: inout Effects) -> Bool {
-        if claim.state >= .dead, records.count - census.present >= limits.gone { return false }
+    private mutating func reserveRecord(for report: Member, now: Instant, into effects: inout Effects) -> Bool {
+        if report.state >= .dead, records.count - census.present >= limits.gone { return false }
         if records.count + 1 < limits.members { return true }
-        return claim.isPresent && evictDeparted(into: &effects)
+        return report.isPresent && evictDeparted(into: &effects)
     }
 
     /// Builds the rumor for a member record, including how long a departed member has been gone.

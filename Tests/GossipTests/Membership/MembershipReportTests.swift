@@ -3,16 +3,16 @@ import Testing
 
 @testable import Gossip
 
-@Suite("Membership: one node and the claims that it receives")
-struct MembershipClaimTests {
+@Suite("Membership: one node and the reports that it receives")
+struct MembershipReportTests {
     private let ada = peer(1)
     private let bob = peer(2)
 
-    private func claim(_ member: Member, _ state: MemberState, counter: UInt32 = 0, epoch: UInt64 = 1) -> Member {
-        var claim = member
-        claim.state = state
-        claim.incarnation = Incarnation(epoch: epoch, counter: counter)
-        return claim
+    private func report(_ member: Member, _ state: MemberState, counter: UInt32 = 0, epoch: UInt64 = 1) -> Member {
+        var report = member
+        report.state = state
+        report.incarnation = Incarnation(epoch: epoch, counter: counter)
+        return report
     }
 
     @Test(
@@ -23,7 +23,7 @@ struct MembershipClaimTests {
     func refute(state: MemberState) {
         var one = OneNode()
         one.learn(ada)
-        let lie = claim(one.swim.me, state, counter: 4)
+        let lie = report(one.swim.me, state, counter: 4)
         one.receive(
             .ping(sequence: 9, target: one.swim.me.replica, table: 0, .init()), from: ada,
             rumors: [Rumor(member: lie, accuser: bob.replica)])
@@ -60,16 +60,16 @@ struct MembershipClaimTests {
     func notMine() {
         var one = OneNode(epoch: 3)
         one.learn(ada)
-        one.learn(claim(one.swim.me, .dead, counter: 7, epoch: 2))
+        one.learn(report(one.swim.me, .dead, counter: 7, epoch: 2))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 3), "a rumor about an earlier start needs no refutation")
-        one.learn(claim(one.swim.me, .suspect, counter: 7, epoch: 4))
+        one.learn(report(one.swim.me, .suspect, counter: 7, epoch: 4))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 3), "a copy that still runs is visited")
         #expect(one.effects.list.contains(.cloned(epoch: 4, nonce: one.swim.me.nonce, at: one.swim.me.gossip)))
-        one.learn(claim(one.swim.me, .dead, counter: .max, epoch: 3))
+        one.learn(report(one.swim.me, .dead, counter: .max, epoch: 3))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 4), "above the last incarnation is the next epoch")
-        one.learn(claim(one.swim.me, .dead, counter: 7, epoch: 5))
+        one.learn(report(one.swim.me, .dead, counter: 7, epoch: 5))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "the node moves past a dead clone's epoch")
-        one.learn(claim(one.swim.me, .dead, epoch: 6 + 1_001))
+        one.learn(report(one.swim.me, .dead, epoch: 6 + 1_001))
         #expect(one.swim.me.incarnation == Incarnation(epoch: 6), "an implausible epoch is ignored")
     }
 
@@ -95,17 +95,17 @@ struct MembershipClaimTests {
     }
 
     @Test("A member that is believed dead is notified when it sends a message, but not in every reply")
-    func staleClaim() {
+    func staleReport() {
         var one = OneNode()
         one.learn(ada)
-        one.learn(claim(ada, .dead))
+        one.learn(report(ada, .dead))
         #expect(one.swim.member(ada.replica)?.state == .dead)
         one.receive(.gossip, from: ada, rumors: [Rumor(member: ada, accuser: ada.replica)])
         let accusation = one.sent.first { $0.to == ada.gossip }?.datagram.rumors.first?.member
         #expect(accusation?.replica == ada.replica && accusation?.state == .dead)
         one.receive(.gossip, from: ada)
         #expect(one.sent.isEmpty, "once per gossip interval is enough")
-        one.receive(.gossip, from: ada, rumors: [Rumor(member: claim(ada, .alive, counter: 1), accuser: ada.replica)])
+        one.receive(.gossip, from: ada, rumors: [Rumor(member: report(ada, .alive, counter: 1), accuser: ada.replica)])
         #expect(one.swim.member(ada.replica)?.state == .alive)
     }
 
@@ -113,8 +113,9 @@ struct MembershipClaimTests {
     func outdatedAccusation() {
         var one = OneNode()
         one.learn(ada)
-        one.learn(claim(bob, .alive, counter: 3))
-        one.receive(.gossip, from: ada, rumors: [Rumor(member: claim(bob, .suspect, counter: 2), accuser: ada.replica)])
+        one.learn(report(bob, .alive, counter: 3))
+        one.receive(
+            .gossip, from: ada, rumors: [Rumor(member: report(bob, .suspect, counter: 2), accuser: ada.replica)])
         #expect(
             one.sent.contains {
                 $0.to == ada.gossip && $0.datagram.rumors.contains { $0.member.incarnation.counter == 3 }
@@ -125,7 +126,7 @@ struct MembershipClaimTests {
     func buddy() {
         var one = OneNode()
         one.learn(ada)
-        one.learn(claim(ada, .suspect))
+        one.learn(report(ada, .suspect))
         var pings: [Datagram] = []
         for _ in 0..<12 {
             one.now = one.now.advanced(milliseconds: 100)
@@ -171,7 +172,7 @@ struct MembershipClaimTests {
     @Test("The original's link does not keep a clone alive that has stopped")
     func stoppedClone() {
         var one = OneNode()
-        var clone = claim(ada, .alive, epoch: 2)
+        var clone = report(ada, .alive, epoch: 2)
         (clone.nonce, clone.gossip) = (77, bob.gossip)
         one.learn(clone)
         while one.swim.probe == nil { _ = one.pass(milliseconds: 10) }
@@ -198,7 +199,7 @@ struct MembershipClaimTests {
         var one = OneNode()
         one.learn(ada)
         one.learn(bob)
-        one.learn(claim(bob, .suspect))
+        one.learn(report(bob, .suspect))
         while one.swim.probe?.target != ada.replica || one.swim.probe?.indirectProbesAt != nil {
             one.now = one.swim.requestedWake ?? one.now
             one.give(.tick)
@@ -278,11 +279,11 @@ struct MembershipClaimTests {
         var one = OneNode()
         one.give(.linked(ada))
         #expect(one.swim.member(ada.replica)?.state == .alive)
-        one.learn(claim(ada, .dead))
+        one.learn(report(ada, .dead))
         one.give(.linked(ada))
         #expect(one.swim.member(ada.replica)?.state == .dead, "only a higher incarnation brings it back")
         #expect(one.sent.contains { $0.to == ada.gossip && $0.datagram.rumors.contains { $0.member.state == .dead } })
-        one.give(.linked(claim(ada, .alive, epoch: 2)))
+        one.give(.linked(report(ada, .alive, epoch: 2)))
         #expect(one.swim.member(ada.replica)?.state == .alive)
         var clone = one.swim.me
         clone.nonce = 5
@@ -294,9 +295,9 @@ struct MembershipClaimTests {
     func table() {
         var old = OneNode()
         for i in 1...40 as ClosedRange<UInt64> { old.learn(peer(i, durable: i % 2 == 0)) }
-        old.learn(claim(peer(3), .dead))
-        old.learn(claim(peer(4, durable: true), .dead))
-        old.learn(claim(peer(5), .left))
+        old.learn(report(peer(3), .dead))
+        old.learn(report(peer(4, durable: true), .dead))
+        old.learn(report(peer(5), .left))
         _ = old.pass(milliseconds: 1_000)
         old.now = old.now.advanced(milliseconds: 1_000)
 
@@ -341,7 +342,7 @@ struct MembershipClaimTests {
         limits.gone = 10
         var one = OneNode(limits: limits)
         for i in 1...40 as ClosedRange<UInt64> { one.learn(peer(i)) }
-        for i in 1...20 as ClosedRange<UInt64> { one.learn(claim(peer(i), .dead)) }
+        for i in 1...20 as ClosedRange<UInt64> { one.learn(report(peer(i), .dead)) }
         #expect(one.swim.members.count(where: { $0.state == .dead }) == 10)
         for i in 201...300 as ClosedRange<UInt64> { one.learn(peer(i)) }
         #expect(one.swim.members.count == 50)
