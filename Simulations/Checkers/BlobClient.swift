@@ -199,25 +199,27 @@ final class BlobClient {
         }
     }
 
-    // MARK: The ledger of events
+    // MARK: The history of events
 
     private func notePost(_ id: PostedID, _ body: String) {
         let posting = PostedEvent(
             key: id, scope: Self.name, parents: [], body: Array(body.utf8), requestedAt: cluster.now,
             traits: Traits(Self.name, "done", 0))
-        _ = cluster.ledger.add(posting)
+        _ = cluster.writeHistory.add(posting)
         // A purge at a node whose clock is ahead also deletes later events.
         if cluster.options.hasOnlyBlobs { allowDeletion(of: id) }
     }
 
     private func noteAcceptance(_ event: JSON, at node: Node) {
-        guard let observed = ObservedEvent(event), let place = cluster.ledger.place(of: observed.key) else { return }
+        guard let observed = ObservedEvent(event), let place = cluster.writeHistory.place(of: observed.key) else {
+            return
+        }
         cluster.deliveries.note(EntryName(replica: observed.replica, sequence: observed.sequence), of: place)
         _ = cluster.deliveries.counts(observed, by: node.log(of: observed))
     }
 
     private func allowDeletion(of id: PostedID) {
-        if let place = cluster.ledger.place(of: id) { cluster.deliveries.deletable.insert(place) }
+        if let place = cluster.writeHistory.place(of: id) { cluster.deliveries.deletable.insert(place) }
     }
 }
 

@@ -16,7 +16,7 @@ extension Cluster {
             "\(observed.key.text), \(observed.sequence) of log \(observed.replica), to client \(client.number) at node "
                 + "\(client.session?.node ?? -1)"
         }
-        guard client.wants(ledger.traits(of: place)) else {
+        guard client.wants(writeHistory.traits(of: place)) else {
             return Violation("a client receives only matching events", here())
         }
         if let last = client.lastSequence[observed.replica], observed.sequence <= last {
@@ -33,7 +33,7 @@ extension Cluster {
         if let cause = missingCause(of: observed, place: place, client) {
             return Violation(
                 "causes come before effects, even at different nodes",
-                "\(ledger[cause].key.text) was missing before \(here())")
+                "\(writeHistory[cause].key.text) was missing before \(here())")
         }
         client.seen[name] = now
         client.shown[place] = Client.Shown(name: name, stamp: observed.stamp, connection: client.connections)
@@ -86,7 +86,7 @@ extension Cluster {
         if before.connection == client.connections { return "on one connection" }
         // With limited retention, allow a duplicate of an event that was posted before a time jump. Nodes keep the ids
         // of dropped events for only ten minutes.
-        if options.keptEntries > 0, jumped.at > ledger[place].requestedAt ?? 0 { return nil }
+        if options.keptEntries > 0, jumped.at > writeHistory[place].requestedAt ?? 0 { return nil }
         // The second copy is a violation only if the node could recognize it as a duplicate: it had applied the copy
         // that the client received first, and has not lost that copy through disk damage.
         let isForgotten = mayBeForgotten(before.name, since: client.seen[before.name] ?? 0, client)
@@ -113,11 +113,11 @@ extension Cluster {
 
     /// Whether an event matches a client's subscription, but was neither delivered nor reported in a gap.
     private func lacks(_ client: Client, _ place: Int) -> Bool {
-        guard client.shown[place] == nil, client.wants(ledger.traits(of: place)) else { return false }
+        guard client.shown[place] == nil, client.wants(writeHistory.traits(of: place)) else { return false }
         if client.mayMiss(deliveries.copies[place] ?? []) { return false }
         // A client that subscribes from the earliest retained event is not owed the events that retention dropped
         // before it subscribed, and gets no gap notice for them.
-        let isOld = options.keptEntries > 0 && ledger[place].requestedAt ?? 0 <= client.startedAt ?? .max
+        let isOld = options.keptEntries > 0 && writeHistory[place].requestedAt ?? 0 <= client.startedAt ?? .max
         return !(client.wantsAll && isOld)
     }
 
@@ -206,7 +206,7 @@ extension Cluster {
                 let missing = cluster.nodes[session.node].observer.shown.first { cluster.lacks(client, $0) }
                 if let missing {
                     return
-                        "\(cluster.ledger[missing].key.text), \(cluster.deliveries.copies[missing] ?? []), not "
+                        "\(cluster.writeHistory[missing].key.text), \(cluster.deliveries.copies[missing] ?? []), not "
                         + "to client \(client.number) at node \(session.node), which has seen "
                         + "\(client.shown.count)"
                 }

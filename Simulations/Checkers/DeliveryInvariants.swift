@@ -13,28 +13,28 @@ struct DeliveryInvariants {
     /// With limited retention: the number of events that were posted before the last time jump. Nodes have forgotten
     /// their ids, so a second copy of one may be delivered.
     var expiredIDs = 0
-    /// The ledger indices of the events that `BlobClient` may have erased or purged.
+    /// The places of the events that `BlobClient` may have erased or purged.
     var deletable: Set<Int> = []
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
     /// session. Each is a stored event of its own, so it has the sessions that have received it.
     private var repeats: [SessionID: [EntryName: Set<SessionID>]] = [:]
     /// The log entries for which the accepting node has already sent a response, so that each is counted once.
     private var answered: Set<EntryName> = []
-    /// The ledger index of the event in each delivered entry.
+    /// The place of the event in each delivered entry.
     private(set) var entries: [EntryName: Int] = [:]
-    /// The known copies of each event, by ledger index.
+    /// The known copies of each event, by place.
     private(set) var copies: [Int: [EntryName]] = [:]
 
     /// Records the delivery of an event to a session, and returns the violation if there is one. `observer` is the
     /// observer of the same node, and may be the session itself.
     mutating func shown(
-        _ observed: ObservedEvent, place: Int, to session: Session, observer: Session, _ ledger: Ledger
+        _ observed: ObservedEvent, place: Int, to session: Session, observer: Session, _ writeHistory: WriteHistory
     ) -> Violation? {
         func here() -> String {
             "\(observed.key.text) of log \(observed.replica) at node \(session.node), session \(session.id.rawValue)"
         }
         let name = EntryName(replica: observed.replica, sequence: observed.sequence)
-        let isSecondReport = ledger[place].body.isEmpty && isBeyondWindow(observed, place: place, for: observer)
+        let isSecondReport = writeHistory[place].body.isEmpty && isBeyondWindow(observed, place: place, for: observer)
         if place < expiredIDs || isSecondReport, observer.place[place] != nil,
             observed.sequence > observer.lastSequence[observed.replica] ?? 0, repeats[observer.id]?[name] == nil
         {
@@ -51,22 +51,23 @@ struct DeliveryInvariants {
         if session === observer, origins[observed.replica] === session, observed.stamp <= session.youngest {
             return Violation("a node's new stamps are higher than all stamps that it has seen", here())
         }
-        if !session.wants(place, ledger) {
+        if !session.wants(place, writeHistory) {
             return Violation(
                 "a subscriber receives only matching events",
-                "\(ledger.scope(of: place)) for \(session.filter ?? "all")")
+                "\(writeHistory.scope(of: place)) for \(session.filter ?? "all")")
         }
-        if let cause = missingCause(of: observed, place: place, for: session, observer: observer, ledger) {
+        if let cause = missingCause(of: observed, place: place, for: session, observer: observer, writeHistory) {
             let origin = origins[observed.replica]
             return Violation(
                 "causes come before effects",
-                "\(ledger[cause].key.text) was missing before \(here()); node \(origin?.node ?? -1) had "
+                "\(writeHistory[cause].key.text) was missing before \(here()); node \(origin?.node ?? -1) had "
                     + "\(origin?.unordered.contains(cause) == true ? "recovered" : "shown") it before, the observer "
                     + "here \(observer.place[cause] == nil ? "lacks" : "has") it")
         }
         if let entry = entries.updateValue(place, forKey: name), entry != place {
             return Violation(
-                "a sequence number always identifies the same entry", "\(ledger[entry].key.text) before \(here())")
+                "a sequence number always identifies the same entry", "\(writeHistory[entry].key.text) before \(here())"
+            )
         }
         session.add(place, observed)
         note(name, of: place)
@@ -115,7 +116,7 @@ struct DeliveryInvariants {
 
     /// Returns a cause of this event that `session` should have received and has not.
     private func missingCause(
-        of observed: ObservedEvent, place: Int, for session: Session, observer: Session, _ ledger: Ledger
+        of observed: ObservedEvent, place: Int, for session: Session, observer: Session, _ writeHistory: WriteHistory
     ) -> Int? {
         guard let origin = origins[observed.replica], origin !== session,
             let taken = origin.place[place]
@@ -126,7 +127,7 @@ struct DeliveryInvariants {
         for cause in origin.shown[from..<taken] where session.place[cause] == nil {
             // A session may miss causes that precede its subscription or do not match its filter.
             let before = observer.place[cause].map { $0 < session.openedAfter } ?? false
-            if !before, session.wants(cause, ledger), !precededObserver(cause, observer, ledger),
+            if !before, session.wants(cause, writeHistory), !precededObserver(cause, observer, writeHistory),
                 !wasDropped(cause, observer)
             {
                 return cause
@@ -145,8 +146,8 @@ struct DeliveryInvariants {
     }
 
     /// Whether the node published an event during its start, before any client could subscribe.
-    private func precededObserver(_ place: Int, _ observer: Session, _ ledger: Ledger) -> Bool {
-        ledger.traits(of: place).isAnnouncement && observer.place[place] == nil
+    private func precededObserver(_ place: Int, _ observer: Session, _ writeHistory: WriteHistory) -> Bool {
+        writeHistory.traits(of: place).isAnnouncement && observer.place[place] == nil
             && copies[place]?.contains { origins[$0.replica] === observer } ?? false
     }
 }

@@ -108,13 +108,13 @@ enum FinalStateInvariants {
     /// Checks that every event with a surviving acknowledgement is listed, and that every listed event matches its
     /// post.
     static func checkNoLoss(
-        _ events: [JSON], ledger: Ledger, survives: (Acknowledgement) -> Bool
+        _ events: [JSON], writeHistory: WriteHistory, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
         var found: [PostedID: JSON] = [:]
         for event in events {
             if let key = event["id"]?.text.flatMap(PostedID.init(text:)) { found[key] = event }
         }
-        for posting in ledger.postings {
+        for posting in writeHistory.postings {
             guard let event = found[posting.key] else {
                 if let observer = posting.acknowledgements.first(where: survives) {
                     throw Violation(
@@ -129,7 +129,7 @@ enum FinalStateInvariants {
                 throw Violation("no refused event is stored", "\(posting.key.text): \(event)")
             }
         }
-        if let stranger = found.keys.first(where: { ledger.place(of: $0) == nil }) {
+        if let stranger = found.keys.first(where: { writeHistory.place(of: $0) == nil }) {
             throw Violation("only posted events are stored", stranger.text)
         }
     }
@@ -171,10 +171,11 @@ enum FinalStateInvariants {
 
     /// Checks that a session has received exactly the matching events that its node delivered after it subscribed, in
     /// the node's order.
-    static func checkDeliveredOnce(_ session: Session, observer: Session, ledger: Ledger) throws(Violation) {
-        let due = observer.shown[session.openedAfter...].filter { session.wants($0, ledger) }
+    static func checkDeliveredOnce(_ session: Session, observer: Session, writeHistory: WriteHistory) throws(Violation)
+    {
+        let due = observer.shown[session.openedAfter...].filter { session.wants($0, writeHistory) }
         if session.shown == due { return }
-        let missing = due.first { session.place[$0] == nil }.map { ledger[$0].key.text }
+        let missing = due.first { session.place[$0] == nil }.map { writeHistory[$0].key.text }
         throw Violation(
             "every subscriber receives each matching event exactly once",
             "session \(session.id.rawValue) at node \(session.node) saw \(session.shown.count) of \(due.count); "
@@ -230,7 +231,8 @@ extension Cluster {
         var finalState = FinalState(node: node.index, life: node.life)
         finalState.leads = node.core?.engine.cluster.log.leads ?? Leads()
         if forgetsIDs, options.archiveBytes > 0 {
-            finalState.forgottenIDs = Set(ledger.postings.filter { $0.requestedAt ?? 0 <= jumped.at }.map(\.key.text))
+            finalState.forgottenIDs = Set(
+                writeHistory.postings.filter { $0.requestedAt ?? 0 <= jumped.at }.map(\.key.text))
         }
         var before: String?
         repeat {
@@ -343,7 +345,7 @@ extension Cluster {
             let all = events + finalStates[0].topics.flatMap(\.events)
             // Add the events that nodes published during their start, which no subscriber has received.
             for event in all {
-                if let observed = ObservedEvent(event), ledger.place(of: observed.key) == nil {
+                if let observed = ObservedEvent(event), writeHistory.place(of: observed.key) == nil {
                     _ = announced(observed, event)
                 }
             }
@@ -354,15 +356,16 @@ extension Cluster {
                 elsewhere += try FinalStateInvariants.events(other) + other.topics.flatMap(\.events)
             }
             let unlisted = elsewhere.filter {
-                $0["id"]?.text.flatMap(PostedID.init(text:)).flatMap(ledger.place) != nil
+                $0["id"]?.text.flatMap(PostedID.init(text:)).flatMap(writeHistory.place) != nil
             }
-            try FinalStateInvariants.checkNoLoss(unlisted + all, ledger: ledger, survives: survives)
+            try FinalStateInvariants.checkNoLoss(unlisted + all, writeHistory: writeHistory, survives: survives)
             // The observer may have subscribed too late for events that its node published during its start.
             let unseen = all.first { event in
-                guard let place = event["id"]?.text.flatMap(PostedID.init(text:)).flatMap(ledger.place(of:)) else {
+                guard let place = event["id"]?.text.flatMap(PostedID.init(text:)).flatMap(writeHistory.place(of:))
+                else {
                     return true
                 }
-                return first.observer.place[place] == nil && !ledger.traits(of: place).isAnnouncement
+                return first.observer.place[place] == nil && !writeHistory.traits(of: place).isAnnouncement
             }
             if !first.observer.missesHistory, unseen != nil || first.observer.shown.count > all.count {
                 throw Violation(
@@ -376,10 +379,11 @@ extension Cluster {
             if !hasHoles, areExact {
                 try FinalStateInvariants.checkSignals(events, finalStates[0], decay: Cluster.decay)
             }
-            try SignalAncestry(events, ledger: ledger, origins: deliveries.origins).check(decay: Cluster.decay)
+            try SignalAncestry(events, writeHistory: writeHistory, origins: deliveries.origins).check(
+                decay: Cluster.decay)
         }
         try FinalStateInvariants.checkGraph(
-            finalStates[0].graph, ledger: ledger.graph, hadCopies: startedImages, survives: survives)
+            finalStates[0].graph, history: writeHistory.graph, hadCopies: startedImages, survives: survives)
         try checkCollaboration(survivors, survives)
         for (node, finalState) in zip(survivors, finalStates) {
             try checkReadConsistency(
@@ -387,7 +391,8 @@ extension Cluster {
         }
         for node in survivors {
             for session in node.sessions where session.isOpen && session.isPlain {
-                try FinalStateInvariants.checkDeliveredOnce(session, observer: node.observer, ledger: ledger)
+                try FinalStateInvariants.checkDeliveredOnce(
+                    session, observer: node.observer, writeHistory: writeHistory)
             }
         }
         try checkResumingClients()

@@ -40,9 +40,9 @@ struct ShownNode {
 /// Checks the graph against the agents' writes. Each field must have the value of its last surviving write, or of a
 /// later write. So no write is lost, no removal is undone, and no value is invented.
 extension FinalStateInvariants {
-    /// Checks a node's list of graph nodes against the ledger.
+    /// Checks a node's list of graph nodes against their history.
     static func checkGraph(
-        _ graph: [UInt8], ledger: GraphLedger, hadCopies: Bool = false, survives: (Acknowledgement) -> Bool
+        _ graph: [UInt8], history: GraphHistory, hadCopies: Bool = false, survives: (Acknowledgement) -> Bool
     ) throws(Violation) {
         guard let list = (try? JSONReader.parse(graph))?.array else {
             throw Violation("GET /api/graph/nodes returns an array", String(decoding: graph.prefix(300), as: UTF8.self))
@@ -50,27 +50,27 @@ extension FinalStateInvariants {
         var shown: [String: ShownNode] = [:]
         for json in list {
             let node = try ShownNode(json)
-            guard ledger.taken[node.id] != nil || ledger.mayExist(node.id, node.value(of: .number)) else {
+            guard history.taken[node.id] != nil || history.mayExist(node.id, node.value(of: .number)) else {
                 throw Violation("only created graph nodes exist", "\(json)")
             }
             if shown.updateValue(node, forKey: node.id) != nil {
                 throw Violation("no graph node is listed twice", node.id)
             }
         }
-        for id in Set(ledger.taken.keys).union(shown.keys).sorted() {
+        for id in Set(history.taken.keys).union(shown.keys).sorted() {
             func check(_ field: GraphField, _ value: GraphValue) throws(Violation) {
-                let allowed = ledger.allowed(
+                let allowed = history.allowed(
                     field, of: id, number: shown[id]?.value(of: .number), hadCopies: hadCopies
                 ) { $0.holders.contains(where: survives) }
-                if !allowed.contains(value) { throw broken(field, of: id, shows: value, ledger) }
+                if !allowed.contains(value) { throw broken(field, of: id, shows: value, history) }
             }
             guard let node = shown[id] else {
                 try check(.existence, .absent)
                 continue
             }
             var edges = Set(node.edges.map { GraphField.edge($0) })
-            for taken in ledger.taken[id] ?? [] {
-                for case .edge(let edge) in ledger.writes[taken.place].fields { edges.insert(.edge(edge)) }
+            for taken in history.taken[id] ?? [] {
+                for case .edge(let edge) in history.writes[taken.place].fields { edges.insert(.edge(edge)) }
             }
             let fields = [.existence, .type, .number, .note] + edges.sorted { "\($0)" < "\($1)" }
             for field in fields { try check(field, node.value(of: field)) }
@@ -79,15 +79,15 @@ extension FinalStateInvariants {
 
     /// Builds the violation for a field with a wrong value, including the field's last writes.
     private static func broken(
-        _ field: GraphField, of id: String, shows value: GraphValue, _ ledger: GraphLedger
+        _ field: GraphField, of id: String, shows value: GraphValue, _ history: GraphHistory
     ) -> Violation {
-        let writes = (ledger.taken[id] ?? []).filter { ledger.writes[$0.place].value(of: field, at: $0.place) != nil }
+        let writes = (history.taken[id] ?? []).filter { history.writes[$0.place].value(of: field, at: $0.place) != nil }
             .sorted { $0.stamp < $1.stamp }
         let scenario = writes.suffix(6).map { taken in
             let who = taken.holders.map { "\($0.node).\($0.history)" }.sorted().joined(separator: ",")
-            return "\(ledger.writes[taken.place].operation) as the \(taken.place)th at \(taken.stamp) by \(who)"
+            return "\(history.writes[taken.place].operation) as the \(taken.place)th at \(taken.stamp) by \(who)"
         }
-        let wasWritten = writes.contains { ledger.writes[$0.place].value(of: field, at: $0.place) == value }
+        let wasWritten = writes.contains { history.writes[$0.place].value(of: field, at: $0.place) == value }
         let invariant =
             switch (field, value) {
             case (.existence, .absent): "no acknowledged graph node is lost"
@@ -116,15 +116,15 @@ extension FinalStateInvariants {
 
     /// Checks that a read reflects the write with this stamp, or a later one. `answer` is nil for a 404 response.
     static func showsAtLeast(
-        _ stamp: HybridTimestamp, of id: String, _ response: JSON?, ledger: GraphLedger
+        _ stamp: HybridTimestamp, of id: String, _ response: JSON?, history: GraphHistory
     ) throws(Violation) {
-        guard let seen = ledger.taken(stamp, of: id) else { return }
+        guard let seen = history.taken(stamp, of: id) else { return }
         let node = try response.map { (response) throws(Violation) in try ShownNode(response) }
         // If the graph node was removed, later changes to its fields are correctly hidden.
-        let fields = node == nil ? [.existence] : ledger.writes[seen.place].fields
+        let fields = node == nil ? [.existence] : history.writes[seen.place].fields
         for field in fields {
             let value = node?.value(of: field) ?? .absent
-            let allowed = ledger.allowed(
+            let allowed = history.allowed(
                 field, of: id, number: node?.value(of: .number)
             ) { $0.stamp == stamp }
             if allowed.contains(value) { continue }

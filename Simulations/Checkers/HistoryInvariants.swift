@@ -23,14 +23,14 @@ extension Cluster {
             let events = try FinalStateInvariants.events(state) + state.topics.flatMap(\.events)
             // Add the events that nodes published during their start, which no subscriber has received.
             for event in events {
-                if let observed = ObservedEvent(event), ledger.place(of: observed.key) == nil {
+                if let observed = ObservedEvent(event), writeHistory.place(of: observed.key) == nil {
                     _ = announced(observed, event)
                 }
             }
             listed[state.node] = Set(events.compactMap { $0["id"]?.text.flatMap(PostedID.init(text:)) })
             all += events
         }
-        try FinalStateInvariants.checkNoLoss(all, ledger: ledger) { _ in false }
+        try FinalStateInvariants.checkNoLoss(all, writeHistory: writeHistory) { _ in false }
         let archives = running.filter { hasArchive($0) }
         // A node copies history only from its neighbours, which may all lack an archive.
         let canCopy = options.meshLimit >= nodes.count || archives.count == nodes.count
@@ -44,7 +44,7 @@ extension Cluster {
             else { continue }
             do throws(Violation) { try FinalStateInvariants.sameCopies(first, state) } catch { lack = error }
         }
-        for (place, posting) in ledger.postings.enumerated() where !posting.body.isEmpty {
+        for (place, posting) in writeHistory.postings.enumerated() where !posting.body.isEmpty {
             let witness =
                 posting.acknowledgements.first { isArchived(posting, by: $0) && nodes[$0.node].isRunning }?.node
                 ?? archives.first { hasDelivered(place, $0) && !mayExceedArchive(posting) }?.index
@@ -66,7 +66,7 @@ extension Cluster {
     /// damage proves nothing: it comes from the log, which evicts the event before a scrub finds the archive's copy damaged.
     private func hasDelivered(_ place: Int, _ node: Node) -> Bool {
         guard node.observer.place[place] != nil else { return false }
-        let postedAt = ledger[place].requestedAt ?? 0
+        let postedAt = writeHistory[place].requestedAt ?? 0
         return !node.observer.unordered.contains(place)
             || !losses.contains { $0.node == node.index && $0.at >= postedAt }
     }

@@ -12,7 +12,7 @@ final class Newcomer {
         let life: Int
         /// The highest sequence number that its subscribers had received from each log.
         let delivered: [UInt64: UInt64]
-        /// The ledger index of the last posted event among those.
+        /// The place of the last posted event among those.
         let lastEvent: Int?
     }
 
@@ -38,7 +38,7 @@ extension Cluster {
                 // A log that was retired long ago is in no version vector.
                 let read = other.read
                 let delivered = observer.lastSequence.filter { read[ReplicaID($0.key)] >= $0.value }
-                let lastEvent = observer.shown.last { !ledger.traits(of: $0).isAnnouncement }
+                let lastEvent = observer.shown.last { !writeHistory.traits(of: $0).isAnnouncement }
                 newcomer.sources.append(
                     .init(node: other.index, life: other.life, delivered: delivered, lastEvent: lastEvent))
             }
@@ -82,7 +82,7 @@ extension Cluster {
         guard source.delivered.allSatisfy({ read[ReplicaID($0.key)] >= $0.value }) else { return false }
         guard let place = source.lastEvent, options.keptEntries == 0, !hadHoles, !deliveries.deletable.contains(place)
         else { return true }
-        return status(of: "/api/events/\(ledger[place].key.text)", at: node) != 404
+        return status(of: "/api/events/\(writeHistory[place].key.text)", at: node) != 404
     }
 
     private func status(of path: URLText, at node: Node) -> UInt16 {

@@ -126,7 +126,7 @@ extension Cluster {
         for observer in observers {
             for place in all where observer.place[place] == nil && !deliveries.wasDropped(place, observer) {
                 return "node \(observer.node) has shown \(observer.shown.count) of \(all.count) events, and not "
-                    + ledger[place].key.text
+                    + writeHistory[place].key.text
             }
         }
         return nil
@@ -186,7 +186,7 @@ extension Cluster {
 
     /// The time that one link needs to carry all posted events twice.
     var carryingMs: UInt64 {
-        2 * ledger.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
+        2 * writeHistory.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs
     }
 
     /// Advances time, and checks twice a second that no running node is suspected or declared dead.

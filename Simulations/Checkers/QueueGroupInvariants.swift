@@ -11,10 +11,10 @@ extension Cluster {
     /// Returns a violation if a job from the fault-free phase is delivered a second time.
     func redeliveryViolation(_ place: Int) -> Violation? {
         // Skip jobs that were posted twice, because each copy may go to a different consumer.
-        guard isFaultFree, ledger[place].offers < 2, ledger[place].requestedAt ?? 0 > faultFreeSince,
+        guard isFaultFree, writeHistory[place].offers < 2, writeHistory[place].requestedAt ?? 0 > faultFreeSince,
             workerPool.handedOut.contains(place)
         else { return nil }
-        return Violation("a job is delivered once in the absence of faults", ledger[place].key.text)
+        return Violation("a job is delivered once in the absence of faults", writeHistory[place].key.text)
     }
 
     /// Describes an unfinished job that was acknowledged after its group was created and before `end`; nil if there is
@@ -24,7 +24,7 @@ extension Cluster {
             let since = kind == .soorma ? workerPool.soormaExpiredAt : 0
             let foundings = workerPool.foundings.filter { $0.kind == kind && $0.by.at >= since && survives($0.by) }
             let founded = foundings.map(\.by.at).min() ?? .max
-            for (place, posting) in ledger.postings.enumerated() where kind.interest.wants(posting.traits) {
+            for (place, posting) in writeHistory.postings.enumerated() where kind.interest.wants(posting.traits) {
                 guard let asked = posting.requestedAt, asked > founded, asked < end, !isDone(place),
                     posting.otherBody == nil, posting.acknowledgements.contains(where: { survives($0) }),
                     !cannotOrder(posting, after: foundings.map(\.by)), !cannotPin(posting, for: foundings.map(\.read))
@@ -42,7 +42,8 @@ extension Cluster {
 
     /// Records the delivery of a queue group's job, and returns the violation if there is one.
     func noteDelivery(_ frame: JSON, at node: Node) -> Violation? {
-        guard let observed = frame["data"].flatMap({ ObservedEvent($0) }), let place = ledger.place(of: observed.key),
+        guard let observed = frame["data"].flatMap({ ObservedEvent($0) }),
+            let place = writeHistory.place(of: observed.key),
             let attempt = frame["attempt"]?.number.map({ Int($0) })
         else { return Violation("a delivery has an event and an attempt", "\(frame)") }
         noteSeparation()
@@ -132,7 +133,7 @@ extension Cluster {
     /// stored it and died before acknowledging it.
     private func isDone(_ place: Int) -> Bool {
         workerPool.done.contains(place)
-            || workerPool.responses.contains { $1 == place && ledger[$0].offers > ledger[$0].refusals }
+            || workerPool.responses.contains { $1 == place && writeHistory[$0].offers > writeHistory[$0].refusals }
     }
 
     /// Returns a violation if the event stream of a Soorma client has had no heartbeat for 17 s.

@@ -4,21 +4,21 @@
 ///
 /// Events are skipped if the result is ambiguous, for example because two nodes accepted an ancestor with the same id.
 struct SignalAncestry {
-    private let ledger: Ledger
+    private let writeHistory: WriteHistory
     private let origins: [UInt64: Session]
-    /// The stored events, by ledger index.
+    /// The stored events, by place.
     private var stored: [Int: JSON] = [:]
     /// The maximum number of parentless events to check, because each needs a replay of its whole scope.
     private static let foldsChecked = 8
     /// The maximum number of ancestors to visit.
     private static let maxAncestors = 64
 
-    init(_ events: [JSON], ledger: Ledger, origins: [UInt64: Session]) {
-        self.ledger = ledger
+    init(_ events: [JSON], writeHistory: WriteHistory, origins: [UInt64: Session]) {
+        self.writeHistory = writeHistory
         self.origins = origins
         for event in events {
             guard let key = event["id"]?.text.flatMap(PostedID.init(text:)) else { continue }
-            if let place = ledger.place(of: key) { stored[place] = event }
+            if let place = writeHistory.place(of: key) { stored[place] = event }
         }
     }
 
@@ -28,23 +28,24 @@ struct SignalAncestry {
         for (place, event) in stored.sorted(by: { $0.key < $1.key }) {
             guard event["type"] == .string("reward") || event["type"] == .string("penalty"),
                 event["payload"]?["pattern"] == nil, event["payload"]?["action"] == nil,
-                ledger.postings[place].isOne, let signals = event["signals"]?.array,
+                writeHistory.postings[place].isOne, let signals = event["signals"]?.array,
                 let replica = event["replica"]?.text.flatMap({ UInt64($0, radix: 16) }), let origin = origins[replica],
                 !origin.missesHistory, let taken = origin.place[place], !origin.unordered.contains(place)
             else { continue }
             let expected: Set<String>?
-            if ledger.postings[place].parents.isEmpty {
+            if writeHistory.postings[place].parents.isEmpty {
                 guard folds < SignalAncestry.foldsChecked else { continue }
                 folds += 1
-                expected = try patterns(ofScope: ledger.scope(of: place), knownTo: origin, before: taken, event, decay)
+                expected = try patterns(
+                    ofScope: writeHistory.scope(of: place), knownTo: origin, before: taken, event, decay)
             } else {
-                expected = patterns(ofAncestors: ledger.postings[place].parents, knownTo: origin, before: taken)
+                expected = patterns(ofAncestors: writeHistory.postings[place].parents, knownTo: origin, before: taken)
             }
             if let expected, Set(signals.compactMap(\.text)) != expected || signals.count != expected.count {
                 throw Violation(
                     "an event without a pattern affects the signals of its nearest ancestors, or of its "
                         + "scope",
-                    "\(ledger.postings[place].key.text) touches \(signals), should touch \(expected.sorted())")
+                    "\(writeHistory.postings[place].key.text) touches \(signals), should touch \(expected.sorted())")
             }
         }
     }
@@ -59,9 +60,9 @@ struct SignalAncestry {
             for ancestor in generation where seen.insert(ancestor).inserted {
                 guard seen.count <= SignalAncestry.maxAncestors else { return nil }
                 guard let known = origin.place[ancestor], known < taken else { return [] }
-                guard ledger.postings[ancestor].isOne, let event = stored[ancestor] else { return nil }
+                guard writeHistory.postings[ancestor].isOne, let event = stored[ancestor] else { return nil }
                 found.formUnion(event["signals"]?.array?.compactMap(\.text) ?? [])
-                next += ledger.postings[ancestor].parents
+                next += writeHistory.postings[ancestor].parents
             }
             if !found.isEmpty { return found }
             generation = next
@@ -74,8 +75,8 @@ struct SignalAncestry {
         ofScope scope: String, knownTo origin: Session, before taken: Int, _ event: JSON, _ decay: Double
     ) throws(Violation) -> Set<String>? {
         var known: [JSON] = []
-        for place in origin.shown[..<taken] where ledger.scope(of: place) == scope {
-            guard ledger.postings[place].isOne, let event = stored[place] else { return nil }
+        for place in origin.shown[..<taken] where writeHistory.scope(of: place) == scope {
+            guard writeHistory.postings[place].isOne, let event = stored[place] else { return nil }
             known.append(event)
         }
         guard let stamp = event["stamp"]?.text, let ms = UInt64(stamp.prefix(12), radix: 16) else { return nil }

@@ -5,9 +5,9 @@ import Gossip
 /// One attempt of an agent's request.
 struct Call {
     enum Purpose {
-        /// Posts the event with this ledger index. With `other`, posts the conflicting body under the same id.
+        /// Posts the event with this place. With `other`, posts the conflicting body under the same id.
         case event(Int, other: Bool)
-        /// Sends the graph write with this ledger index.
+        /// Sends the graph write with this place.
         case graph(Int)
         /// Reads back an earlier write.
         case read(Memory.Subject)
@@ -74,7 +74,7 @@ struct AgentResponse: Sendable {
 /// A write that an agent has seen acknowledged, with the clock from the response. Agents use it to test causal reads.
 struct Memory: Sendable {
     enum Subject: Sendable {
-        /// The event with this ledger index.
+        /// The event with this place.
         case event(Int)
         /// The write with this stamp to this graph node.
         case graph(id: String, HybridTimestamp)
@@ -139,7 +139,7 @@ struct ClientPool {
     var calls: [Call] = []
     var roamers: [SessionID?] = []
     var clients: [Client] = []
-    /// The ledger indices of recently acknowledged events. New events choose their parents from these.
+    /// The places of recently acknowledged events. New events choose their parents from these.
     var recent: [Int] = []
     /// The ids of the first eight graph nodes that agents have created.
     var graphNodes: [String] = []
@@ -239,7 +239,9 @@ extension Agent {
 
     /// Generates a SEMP event (one that has a scope and can affect signals) of any type, possibly with parents. In one
     /// of five cases it generates a bus event instead.
-    mutating func compose(number: Int, recent: [Int], ledger: Ledger, filler: Int, twin: Bool) -> PostedEvent {
+    mutating func compose(number: Int, recent: [Int], writeHistory: WriteHistory, filler: Int, twin: Bool)
+        -> PostedEvent
+    {
         if roll(5) == 0 { return busEvent(number: number, filler: filler, twin: twin) }
         let key = PostedID(&rng)
         let scope = ClientPool.scopes[roll(ClientPool.scopes.count)]
@@ -251,7 +253,7 @@ extension Agent {
             }
         }
         let (type, payload) = payload(filler: filler)
-        let names = parents.map { "\"\(ledger[$0].key.text)\"" }.joined(separator: ",")
+        let names = parents.map { "\"\(writeHistory[$0].key.text)\"" }.joined(separator: ",")
         let extra = roll(8) == 0 ? ",\"x_note\":{\"kept\":[1,2.50,\"\\u00e9\\n\"]}" : ""
         func body(_ trace: String) -> [UInt8] {
             let json =

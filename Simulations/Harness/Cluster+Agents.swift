@@ -43,7 +43,7 @@ extension Cluster {
         let seen = clientPool.memory(of: agent, elsewhereThan: home)
         switch clientPool.agents[agent].roll(24) {
         case 0...2:
-            let place = ledger.graph.write(clientPool.graphWrite(by: agent))
+            let place = writeHistory.graph.write(clientPool.graphWrite(by: agent))
             let clock = clientPool.agents[agent].roll(4) == 0 ? seen?.clock : nil
             begin(.graph(place), agent: agent, at: home, clock: clock)
         case 3, 4:
@@ -71,8 +71,9 @@ extension Cluster {
         let isTwin = nodes.count > 1 && clientPool.agents[agent].happens(options.duplicateIDRate) && idsAreIdempotent
         let isConflict = isTwin && clientPool.agents[agent].happens(options.conflictRate)
         let posting = clientPool.agents[agent].compose(
-            number: agent, recent: clientPool.recent, ledger: ledger, filler: options.filler, twin: isConflict)
-        let place = ledger.add(posting)
+            number: agent, recent: clientPool.recent, writeHistory: writeHistory, filler: options.filler,
+            twin: isConflict)
+        let place = writeHistory.add(posting)
         statistics.add(.events)
         begin(.event(place, other: false), agent: agent, at: home)
         guard isTwin else { return }
@@ -95,8 +96,8 @@ extension Cluster {
             Call(purpose: purpose, agent: agent, node: node, attempt: attempt, clock: clock, level: level))
         clientPool.calls[call].requestedAt = requestedAt ?? now
         if case .event(let place, _) = purpose {
-            ledger[place].requestedAt = ledger[place].requestedAt ?? now
-            clientPool.calls[call].requestedAt = ledger[place].requestedAt!
+            writeHistory[place].requestedAt = writeHistory[place].requestedAt ?? now
+            clientPool.calls[call].requestedAt = writeHistory[place].requestedAt!
         }
         let sent = now + wait
         eventQueue.add(.call(call), at: sent + clientPool.delay())
@@ -120,9 +121,9 @@ extension Cluster {
         case .event(let place, let other):
             feed(
                 node, .request(id, .postEvent, by: .local, after: clock, ack: level),
-                other ? ledger[place].otherBody! : ledger[place].body)
+                other ? writeHistory[place].otherBody! : writeHistory[place].body)
         case .graph(let place):
-            let write = ledger.graph.writes[place]
+            let write = writeHistory.graph.writes[place]
             feed(node, .request(id, .graph(write), by: .local, after: clock, ack: level), write.body(place))
         case .social(let place):
             let act = collaboration.ask(place, at: now)
@@ -133,7 +134,7 @@ extension Cluster {
                 feed(node, .request(id, act.request, by: credential, after: clock, ack: level), act.body(place))
             }
         case .read(.event(let place)):
-            feed(node, .request(id, .get("/api/events/\(ledger[place].key.text)"), by: .local, after: clock))
+            feed(node, .request(id, .get("/api/events/\(writeHistory[place].key.text)"), by: .local, after: clock))
         case .read(.graph(let graphNode, _)):
             feed(node, .request(id, .get("/api/graph/nodes/\(graphNode)"), by: .local, after: clock))
         }
@@ -153,7 +154,7 @@ extension Cluster {
             // example, a durable node that has changed its id accepts events before it has closed its old sessions.
             let wasUnseen = call.level != .local && node.missesHistory
             guard node.core?.engine.replica == node.replica, node.observer.hasChannel, !wasUnseen else {
-                if node.logs.contains(observed.replica) { ledger[place].stored.append((node.index, node.read)) }
+                if node.logs.contains(observed.replica) { writeHistory[place].stored.append((node.index, node.read)) }
                 return
             }
             let broken = deliveries.taken(
@@ -163,7 +164,7 @@ extension Cluster {
             isNew = deliveries.counts(observed, by: node.log(of: observed))
         case 504:
             let written = (try? JSONReader.parse(Array(bytes[body])))?["written"]
-            guard let observed = written.flatMap({ ObservedEvent($0) }), observed.key == ledger[place].key else {
+            guard let observed = written.flatMap({ ObservedEvent($0) }), observed.key == writeHistory[place].key else {
                 return fail("a 504 response contains the written event", Cluster.text(Array(bytes[body])))
             }
             if let broken = unsyncedDeliveryViolation(place, observed, at: node) {
@@ -174,21 +175,21 @@ extension Cluster {
         default: return
         }
         guard isNew else { return }
-        ledger[place].copies += 1
-        ledger[place].stored.append((node.index, node.read))
-        if ledger[place].copies == 2 { statistics.add(.copies) }
+        writeHistory[place].copies += 1
+        writeHistory[place].stored.append((node.index, node.read))
+        if writeHistory[place].copies == 2 { statistics.add(.copies) }
     }
 
     /// Checks a response at the moment when the node sends it, and schedules its arrival at the agent.
     func replied(to call: Int, _ response: AgentResponse, _ stamp: HybridTimestamp?, _ node: Node) {
         (clientPool.calls[call].hasResponse, clientPool.calls[call].status) = (true, response.status)
         if node.openWrites.remove(call) != nil, case .graph(let place) = clientPool.calls[call].purpose {
-            ledger.graph.ended(place)
+            writeHistory.graph.ended(place)
         }
         switch (response.status, clientPool.calls[call].purpose) {
-        case (504, .graph(let place)): ledger.graph.neverAnswered(place)
+        case (504, .graph(let place)): writeHistory.graph.neverAnswered(place)
         case (504, _), (..<400, _), (_, .graph), (_, .read), (_, .social): break
-        case (_, .event(let place, _)): ledger[place].refusals += 1
+        case (_, .event(let place, _)): writeHistory[place].refusals += 1
         }
         if let broken = ackLevelViolation(response, clientPool.calls[call], node) {
             fail(broken.invariant, broken.detail)
@@ -200,11 +201,11 @@ extension Cluster {
             fail(broken.invariant, broken.detail)
         }
         if case .graph(let place) = clientPool.calls[call].purpose, response.status < 300 {
-            let write = ledger.graph.writes[place]
+            let write = writeHistory.graph.writes[place]
             if let id = write.node ?? (try? JSONReader.parse(response.body))?["id"]?.text, let stamp {
                 clientPool.calls[call].taken = .graph(id: id, stamp)
                 let read = write.removes ? node.core?.engine.cluster.log.heads.context : nil
-                ledger.graph.take(
+                writeHistory.graph.take(
                     place, of: id, at: stamp, now: now, by: acknowledgement(of: clientPool.calls[call])
                 ) { read?.covers($0) ?? true }
             } else if !write.mayChangeNothing {
@@ -297,29 +298,29 @@ extension Cluster {
         switch response.status {
         case 200, 201:
             guard let observed = ObservedEvent(response.body, 0..<response.body.count),
-                observed.key == ledger[place].key
+                observed.key == writeHistory[place].key
             else {
                 return fail("the response to an accepted post contains the event and its id", Self.text(response))
             }
-            let body = other ? ledger[place].otherBody! : ledger[place].body
+            let body = other ? writeHistory[place].otherBody! : writeHistory[place].body
             if response.status == 200, !ReadConsistency.responses(response.body, to: body) {
                 return fail("the response to a post matches the posted event", Self.text(response))
             }
             if response.status == 200 { statistics.add(.repeats) }
             var given = acknowledgement(of: call)
             given.confirmedAt = now
-            ledger[place].acknowledgements.append(given)
-            if response.status == 200 { ledger[place].repeats.insert(given) }
+            writeHistory[place].acknowledgements.append(given)
+            if response.status == 200 { writeHistory[place].repeats.insert(given) }
             if let request = workerPool.responses[place] { answered(request, isTaken: true) }
             clientPool.remember(place)
             remember(.event(place), response, call)
-        case 409 where ledger[place].otherBody != nil: statistics.add(.refusedConflicts)
+        case 409 where writeHistory[place].otherBody != nil: statistics.add(.refusedConflicts)
         default: refused(response, call)
         }
     }
 
     private func written(_ place: Int, _ response: AgentResponse, _ call: Call) {
-        let write = ledger.graph.writes[place]
+        let write = writeHistory.graph.writes[place]
         switch response.status {
         case 200, 201:
             do throws(Violation) {
@@ -351,14 +352,14 @@ extension Cluster {
         case .event(let place):
             // With short retention, the event may have been dropped.
             guard json != nil || options.keptEntries == 0 else { return }
-            guard json?["id"] == .string(ledger[place].key.text) else {
+            guard json?["id"] == .string(writeHistory[place].key.text) else {
                 return fail(
                     "a read with a clock reflects the write that produced the clock",
-                    "node \(call.node) returns \(response.status) for event \(ledger[place].key.text)")
+                    "node \(call.node) returns \(response.status) for event \(writeHistory[place].key.text)")
             }
         case .graph(let id, let stamp):
             do throws(Violation) {
-                try FinalStateInvariants.showsAtLeast(stamp, of: id, json, ledger: ledger.graph)
+                try FinalStateInvariants.showsAtLeast(stamp, of: id, json, history: writeHistory.graph)
             } catch { return fail(error.invariant, "node \(call.node): \(error.detail)") }
         }
         remember(subject, response, call)
@@ -370,7 +371,7 @@ extension Cluster {
         finish(call)
         let last = clientPool.calls[call]
         guard last.attempt < 12, last.requestedAt >= jumped.at else { return }
-        if case .graph(let place) = last.purpose, !ledger.graph.writes[place].isRepeatable { return }
+        if case .graph(let place) = last.purpose, !writeHistory.graph.writes[place].isRepeatable { return }
         if case .social(let place) = last.purpose, !collaboration.acts[place].isRepeatable { return }
         if case .event(let place, _) = last.purpose, let request = workerPool.responses[place] {
             return answered(request, isTaken: false)

@@ -202,7 +202,7 @@ extension Cluster {
         if let mark = frame.mark { client.lastMark = mark }
         switch frame.message {
         case .event(let observed, let cursor):
-            guard let place = ledger.place(of: observed.key) else { return }
+            guard let place = writeHistory.place(of: observed.key) else { return }
             if let broken = shown(observed, place: place, to: client) { return fail(broken.invariant, broken.detail) }
             keep(cursor, client)
         case .subscribed(let cursor):

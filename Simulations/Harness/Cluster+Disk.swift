@@ -97,7 +97,7 @@ extension Cluster {
         clientPool.calls[call].lastStamp = node.core!.engine.cluster.hybrid.last
         switch clientPool.calls[call].purpose {
         case .event(let place, _):
-            ledger[place].offers += 1
+            writeHistory[place].offers += 1
             // Track only events that are new to a durable node. An event that it already has is on its disk, and may be
             // visible at once.
             guard node.disk != nil, !node.missesHistory, node.observer.place[place] == nil else { return }
@@ -110,7 +110,7 @@ extension Cluster {
             if isKnown != true { dues[place, default: []].append(due) }
         case .graph(let place):
             node.openWrites.insert(call)
-            ledger.graph.asked(place)
+            writeHistory.graph.asked(place)
         case .read, .social: break
         }
     }
@@ -232,7 +232,7 @@ extension Cluster {
             let events = (try? JSONReader.parse(response.body))?.array ?? []
             for event in events {
                 guard let observed = ObservedEvent(event),
-                    let place = ledger.place(of: observed.key) ?? announced(observed, event)
+                    let place = writeHistory.place(of: observed.key) ?? announced(observed, event)
                 else {
                     fail("only posted events are delivered", "\(event) at node \(node.index), which just started")
                     return nil
@@ -258,16 +258,16 @@ extension Cluster {
             let places = Set(recovered.map(\.place))
             let lost =
                 previous?.shown.first { !places.contains($0) && !deliveries.deletable.contains($0) }
-                ?? ledger.postings.indices.first { place in
+                ?? writeHistory.postings.indices.first { place in
                     !places.contains(place)
-                        && ledger[place].acknowledgements.contains {
+                        && writeHistory[place].acknowledgements.contains {
                             $0.node == node.index && $0.history == node.history
                         }
                 }
             if let lost {
                 return fail(
                     "a durable node recovers every event that it had delivered or acknowledged",
-                    "\(ledger[lost].key.text) is not at node \(node.index), which has \(places.count) of "
+                    "\(writeHistory[lost].key.text) is not at node \(node.index), which has \(places.count) of "
                         + "\(previous?.shown.count ?? 0) events")
             }
         }

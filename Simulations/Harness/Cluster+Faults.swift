@@ -160,7 +160,7 @@ extension Cluster {
         if milliseconds >= 3_500_000, !workerPool.workers.contains(where: { $0.kind == .soorma && $0.session != nil }) {
             workerPool.soormaExpiredAt = now
         }
-        if options.keptEntries > 0 { deliveries.expiredIDs = ledger.postings.count }
+        if options.keptEntries > 0 { deliveries.expiredIDs = writeHistory.postings.count }
         collaboration.mail.actsBeforeJump = collaboration.acts.count
         for node in nodes { node.jump(milliseconds: milliseconds) }
         for node in running { feed(node, .tick) }

@@ -226,9 +226,9 @@ extension Cluster {
         node.openCalls = []
         for call in node.openWrites.sorted() {
             guard case .graph(let place) = clientPool.calls[call].purpose else { continue }
-            ledger.graph.ended(place)
+            writeHistory.graph.ended(place)
             // The write may have been applied without a response if it waited for a disk or for replicas.
-            if node.disk != nil || clientPool.calls[call].level != .local { ledger.graph.neverAnswered(place) }
+            if node.disk != nil || clientPool.calls[call].level != .local { writeHistory.graph.neverAnswered(place) }
         }
         node.openWrites = []
         breakWires(of: node)

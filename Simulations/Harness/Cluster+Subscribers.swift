@@ -101,7 +101,7 @@ extension Cluster {
             return
         }
         guard
-            let place = ledger.place(of: observed.key)
+            let place = writeHistory.place(of: observed.key)
                 ?? announced(observed, (try? JSONReader.parse(Array(bytes[range])))?["data"])
         else {
             return fail("only posted events are delivered", "\(observed.key.text) at node \(node.index)")
@@ -118,14 +118,15 @@ extension Cluster {
             if session === node.observer {
                 if observed.stamp < session.youngest { statistics.add(.lateEntries) }
             }
-            if let broken = deliveries.shown(observed, place: place, to: session, observer: node.observer, ledger) {
+            if let broken = deliveries.shown(observed, place: place, to: session, observer: node.observer, writeHistory)
+            {
                 return fail(broken.invariant, broken.detail)
             }
         }
     }
 
-    /// Adds an event that a node has published by itself to the ledger, when it is first seen. From then on it is
-    /// checked like any other event, except that it has no acknowledgement. Returns nil if its topic is not one for
+    /// Adds an event that a node has published by itself to the write history, when it is first seen. From then on it
+    /// is checked like any other event, except that it has no acknowledgement. Returns nil if its topic is not one for
     /// announcements.
     func announced(_ observed: ObservedEvent, _ event: JSON?) -> Int? {
         guard let event, let topic = event["topic"]?.text,
@@ -146,8 +147,8 @@ extension Cluster {
         if topic.hasPrefix("hypha.dead_letters."),
             let failed = event["correlation_id"]?.text.flatMap(PostedID.init(text:))
         {
-            if let place = ledger.place(of: failed) { workerPool.done.insert(place) }
+            if let place = writeHistory.place(of: failed) { workerPool.done.insert(place) }
         }
-        return ledger.add(PostedEvent(key: observed.key, scope: topic, parents: [], body: [], traits: traits))
+        return writeHistory.add(PostedEvent(key: observed.key, scope: topic, parents: [], body: [], traits: traits))
     }
 }

@@ -121,7 +121,8 @@ extension Cluster {
             "{\"id\":\"\(key.text)\",\"topic\":\"\(topic)\",\"type\":\"\(type)\",\"source\":\"\(agent)\"\(correlation)"
             + (wantsResponse ? ",\"response_event\":\"done\"" : "") + ",\"data\":\(data)}"
         let traits = Traits(topic, type, agent == "agent-0" ? 0 : .max)
-        let place = ledger.add(PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: traits))
+        let place = writeHistory.add(
+            PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: traits))
         statistics.add(.events)
         trace.line(at: now, "\(agent) publishes \(key.text) at n\(node), about \(request?.text ?? "nothing")")
         begin(.event(place, other: false), agent: 0, at: node, level: .local)
@@ -165,8 +166,8 @@ extension Cluster {
     }
 
     private func take(_ event: JSON?, _ worker: Worker) {
-        guard let key = event?["id"]?.text.flatMap(PostedID.init(text:)), let place = ledger.place(of: key),
-            worker.kind.interest.wants(ledger.traits(of: place))
+        guard let key = event?["id"]?.text.flatMap(PostedID.init(text:)), let place = writeHistory.place(of: key),
+            worker.kind.interest.wants(writeHistory.traits(of: place))
         else {
             return fail(
                 "a consumer receives only events that match its filter", "\(event.map { "\($0)" } ?? "nothing")")
@@ -192,7 +193,7 @@ extension Cluster {
         if worker.roll(2) == 0, let session = worker.session {
             // Publish a progress event, which must not count as the final response.
             publish(
-                PostedID(&worker.rng), "action-results", "started", about: ledger[place].key, by: "digger",
+                PostedID(&worker.rng), "action-results", "started", about: writeHistory[place].key, by: "digger",
                 at: session.node)
         }
         finishLater(worker, place, afterUs: isLong ? 900_000 : 1_000 + worker.roll(200_000), nacks: false)
@@ -207,7 +208,7 @@ extension Cluster {
     func finish(worker number: Int, connection: Int, _ place: Int, nacks: Bool) {
         let worker = workerPool.workers[number]
         guard let session = worker.session, worker.connections == connection else { return }
-        let key = ledger[place].key
+        let key = writeHistory[place].key
         if worker.kind == .soorma {
             let response = publish(
                 PostedID(&worker.rng), "action-results", "done", about: key, by: "digger", at: session.node)

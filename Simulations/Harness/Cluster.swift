@@ -28,7 +28,7 @@ final class Cluster {
     var network: Network
     var wires: [Connection] = []
     var sessions: [Session] = []
-    var ledger = Ledger()
+    var writeHistory = WriteHistory()
     var deliveries = DeliveryInvariants()
     /// Nil unless the scenario installs several releases.
     var upgrade: VersionInvariants?
@@ -92,7 +92,7 @@ final class Cluster {
     var oldestStartedImageAt: UInt64?
     /// Whether a node has reported a log as lost while a machine of which it could not know had that log.
     var hadUnknownHolder = false
-    /// The commits that must be synced before an event may be visible, by ledger index.
+    /// The commits that must be synced before an event may be visible, by place.
     var dues: [Int: [Due]] = [:]
     private var spare = Effects()
     private var queries: UInt64 = 1 << 40

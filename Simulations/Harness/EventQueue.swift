@@ -81,7 +81,7 @@ enum SimulationEvent {
     case workerConnects(Int)
     /// A job for the workers is published.
     case job
-    /// A worker acks or nacks the event with this ledger index, if it still has this connection.
+    /// A worker acks or nacks the event with this place, if it still has this connection.
     case worked(Int, connection: Int, Int, nacks: Bool)
     /// An agent performs the given setup action, or a random action if nil.
     case social(AgentAction.Kind?)

@@ -5,7 +5,7 @@ struct GraphEdge: Hashable, Sendable {
     let type: String
 }
 
-/// An agent's write to the graph. Each written value is the write's own ledger index, so a checker can tell which write
+/// An agent's write to the graph. Each written value is the write's own place, so a checker can tell which write
 /// produced a value.
 struct GraphWrite: Sendable {
     enum Kind: Equatable, Sendable {
@@ -21,7 +21,7 @@ struct GraphWrite: Sendable {
 
     let operation: Kind
 
-    /// The request body for the write with this ledger index.
+    /// The request body for the write with this place.
     func body(_ place: Int) -> [UInt8] {
         switch operation {
         case .node(let id):
@@ -114,7 +114,7 @@ struct GraphTaken: Sendable {
 
 /// The history of all graph writes in a run. It is the model against which reads are checked: `allowed` computes the
 /// values that a field may have under last-writer-wins, given that some writes have an unknown outcome.
-struct GraphLedger: Sendable {
+struct GraphHistory: Sendable {
     private(set) var writes: [GraphWrite] = []
     /// The applied writes, by the id of their graph node.
     private(set) var taken: [String: [GraphTaken]] = [:]
@@ -153,7 +153,7 @@ struct GraphLedger: Sendable {
     mutating func neverAnswered(_ place: Int) { unanswered.insert(place) }
 
     /// The writes with an unknown outcome that may have affected a graph node. A creation with a generated id is
-    /// recognized by `number`, the ledger index that it wrote.
+    /// recognized by `number`, the place that it wrote.
     private func unanswered(_ id: String, _ number: GraphValue?) -> [Int] {
         let candidates = unanswered.union(open.keys)
         return candidates.filter { place in

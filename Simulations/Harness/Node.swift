@@ -274,11 +274,11 @@ final class Session {
     private var tunes = 0
     /// Whether the subscription has taken effect.
     var hasChannel: Bool { worker == nil && (client != nil || tunes > (filter == nil && interests == nil ? 0 : 1)) }
-    /// The ledger indices of the received events, in delivery order.
+    /// The places of the received events, in delivery order.
     var shown: [Int] = []
-    /// The position of each event in `shown`, by ledger index.
+    /// The position of each event in `shown`, by place.
     var place: [Int: Int] = [:]
-    /// The stamp of the first copy that was received or recovered of each event, by ledger index.
+    /// The stamp of the first copy that was received or recovered of each event, by place.
     private(set) var firstStamp: [Int: UInt64] = [:]
     /// The highest sequence number received from each log.
     var lastSequence: [UInt64: UInt64] = [:]
@@ -347,11 +347,11 @@ final class Session {
         }
     }
 
-    /// Whether the subscription matches the event with this ledger index.
-    func wants(_ place: Int, _ ledger: Ledger) -> Bool {
-        let traits = ledger.traits(of: place)
+    /// Whether the subscription matches the event with this place.
+    func wants(_ place: Int, _ writeHistory: WriteHistory) -> Bool {
+        let traits = writeHistory.traits(of: place)
         if let interests { return interests.contains { $0.wants(traits) } }
-        return !traits.isBus && wants(ledger.scope(of: place))
+        return !traits.isBus && wants(writeHistory.scope(of: place))
     }
 
     /// Whether `filter` matches a scope.

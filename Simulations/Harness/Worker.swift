@@ -25,7 +25,7 @@ final class Worker {
     private(set) var connections = 0
     /// Whether a connection attempt is scheduled.
     var isConnecting = false
-    /// The unfinished jobs: their ledger indices and their delivery times.
+    /// The unfinished jobs: their places and their delivery times.
     var held: [(place: Int, at: UInt64)] = []
     /// The time of the last heartbeat on the event stream.
     var heartbeatAt: UInt64 = 0
@@ -98,13 +98,13 @@ struct WorkerPool {
     /// The time of the last time jump that expired the Soorma agent's queue group. Such a group is deleted after an
     /// hour without a client.
     var soormaExpiredAt: UInt64 = 0
-    /// The ledger indices of the delivered jobs.
+    /// The places of the delivered jobs.
     var handedOut: Set<Int> = []
     /// The jobs that a group consumer has acknowledged, or that were dead-lettered.
     var done: Set<Int> = []
-    /// Maps the ledger index of each Soorma response to that of its request.
+    /// Maps the place of each Soorma response to that of its request.
     var responses: [Int: Int] = [:]
-    /// The history of each job of the queue group, by ledger index.
+    /// The history of each job of the queue group, by place.
     var histories: [Int: JobHistory] = [:]
     /// The last time at which faults may have separated nodes, in microseconds, and the number of such faults by then.
     var separation: (at: UInt64?, faults: Int) = (nil, 0)

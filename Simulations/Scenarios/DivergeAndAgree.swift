@@ -114,7 +114,7 @@ struct DivergeAndAgree: Scenario {
         try cluster.expect(200..<300, "every side accepts writes", request, Array(body.utf8), at: node)
     }
 
-    /// Posts an event through the ledger, so that the checkers of deliveries and signals cover it.
+    /// Posts an event through the write history, so that the checkers of deliveries and signals cover it.
     private func signal(_ type: String, _ payload: String, at node: Int, _ cluster: Cluster) {
         let key = PostedID(&cluster.workerPool.rng)
         let body =
@@ -123,7 +123,7 @@ struct DivergeAndAgree: Scenario {
         let event = PostedEvent(
             key: key, scope: "ui.form", parents: [], body: Array(body.utf8), traits: Traits("ui.form", type, 0))
         cluster.statistics.add(.events)
-        cluster.begin(.event(cluster.ledger.add(event), other: false), agent: 0, at: node, level: .local)
+        cluster.begin(.event(cluster.writeHistory.add(event), other: false), agent: 0, at: node, level: .local)
     }
 
     // MARK: Reading

@@ -302,7 +302,7 @@ struct ReusedEventID: Scenario {
         let place = cluster.publish(key, "news", "started", at: 0)
         try cluster.publishEvictedJobs(1, at: 0)
         try cluster.run(milliseconds: 2_000)
-        let body = cluster.ledger[place].body
+        let body = cluster.writeHistory[place].body
         try cluster.expect(200..<201, "a retry is a duplicate", .postEvent, body, at: 1)
         cluster.jump(milliseconds: 3_600_000)
         try cluster.run(milliseconds: 20_000)

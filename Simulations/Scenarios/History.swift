@@ -274,7 +274,7 @@ private struct PublishedHistory {
     private struct Event {
         let id: String
         let topic: String
-        /// The index in the ledger.
+        /// Its place in the `WriteHistory`.
         let place: Int
         /// The cluster has converged between two rounds, so all events of the earlier one are causes of the later ones.
         let round: Int
@@ -290,7 +290,7 @@ private struct PublishedHistory {
 
     /// The events that were acknowledged and not deleted.
     private func required(in cluster: Cluster) -> [Event] {
-        events.filter { !deleted.contains($0.id) && !cluster.ledger[$0.place].acknowledgements.isEmpty }
+        events.filter { !deleted.contains($0.id) && !cluster.writeHistory[$0.place].acknowledgements.isEmpty }
     }
 
     /// Publishes at random running nodes. The last requests may still be pending on return.

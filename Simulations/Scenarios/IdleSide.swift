@@ -53,7 +53,7 @@ extension Cluster {
         let (key, topic) = (PostedID(&faults), ClientPool.topics[0])
         let body =
             #"{"id":"\#(key.text)","topic":"\#(topic)","type":"done","source":"agent-0","correlation_id":"o1","data":{}}"#
-        _ = ledger.add(
+        _ = writeHistory.add(
             PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: Traits(topic, "done", 0)))
         try perform(.postEvent, body, at: node)
     }

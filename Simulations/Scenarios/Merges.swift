@@ -239,7 +239,8 @@ struct MergedHistory: Scenario {
             status == 200
         }
         try cluster.expect(
-            200..<201, "a repeated id is recognised after a merge", .postEvent, cluster.ledger[dropped].body, at: 1)
+            200..<201, "a repeated id is recognised after a merge", .postEvent, cluster.writeHistory[dropped].body,
+            at: 1)
     }
 }
 
@@ -313,13 +314,13 @@ struct MergedCopies: Scenario {
 }
 
 extension Cluster {
-    /// Posts a reward of 0.2, and returns its ledger index.
+    /// Posts a reward of 0.2, and returns its place.
     @discardableResult func reward(at node: Int, after clock: CompactVector? = nil) throws(Violation) -> Int {
         let (key, scope) = (PostedID(&faults), ClientPool.scopes[0])
         let body =
             #"{"id":"\#(key.text)","type":"reward","scope":"\#(scope)","trace_id":"t","agent_id":"agent-0","#
             + #""parent_ids":[],"payload":{"value":0.2,"alpha":1,"pattern":"refactor"}}"#
-        let place = ledger.add(
+        let place = writeHistory.add(
             PostedEvent(key: key, scope: scope, parents: [], body: Array(body.utf8), traits: Traits(scope, "reward", 0))
         )
         begin(.event(place, other: false), agent: 0, at: node, clock: clock, level: .local)

@@ -76,7 +76,7 @@ struct GroupRetries: Scenario {
         try cluster.run(milliseconds: 100)
         cluster.network.slow(0, 1, times: 200)
         let twin = cluster.publishJob(at: 0)
-        cluster.begin(.event(cluster.ledger.postings.count - 1, other: false), agent: 0, at: 1, level: .local)
+        cluster.begin(.event(cluster.writeHistory.postings.count - 1, other: false), agent: 0, at: 1, level: .local)
         try cluster.run(milliseconds: 1_000)
         cluster.network.restoreAllSpeeds()
         both.frames = []

@@ -4,9 +4,9 @@ import Testing
 @testable import Engine
 @testable import Simulate
 
-/// A ledger and two observers to which a test delivers events by hand, in order to provoke each violation.
+/// A write history and two observers to which a test delivers events by hand, in order to provoke each violation.
 private struct Fixture {
-    var ledger = Ledger()
+    var writeHistory = WriteHistory()
     var deliveries = DeliveryInvariants()
     /// The observer at the node that writes log 1, and the observer at another node.
     let origin = Session(id: SessionID(1), node: 0, life: 1, filter: nil, openedAfter: 0)
@@ -15,15 +15,15 @@ private struct Fixture {
     init() {
         var rng = SeededRandom(seed: 7)
         for scope in ["ui.form", "ui.form", "api.auth"] {
-            _ = ledger.add(PostedEvent(key: PostedID(&rng), scope: scope, parents: [], body: [], otherBody: nil))
+            _ = writeHistory.add(PostedEvent(key: PostedID(&rng), scope: scope, parents: [], body: [], otherBody: nil))
         }
         deliveries.origins[1] = origin
     }
 
     mutating func show(_ place: Int, log: UInt64 = 1, sequence: UInt64, to session: Session) -> String? {
-        let observed = ObservedEvent(key: ledger[place].key, replica: log, sequence: sequence, stamp: sequence)
+        let observed = ObservedEvent(key: writeHistory[place].key, replica: log, sequence: sequence, stamp: sequence)
         let observer = session.node == 0 ? origin : other
-        return deliveries.shown(observed, place: place, to: session, observer: observer, ledger)?.invariant
+        return deliveries.shown(observed, place: place, to: session, observer: observer, writeHistory)?.invariant
     }
 }
 
@@ -48,7 +48,7 @@ struct DeliveryInvariantsTests {
     @Test("After a restart, only a report beyond the deduplication window is a new event", arguments: [true, false])
     func secondReportAfterRestart(wasDelivered: Bool) {
         var fixture = Fixture()
-        let first = ObservedEvent(key: fixture.ledger[0].key, replica: 2, sequence: 1, stamp: 1)
+        let first = ObservedEvent(key: fixture.writeHistory[0].key, replica: 2, sequence: 1, stamp: 1)
         let previous = Session(id: SessionID(3), node: 1, life: 0, filter: nil, openedAfter: 0)
         if wasDelivered { previous.add(0, first) }
         fixture.other.recover([(place: 0, observed: first)], after: previous)
@@ -93,7 +93,7 @@ struct DeliveryInvariantsTests {
         var fixture = Fixture()
         #expect(fixture.show(0, sequence: 3, to: fixture.origin) == nil)
         func taken(log: UInt64, sequence: UInt64) -> Bool {
-            let observed = ObservedEvent(key: fixture.ledger[0].key, replica: log, sequence: sequence, stamp: 3)
+            let observed = ObservedEvent(key: fixture.writeHistory[0].key, replica: log, sequence: sequence, stamp: 3)
             return fixture.deliveries.taken(observed, by: 1, observer: fixture.origin) == nil
         }
         #expect(taken(log: 1, sequence: 3))

@@ -48,16 +48,16 @@ struct FinalStateInvariantsTests {
     /// The initial 0.3 after two decay steps, plus the reward of 0.2 × 1.5, minus the penalty of 0.1.
     let strength = 0.3 * 0.95 * 0.95 + 0.2 * 1.5 - 0.1
 
-    func ledger(acknowledged: [Int]) -> Ledger {
-        var ledger = Ledger()
+    func writeHistory(acknowledged: [Int]) -> WriteHistory {
+        var writeHistory = WriteHistory()
         for (number, id) in ids.enumerated() {
             let type = ["proposal", "reward", "penalty"][number]
             let body = Array(#"{"id":"\#(id)","type":"\#(type)","scope":"s","agent_id":"ada"}"#.utf8)
-            let place = ledger.add(
+            let place = writeHistory.add(
                 PostedEvent(key: PostedID(text: id)!, scope: "s", parents: [], body: body, otherBody: nil))
-            if acknowledged.contains(number) { ledger[place].acknowledgements = [.init(node: 0, history: 1)] }
+            if acknowledged.contains(number) { writeHistory[place].acknowledgements = [.init(node: 0, history: 1)] }
         }
-        return ledger
+        return writeHistory
     }
 
     @Test("Equal lists agree; a changed byte and a shorter list do not")
@@ -99,7 +99,8 @@ struct FinalStateInvariantsTests {
         let events = try FinalStateInvariants.events(finalState(0, [list([2, 0])]))
         func check(_ acknowledged: [Int], survives: Bool) -> String? {
             invariant { () throws(Violation) in
-                try FinalStateInvariants.checkNoLoss(events, ledger: ledger(acknowledged: acknowledged)) { _ in survives
+                try FinalStateInvariants.checkNoLoss(events, writeHistory: writeHistory(acknowledged: acknowledged)) {
+                    _ in survives
                 }
             }
         }
@@ -113,7 +114,7 @@ struct FinalStateInvariantsTests {
         let events = try FinalStateInvariants.events(finalState(0, [list(agent: "eve")]))
         #expect(
             invariant { () throws(Violation) in
-                try FinalStateInvariants.checkNoLoss(events, ledger: ledger(acknowledged: [])) { _ in true }
+                try FinalStateInvariants.checkNoLoss(events, writeHistory: writeHistory(acknowledged: [])) { _ in true }
             } == "a stored event matches its post")
     }
 
@@ -148,7 +149,7 @@ struct FinalStateInvariantsTests {
 
     @Test("A subscriber that missed an event, or saw the wrong order, is noticed")
     func subscribers() {
-        let ledger = ledger(acknowledged: [])
+        let writeHistory = writeHistory(acknowledged: [])
         let observer = Session(id: SessionID(1), node: 0, life: 1, filter: nil, openedAfter: 0)
         observer.shown = [0, 1, 2]
         func check(_ shown: [Int], openedAfter: Int) -> String? {
@@ -156,7 +157,7 @@ struct FinalStateInvariantsTests {
             session.shown = shown
             session.place = Dictionary(uniqueKeysWithValues: shown.enumerated().map { ($1, $0) })
             return invariant { () throws(Violation) in
-                try FinalStateInvariants.checkDeliveredOnce(session, observer: observer, ledger: ledger)
+                try FinalStateInvariants.checkDeliveredOnce(session, observer: observer, writeHistory: writeHistory)
             }
         }
         #expect(check([0, 1, 2], openedAfter: 0) == nil)

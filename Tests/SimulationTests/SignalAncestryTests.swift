@@ -8,7 +8,7 @@ struct SignalAncestryTests {
     /// Checks a chain in log 1: a proposal with pattern p, a test without a pattern as its child, and a reward as the
     /// child of that test. Returns the violated invariant.
     private func violation(signals: String, known: [Int] = [0, 1, 2], copies: Int = 1) -> String? {
-        var ledger = Ledger()
+        var writeHistory = WriteHistory()
         var events: [JSON] = []
         let texts = [
             (#""type":"proposal","payload":{"action":"p"},"signals":["p"]"#, []),
@@ -18,9 +18,9 @@ struct SignalAncestryTests {
         let origin = Session(id: SessionID(1), node: 0, life: 1, filter: nil, openedAfter: 0)
         for (number, (text, parents)) in texts.enumerated() {
             let id = "00000000-0000-4000-8000-00000000000\(number)"
-            let place = ledger.add(
+            let place = writeHistory.add(
                 PostedEvent(key: PostedID(text: id)!, scope: "s", parents: parents, body: [], otherBody: nil))
-            ledger[place].copies = copies
+            writeHistory[place].copies = copies
             let stamp = "019b76df0c46000\(number)-0000000000000001"
             let json = #"{"id":"\#(id)","scope":"s","stamp":"\#(stamp)","replica":"0000000000000001",\#(text)}"#
             events.append((try? JSONReader.parse(Array(json.utf8))) ?? .null)
@@ -30,7 +30,7 @@ struct SignalAncestryTests {
             origin.place[event] = place
         }
         do throws(Violation) {
-            try SignalAncestry(events, ledger: ledger, origins: [1: origin]).check(decay: 0.95)
+            try SignalAncestry(events, writeHistory: writeHistory, origins: [1: origin]).check(decay: 0.95)
             return nil
         } catch { return error.invariant }
     }

@@ -67,7 +67,7 @@ package struct Engine: ~Copyable, Sendable {
     package var currentRequest = RequestState()
     package let meter = Meter()
     let skills = SkillCache()
-    var ledger = LedgerState()
+    var quotas = QuotaState()
     /// The names of documents that have crashed nodes, and that services must therefore not process. The `Quarantine`
     /// service maintains the set.
     var quarantined: Set<[UInt8]> = []
@@ -195,7 +195,7 @@ package struct Engine: ~Copyable, Sendable {
         removeOrphans(&reaction)
         if !declarations.evictsBlocks { history.blobs.follow(cluster.log, in: &blobs) }
         countDocumentReferences()
-        ledger.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
+        quotas.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
         if wal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)

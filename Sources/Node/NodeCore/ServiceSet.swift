@@ -150,7 +150,7 @@ struct ServiceSet: Sendable {
         }
     }
 
-    /// The levels of the ledger's limits, and of those that services count themselves.
+    /// The levels of the engine's quotas, and of those that services count themselves.
     func levels(_ engine: borrowing Engine) -> [Level] {
         let settings = engine.settings
         // A service's own count replaces the number of its documents.

@@ -1,4 +1,4 @@
-/// Enforces the limits that all connections share: their number, their input and their output (see `ClientLedger`).
+/// Enforces the limits that all connections share: their number, their input and their output (see `ClientUsage`).
 extension ClientServer {
     /// For a connection without an accepted credential: the size of a read, and the amount of pending output or of
     /// unfinished messages that it may have.
@@ -10,7 +10,7 @@ extension ClientServer {
     /// it takes the place of a connection of a larger user, if there is one.
     package func assign(_ id: ConnectionID, to account: ClientAccount) {
         guard let connection = connection(id) else { return }
-        ledger.move(connection.holding, to: account)
+        usage.move(connection.holding, to: account)
         connection.isVerified = account.kind != .unverified
         connection.unsentLimit = connection.isVerified ? settings.unsentBytes : Self.unverifiedBytes
         if connection.isSpare, connection.isVerified, displaceConnection(for: account) { connection.isSpare = false }
@@ -20,7 +20,7 @@ extension ClientServer {
 
     /// Closes one connection of the largest user, preferably the one that has been idle for the longest time.
     private func displaceConnection(for newcomer: ClientAccount) -> Bool {
-        let largest = ledger.largestUser(of: .connections, limit: settings.connections, newcomer: newcomer)
+        let largest = usage.largestUser(of: .connections, limit: settings.connections, newcomer: newcomer)
         guard largest != newcomer else { return false }
         func rank(_ connection: ClientConnection) -> (Int, UInt32) {
             (connection.isWaiting || connection.isOpen ? 1 : 0, connection.lastActivity)
@@ -49,8 +49,8 @@ extension ClientServer {
     }
 
     func releaseCharges(of connection: ClientConnection) {
-        for resource in [ClientLedger.Resource.connections, .input, .output] {
-            ledger.set(resource, of: connection.holding, to: 0)
+        for resource in [ClientUsage.Resource.connections, .input, .output] {
+            usage.set(resource, of: connection.holding, to: 0)
         }
     }
 
@@ -61,26 +61,26 @@ extension ClientServer {
     package func retainInput(_ bytes: Int, for id: ConnectionID) {
         guard let connection = connection(id), !connection.isDead else { return }
         connection.retainedBytes += bytes
-        ledger.set(.input, of: connection.holding, to: connection.inputBytes)
+        usage.set(.input, of: connection.holding, to: connection.inputBytes)
     }
 
     /// Charges the input that a connection still holds after processing, and enforces the limits.
     func chargeInput(_ connection: ClientConnection) {
         let bytes = connection.inputBytes
         guard bytes > 0 || connection.holding.amounts[.input] > 0 else { return }
-        ledger.set(.input, of: connection.holding, to: bytes)
+        usage.set(.input, of: connection.holding, to: bytes)
         if !connection.isVerified, connection.phase != .http, !connection.isYielding,
             connection.input.count + (connection.receiver?.assembly.count ?? 0) > Self.unverifiedBytes
         {
             refuseInput(of: connection)
         }
-        guard ledger.total[.input] > settings.totalInputBytes else { return }
+        guard usage.total[.input] > settings.totalInputBytes else { return }
         // A request that the handler has not seen can be refused cleanly, and the newest has made the least progress.
         func rank(_ connection: ClientConnection) -> (Int, Int, ConnectionID) {
             (connection.retainedBytes == 0 ? 1 : 0, connection.holding.amounts[.input], connection.id)
         }
         let holders = connections.compactMap(\.self).filter { $0.holding.amounts[.input] > 0 }
-        ledger.shed(
+        usage.shed(
             .input, limit: settings.totalInputBytes, among: holders.sorted { rank($0) > rank($1) },
             account: \.holding.account, evict: refuseInput)
     }
@@ -102,7 +102,7 @@ extension ClientServer {
         }
         if connection.phase == .closing { finish(connection) }
         connection.discardInput()
-        ledger.set(.input, of: connection.holding, to: 0)
+        usage.set(.input, of: connection.holding, to: 0)
     }
 
     // MARK: Output
@@ -112,18 +112,18 @@ extension ClientServer {
     func chargeOutput(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
         connection.chargedOutput = connection.output.reserved
-        ledger.set(.output, of: connection.holding, to: connection.chargedOutput)
-        if ledger.total[.output] > settings.totalOutputBytes { hasTooMuchOutput = true }
+        usage.set(.output, of: connection.holding, to: connection.chargedOutput)
+        if usage.total[.output] > settings.totalOutputBytes { hasTooMuchOutput = true }
     }
 
     /// Charges a channel's ring to its slowest subscriber, for which the ring is kept.
     func chargeOutput(_ fanout: Fanout) {
-        ledger.set(.output, of: fanout.holding, to: fanout.ring.growth)
+        usage.set(.output, of: fanout.holding, to: fanout.ring.growth)
         guard fanout.ring.growth > 0 else { return }
         if let slot = fanout.slowest, let connection = connections[Int(slot)] {
-            ledger.move(fanout.holding, to: connection.holding.account)
+            usage.move(fanout.holding, to: connection.holding.account)
         }
-        if ledger.total[.output] > settings.totalOutputBytes { hasTooMuchOutput = true }
+        if usage.total[.output] > settings.totalOutputBytes { hasTooMuchOutput = true }
     }
 
     func shrinkChannels() {
@@ -151,7 +151,7 @@ extension ClientServer {
             let bytes = connection.output.reserved + (connection.fanout?.pendingBytes(connection.member) ?? 0)
             return bytes > 0 ? (connection, bytes) : nil
         }
-        ledger.shed(
+        usage.shed(
             .output, limit: settings.totalOutputBytes, among: holders.sorted { $0.bytes > $1.bytes }.map(\.connection),
             account: \.holding.account
         ) { connection in

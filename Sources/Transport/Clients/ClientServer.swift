@@ -47,7 +47,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// one request even if the loop iteration has used up its time, so that the queue always advances.
     var continuing: (id: ConnectionID, isFirst: Bool)?
     private var counts = TransportCounters()
-    let ledger = ClientLedger()
+    let usage = ClientUsage()
     /// Set when the output has exceeded its total limit, until `limitOutput` has run.
     var hasTooMuchOutput = false
 
@@ -73,7 +73,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     package var counters: TransportCounters {
         var now = counts
         now.refusedConnections += listeners.reduce(0) { $0 + $1.socket.errors }
-        (now.inputBytes, now.outputBytes) = (ledger.total[.input], ledger.total[.output])
+        (now.inputBytes, now.outputBytes) = (usage.total[.input], usage.total[.output])
         return now
     }
 
@@ -157,7 +157,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             return
         }
         func makeProxy(isLineProtocol: Bool) -> TLSProxy {
-            let proxy = TLSProxy(loop, identity, ledger) { [unowned self] descriptor, remote, peer in
+            let proxy = TLSProxy(loop, identity, usage) { [unowned self] descriptor, remote, peer in
                 guard let id = adopt(descriptor, from: remote, isLineProtocol: isLineProtocol),
                     let connection = connection(id)
                 else { return nil }
@@ -165,7 +165,7 @@ package final class ClientServer: EventHandler, LoopObserver {
                 return connection.holding
             }
             proxy.onFull = { [unowned self] in
-                counts.evictions += TLSProxy.shed([self.proxy, lineProxy].compactMap(\.self), ledger)
+                counts.evictions += TLSProxy.shed([self.proxy, lineProxy].compactMap(\.self), usage)
             }
             return proxy
         }
@@ -234,7 +234,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         }
         if isSpare { spares.append(id) }
         connections[slot] = connection
-        ledger.set(.connections, of: connection.holding, to: 1)
+        usage.set(.connections, of: connection.holding, to: 1)
         counts.accepted += 1
         counts.open += 1
         if nextSweep == .max { nextSweep = loop.now + 1_000_000 }

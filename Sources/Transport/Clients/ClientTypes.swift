@@ -189,7 +189,7 @@ final class ClientConnection {
     var output = ByteBuffer()
     var parser = HTTPParser()
     var receiver: WebSocketReceiver?
-    let holding = ClientLedger.Holding()
+    let holding = ClientUsage.Holding()
     /// Whether the connection has an account other than `ClientAccount.unverified`.
     var isVerified = false
     /// Reading pauses while the pending output exceeds this.

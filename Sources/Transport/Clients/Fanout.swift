@@ -31,7 +31,7 @@ final class Fanout {
     /// A ring grows to this size before it is flushed in the middle of a loop iteration.
     static var batchBytes: Int { 64 << 10 }
 
-    let holding = ClientLedger.Holding()
+    let holding = ClientUsage.Holding()
     private(set) var ring: FrameRing
     private(set) var count = 0
     private var members: UnsafeMutablePointer<Member>

@@ -26,7 +26,7 @@ final class TLSProxy: EventHandler, LoopObserver {
         /// The proxy's end of the socket pair, or -1 until the handshake is complete.
         var inner: Int32 = -1
         /// Shared with the server's connection once the handshake is complete.
-        var holding: ClientLedger.Holding?
+        var holding: ClientUsage.Holding?
         var toServer = ByteBuffer()
         var toClient = ByteBuffer()
         var watched: (outer: Readiness, inner: Readiness) = (.read, [])
@@ -52,11 +52,11 @@ final class TLSProxy: EventHandler, LoopObserver {
 
     /// The certificate presented to new clients.
     var identity: TLSIdentity
-    /// Called when the buffers exceed their limit. It must call `shed` with all proxies that share the ledger.
+    /// Called when the buffers exceed their limit. It must call `shed` with all proxies that share one `ClientUsage`.
     var onFull: () -> Void = {}
-    private let ledger: ClientLedger
+    private let usage: ClientUsage
     private let loop: EventLoop
-    private let adopt: (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> ClientLedger.Holding?
+    private let adopt: (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> ClientUsage.Holding?
     private var clients: [Client?] = []
     private var freeSlots: [Int] = []
     /// The indices in `clients` of those with a handshake in progress, oldest first.
@@ -66,10 +66,10 @@ final class TLSProxy: EventHandler, LoopObserver {
 
     /// `adopt` hands the server its end of a new socket pair, and returns nil if the server rejects it.
     init(
-        _ loop: EventLoop, _ identity: TLSIdentity, _ ledger: ClientLedger,
-        adopt: @escaping (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> ClientLedger.Holding?
+        _ loop: EventLoop, _ identity: TLSIdentity, _ usage: ClientUsage,
+        adopt: @escaping (consuming FileDescriptor, SocketAddress?, TLSPeer?) -> ClientUsage.Holding?
     ) {
-        (self.loop, self.identity, self.ledger, self.adopt) = (loop, identity, ledger, adopt)
+        (self.loop, self.identity, self.usage, self.adopt) = (loop, identity, usage, adopt)
         loop.add(self)
     }
 
@@ -99,12 +99,12 @@ final class TLSProxy: EventHandler, LoopObserver {
     }
 
     /// Closes the client that shares this holding with a connection of the server.
-    func close(_ holding: ClientLedger.Holding) {
+    func close(_ holding: ClientUsage.Holding) {
         for case let client? in clients where client.holding === holding { destroy(client) }
     }
 
     /// Closes clients of the largest users until the buffers are within their limit, and returns their number.
-    static func shed(_ proxies: [TLSProxy], _ ledger: ClientLedger) -> Int {
+    static func shed(_ proxies: [TLSProxy], _ usage: ClientUsage) -> Int {
         var (holders, count) = ([(proxy: TLSProxy, client: Client, account: ClientAccount)](), 0)
         for proxy in proxies {
             for case let client? in proxy.clients {
@@ -112,7 +112,7 @@ final class TLSProxy: EventHandler, LoopObserver {
                 holders.append((proxy, client, holding.account))
             }
         }
-        ledger.shed(.proxied, limit: maximumBytes, among: holders, account: \.account) {
+        usage.shed(.proxied, limit: maximumBytes, among: holders, account: \.account) {
             $0.proxy.destroy($0.client)
             count += 1
         }
@@ -149,7 +149,7 @@ final class TLSProxy: EventHandler, LoopObserver {
         loop.deregister(client.outer)
         if client.inner >= 0, !client.serverIsGone { loop.deregister(client.inner) }
         handshakes.removeAll { $0 == client.slot }
-        if let holding = client.holding { ledger.set(.proxied, of: holding, to: 0) }
+        if let holding = client.holding { usage.set(.proxied, of: holding, to: 0) }
         clients[client.slot] = nil
         freeSlots.append(client.slot)
     }
@@ -297,9 +297,9 @@ final class TLSProxy: EventHandler, LoopObserver {
         }
         client.watched = (outer, client.inner >= 0 ? inner : [])
         guard let holding = client.holding else { return }
-        ledger.set(
+        usage.set(
             .proxied, of: holding,
             to: client.toServer.reserved + client.toClient.reserved + client.tls.wire.reservedBytes)
-        if ledger.total[.proxied] > Self.maximumBytes { onFull() }
+        if usage.total[.proxied] > Self.maximumBytes { onFull() }
     }
 }

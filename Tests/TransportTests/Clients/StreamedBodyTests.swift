@@ -91,7 +91,7 @@ struct StreamedBodyTests {
         world.handler.respond(id, "failed")
         #expect(world.receiveAll(peer).hasSuffix("Connection: close\r\n\r\nfailed"))
         world.world.pass(seconds: 10)
-        #expect(world.server.ledger.accounts.isEmpty)
+        #expect(world.server.usage.accounts.isEmpty)
     }
 
     @Test("Closing a connection stops the thread that has its socket")
@@ -104,7 +104,7 @@ struct StreamedBodyTests {
         world.world.settle()
         #expect(throws: LentSocket.Failure.closed) { try socket.receive { _ in } }
         world.server.takeBack(socket)
-        #expect(world.handler.events == ["abandoned"] && world.server.ledger.accounts.isEmpty)
+        #expect(world.handler.events == ["abandoned"] && world.server.usage.accounts.isEmpty)
     }
 
     @Test("A response in the middle of an upload closes the connection, so the rest is never read as a request")

@@ -41,7 +41,7 @@ extension Engine {
     }
 
     fileprivate func blobSpace(_ pending: PendingBlobs) -> (used: Int, limit: Int) {
-        let (own, others) = (blobBytes + pending.bytes.total, max(pending.neighbourBytes, ledger.neighbourBlobBytes))
+        let (own, others) = (blobBytes + pending.bytes.total, max(pending.neighbourBytes, quotas.neighbourBlobBytes))
         guard settings.tenant != nil else { return (own + others, settings.blobs.totalBytes) }
         return (own, Quota(settings.blobs.totalBytes).maximumShare(besides: others))
     }
@@ -65,7 +65,7 @@ extension Engine {
         let (used, limit) = blobSpace(pending)
         let (quota, before) = (Quota(limit), BlobInfo.chargedBytes(forSize: size) - 1)
         let held = stored.bytes + pending.bytes[owner] + before
-        guard let reason = ledger.check(quota, Self.blobBytesName, for: owner, held: held, total: used + before) else {
+        guard let reason = quotas.check(quota, Self.blobBytesName, for: owner, held: held, total: used + before) else {
             return try checkGarbage(adding: before, for: owner, pending)
         }
         let unit = "bytes for blobs" + (settings.tenant.map { " of the tenant \($0)" } ?? "")
@@ -82,7 +82,7 @@ extension Engine {
         guard blobGarbageBytes + pending.neighbourGarbageBytes > 0, !awayMembers.isEmpty else { return }
         let whole = Quota(min(settings.blobs.totalBytes, .max / 2) / 2 * 3)
         let own = blobBytes + blobGarbageBytes + pending.bytes.total + bytes
-        let others = max(pending.neighbourBytes, ledger.neighbourBlobBytes) + pending.neighbourGarbageBytes
+        let others = max(pending.neighbourBytes, quotas.neighbourBlobBytes) + pending.neighbourGarbageBytes
         let (quota, used) =
             settings.tenant == nil ? (whole, own + others) : (Quota(whole.maximumShare(besides: others)), own)
         let stored = (blobs.table.liveByOwner[owner]?.bytes ?? 0) + (blobs.table.garbageByOwner[owner]?.bytes ?? 0)

@@ -34,7 +34,7 @@ package struct UsageReport: Sendable {
             add(Amount(count: used.count, memoryBytes: used.bytes), kind, Owner(owner).name)
         }
         var signalBytes = engine.signals.byteCount
-        for (owner, growth) in engine.ledger.signalGrowth.byOwner.sorted(by: { $0.key < $1.key }) {
+        for (owner, growth) in engine.quotas.signalGrowth.byOwner.sorted(by: { $0.key < $1.key }) {
             add(Amount(memoryBytes: min(growth, signalBytes)), "signal", owner.name)
             signalBytes -= min(growth, signalBytes)
         }

@@ -20,7 +20,7 @@ extension Engine {
         writeEvents(into: &out)
         writeSignals(into: &out)
         writeDocuments(into: &out)
-        writeLedgerMetrics(into: &out)
+        writeQuotaMetrics(into: &out)
         writeState(into: &out)
         // Replication and membership.
         cluster.log.writeMetrics(into: &out)

@@ -2,11 +2,11 @@ import CRDT
 import Gossip
 
 extension Engine {
-    /// The measurements for warnings, given the levels of the ledger and the services.
+    /// The measurements for warnings, given the levels of the quotas and the services.
     package func readings(levels: [Level]) -> Readings {
         var readings = Readings()
         (readings.tenant, readings.levels) = (settings.tenant, levels)
-        (readings.nearShare, readings.atShare) = (ledger.nearShare, ledger.atShare)
+        (readings.nearShare, readings.atShare) = (quotas.nearShare, quotas.atShare)
         if let level = wal?.level { readings.levels.append(level) }
         if !isLeaving { readings.membership = [voterWarning, majorityWarning].compactMap { $0 } }
         return readings

@@ -84,7 +84,7 @@ extension Engine {
         case .begin: break
         case .documents: try documents.merge(chunk: bytes, &merge.documents)
         case .signals: try signals.merge(chunk: bytes, &merge.signals)
-        case .signalGrowth: try ledger.signalGrowth.merge(rows: bytes)
+        case .signalGrowth: try quotas.signalGrowth.merge(rows: bytes)
         case .ids:
             while cursor.remaining > 0 {
                 let id = UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes))

@@ -64,7 +64,7 @@ struct Snapshot: Sendable {
 
     init(_ engine: borrowing Engine, for base: VersionVector?) {
         (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals, SignalMap.Walk()))
-        signalGrowth = engine.ledger.signalGrowth.rows
+        signalGrowth = engine.quotas.signalGrowth.rows
         (heads, self.base) = (engine.cluster.log.heads, base)
         log = base == nil ? engine.cluster.log.withoutServedBodies : engine.cluster.log
         next = (log.remembered, log.nextStored(from: 0), base == nil ? log.end : log.start)

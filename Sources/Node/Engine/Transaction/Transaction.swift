@@ -98,7 +98,7 @@ package struct Transaction: ~Copyable {
 
     /// Writes to a document. All changes get one stamp, which is returned.
     ///
-    /// - Throws: 400, 413 or 422 for a write that peers would refuse, and 507 at a limit of the ledger.
+    /// - Throws: 400, 413 or 422 for a write that peers would refuse, and 507 for one that exceeds a quota.
     @discardableResult
     package mutating func put(_ document: String, _ changes: [DocumentMap.Change], for owner: Owner? = nil)
         throws(NodeError) -> HybridTimestamp

@@ -47,10 +47,10 @@ struct Acknowledgement: Hashable, Sendable {
 
 /// The history of all events and graph writes in a run, with their acknowledgements. Checkers compare the nodes against
 /// it. An event's index in `postings` is called its `place` throughout the simulator.
-struct Ledger {
+struct WriteHistory {
     private(set) var postings: [PostedEvent] = []
     private var places: [PostedID: Int] = [:]
-    var graph = GraphLedger()
+    var graph = GraphHistory()
 
     subscript(_ place: Int) -> PostedEvent {
         get { postings[place] }

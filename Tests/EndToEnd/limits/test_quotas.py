@@ -1,4 +1,4 @@
-"""The ledger charges memory, disk and counts to owners, and `GET /api/usage` reports them."""
+"""A node charges memory, disk and counts to owners, and `GET /api/usage` reports them."""
 
 from datetime import UTC, datetime
 

@@ -25,7 +25,7 @@ package struct ClientAccount: Hashable, Sendable {
 /// lets any client use free capacity, and at a limit takes it back from the largest user: first the largest tenant, then
 /// the largest account in it. This is the policy "longest queue drop" of Suter et al., "Design considerations for
 /// supporting TCP with per-flow queueing" (INFOCOM 1998).
-final class ClientLedger {
+final class ClientUsage {
     enum Resource: Int, CaseIterable {
         case connections
         /// The bytes allocated for unfinished requests and messages.

@@ -2,8 +2,8 @@ import CRDT
 import Gossip
 import JSON
 
-/// The part of the ledger that is not derived from documents.
-struct LedgerState: Sendable {
+/// The usage that is not derived from documents, and the counts of refusals.
+struct QuotaState: Sendable {
     var signalGrowth = SignalGrowth()
     /// The memory for documents and signals that the other cores of this process use: those of tenants, and the node's
     /// own.
@@ -26,7 +26,7 @@ struct LedgerState: Sendable {
     }
 }
 
-/// The ledger: it charges documents and signals to their owners, and refuses a write that exceeds a `Quota`.
+/// Charges documents and signals to their owners, and refuses a write that exceeds a `Quota`.
 ///
 /// Each document and each field records its `Owner`, so usage is the same on every node and after a restart. Every put
 /// passes through `admit`, so no service can forget a check. Signals have no single writer, so each node charges a
@@ -105,7 +105,7 @@ extension Engine {
         let isOfCaller = stamp.replica == cluster.log.me && !currentRequest.caller.isNode
         if isOfCaller, currentRequest.caller.isOperator { return }
         let owner = isOfCaller ? currentRequest.caller.owner : Owner(writer: cluster.log.writer(at: position))
-        ledger.signalGrowth.add(bytes, to: owner, atMs: stamp.milliseconds)
+        quotas.signalGrowth.add(bytes, to: owner, atMs: stamp.milliseconds)
     }
 
     // MARK: - Memory
@@ -114,13 +114,13 @@ extension Engine {
     package var documentsBytes: Int { documents.usedBytes + signals.byteCount }
 
     package mutating func setNeighbourBytes(_ bytes: Int, ofBlobs blobBytes: Int) {
-        (ledger.neighbourBytes, ledger.neighbourBlobBytes) = (bytes, blobBytes)
+        (quotas.neighbourBytes, quotas.neighbourBlobBytes) = (bytes, blobBytes)
     }
 
     /// The memory that this core's callers share.
     var memory: (used: Int, limit: Int) {
-        guard settings.tenant != nil else { return (documentsBytes + ledger.neighbourBytes, settings.documentsBytes) }
-        return (documentsBytes, Quota(settings.documentsBytes).maximumShare(besides: ledger.neighbourBytes))
+        guard settings.tenant != nil else { return (documentsBytes + quotas.neighbourBytes, settings.documentsBytes) }
+        return (documentsBytes, Quota(settings.documentsBytes).maximumShare(besides: quotas.neighbourBytes))
     }
 
     private static let memoryRemedy =
@@ -145,7 +145,7 @@ extension Engine {
             ? Quota(limit + limit / 3, share: .granted(2 * min(limit, granted ?? limit / Self.defaultShare)))
             : Quota(limit, share: granted.map { .granted($0) } ?? .part(of: Self.defaultShare))
         let held = bytes(inShareOf: rights.owner)
-        switch ledger.check(quota, Self.memoryName, for: rights.owner, held: held, total: used) {
+        switch quotas.check(quota, Self.memoryName, for: rights.owner, held: held, total: used) {
         case nil: return
         case .limitReached:
             let scope = settings.tenant.map { "of the tenant \($0)" } ?? "at this node"
@@ -192,7 +192,7 @@ extension Engine {
         return text
     }
 
-    private func signalBytes(of owner: Owner) -> Int { min(ledger.signalGrowth[owner], signals.byteCount) }
+    private func signalBytes(of owner: Owner) -> Int { min(quotas.signalGrowth[owner], signals.byteCount) }
 
     private func bytes(inShareOf owner: Owner) -> Int {
         guard let stored = owner.stored else { return 0 }
@@ -222,7 +222,7 @@ extension Engine {
 
     mutating func checkCapacity(_ limit: CountLimit, for owner: Owner, held: Int, total: Int) throws(NodeError) {
         let quota = Quota(limit.value(settings))
-        guard let reason = ledger.check(quota, limit.name, for: owner, held: held, total: total) else { return }
+        guard let reason = quotas.check(quota, limit.name, for: owner, held: held, total: total) else { return }
         throw refusal(limit.name, "\(quota.describe(reason, to: owner, unit: limit.unit)); \(limit.remedy(settings))")
     }
 
@@ -242,7 +242,7 @@ extension Engine {
     }
 
     mutating func refusal(_ limit: String, _ message: String) -> NodeError {
-        ledger.refusals[limit, default: 0] += 1
+        quotas.refusals[limit, default: 0] += 1
         return NodeError(.limitReached, message)
     }
 
@@ -259,10 +259,10 @@ extension Engine {
             + counted + blobLevels
     }
 
-    func writeLedgerMetrics(into out: inout MetricsWriter) {
+    func writeQuotaMetrics(into out: inout MetricsWriter) {
         out.family("limit_refused_total", .counter, "Writes refused at a limit, or at their owner's share of it.")
         for name in [Self.memoryName, Self.blobBytesName] + declarations.limits.map(\.name) {
-            out.sample(["limit": name], ledger.refusals[name] ?? 0)
+            out.sample(["limit": name], quotas.refusals[name] ?? 0)
         }
     }
 }
@@ -291,7 +291,7 @@ extension Transaction {
     package func refusal(of amount: Int = 1, to owner: Owner, held: Int, total: Int, under quota: Quota, level: String)
         -> Quota.Refusal?
     {
-        engine.ledger.check(quota, level, amount: amount, for: owner, held: held, total: total)
+        engine.quotas.check(quota, level, amount: amount, for: owner, held: held, total: total)
     }
 
     /// Whether the caller's owner has made the last write to a field.

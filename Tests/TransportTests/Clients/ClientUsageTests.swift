@@ -3,17 +3,17 @@ import Testing
 @testable import Transport
 
 @Suite("The largest user of a shared limit")
-struct ClientLedgerTests {
+struct ClientUsageTests {
     private let ada = ClientAccount(.caller, name: "ada"), bob = ClientAccount(.caller, name: "bob")
 
     private func largest(_ amounts: [ClientAccount: Int], newcomer: ClientAccount? = nil) -> ClientAccount? {
-        let ledger = ClientLedger()
+        let usage = ClientUsage()
         for (account, amount) in amounts {
-            let holding = ClientLedger.Holding()
-            ledger.set(.input, of: holding, to: amount)
-            ledger.move(holding, to: account)
+            let holding = ClientUsage.Holding()
+            usage.set(.input, of: holding, to: amount)
+            usage.move(holding, to: account)
         }
-        return ledger.largestUser(of: .input, limit: 160, newcomer: newcomer)
+        return usage.largestUser(of: .input, limit: 160, newcomer: newcomer)
     }
 
     @Test("A tenant gains nothing by spreading its use over many callers")
