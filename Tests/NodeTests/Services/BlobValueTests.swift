@@ -10,7 +10,7 @@ struct BlobValueTests {
 
     private func render(_ template: String) throws -> JSONValue {
         let names: [String: JSONValue] = ["input": ["big": moved, "file": file], "write": ["output": moved]]
-        return try Template(.string(template)).render(in: Scope(budget: Budget()) { names[$0] })
+        return try Template(.string(template)).render(in: Scope(fuel: Fuel()) { names[$0] })
     }
 
     @Test("An expression passes a reference on, and reads the name of a file")

@@ -31,7 +31,7 @@ struct ExpressionTests {
             ("!(input.n < 3) && !!input.a.b.c", true), ("input.text < 'bees'", true),
         ])
     func conditions(text: String, isTrue: Bool) throws {
-        #expect(try Expression(text).holds(in: Scope(budget: Budget()) { names[$0] }) == isTrue)
+        #expect(try Expression(text).holds(in: Scope(fuel: Fuel()) { names[$0] }) == isTrue)
     }
 
     @Test(
@@ -47,7 +47,7 @@ struct ExpressionTests {
         ])
     func errors(text: String) throws {
         let expression = try Expression(text)
-        #expect { try expression.holds(in: Scope(budget: Budget()) { names[$0] }) } throws: {
+        #expect { try expression.holds(in: Scope(fuel: Fuel()) { names[$0] }) } throws: {
             ($0 as? NodeError)?.message.hasPrefix(text) == true
         }
     }
@@ -67,7 +67,7 @@ struct ExpressionTests {
     func templates() throws {
         let value = try JSONValue(
             Array(#"{"a":"{{input.list}}","b":"{{input.n}} {{input.text}}!","c":[1,"{{input?.no}}"]}"#.utf8))
-        let made = try Template(value).render(in: Scope(budget: Budget()) { names[$0] })
+        let made = try Template(value).render(in: Scope(fuel: Fuel()) { names[$0] })
         #expect(String(decoding: made.encoded(), as: UTF8.self) == #"{"a":[1,2],"b":"5 ants!","c":[1,null]}"#)
     }
 }

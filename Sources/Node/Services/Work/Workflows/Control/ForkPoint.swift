@@ -67,7 +67,7 @@ extension Execution {
         var expected = self
         for at in workflow.order {
             if !steps[at].isOver { expected.steps[at] = old.steps[at] }
-            expected.steps[at].basis = expected.basisFromDependencies(of: at, Budget()).tagged(undoTag(ofStep: at))
+            expected.steps[at].basis = expected.basisFromDependencies(of: at, Fuel()).tagged(undoTag(ofStep: at))
         }
         return expected.steps.map(\.basis)
     }

@@ -55,7 +55,7 @@ struct Expression: Equatable, Sendable {
 
     /// The value may share memory with other values: measure it before using it whole.
     ///
-    /// - Throws: 400 for an unknown field or a wrong type, and 422 if the scope's budget is exhausted.
+    /// - Throws: 400 for an unknown field or a wrong type, and 422 if the scope's fuel is exhausted.
     func value(in scope: Scope) throws(NodeError) -> JSONValue {
         do { return try Self.value(root, scope) } catch {
             guard error.status == 400 else { throw error }
@@ -73,15 +73,15 @@ struct Expression: Equatable, Sendable {
     }
 
     private static func value(_ node: Node, _ scope: Scope) throws(NodeError) -> JSONValue {
-        let budget = scope.budget
+        let fuel = scope.fuel
         func value(_ node: Node) throws(NodeError) -> JSONValue { try operand(node, scope) }
-        try budget.spend()
+        try fuel.spend()
         switch node {
         case .literal(let value): return value
         case .list(let nodes): return .array(try nodes.map(value))
         case .name(let name):
             guard let value = scope.value(name) else { throw .evaluation("\(name) is not defined here") }
-            if case .object(let fields) = value { try budget.spend(steps: fields.count / 4) }
+            if case .object(let fields) = value { try fuel.spend(steps: fields.count / 4) }
             return value
         case .select(let base, let key, let isOptional, let path):
             let (key, found) = try select(key, of: base, isOptional: isOptional, path, in: scope)
@@ -99,20 +99,20 @@ struct Expression: Equatable, Sendable {
         case .compare(let comparison, let left, let right):
             let (left, right) = (try value(left), try value(right))
             if comparison == .within, case .object = right {
-                return .bool(try select(left, of: right, isOptional: false, "the right side of in", budget) != nil)
+                return .bool(try select(left, of: right, isOptional: false, "the right side of in", fuel) != nil)
             }
             // Comparing takes about three times as long as walking: objects are sorted, and numbers parsed.
-            let before = budget.used
+            let before = fuel.used
             if left != .null, right != .null {
-                try budget.measure(left, limit: .max)
-                try budget.measure(right, limit: .max)
+                try fuel.measure(left, limit: .max)
+                try fuel.measure(right, limit: .max)
                 if left.hasBlobReference || right.hasBlobReference {
                     throw .insideBlob("an operand of \(comparison.rawValue)")
                 }
             }
-            try budget.spend(steps: 3 * (budget.used - before))
+            try fuel.spend(steps: 3 * (fuel.used - before))
             if comparison == .within, let count = right.elements?.count {
-                try budget.spend(steps: count, bytes: left.double == nil ? 0 : count * left.plain.utf8.count)
+                try fuel.spend(steps: count, bytes: left.double == nil ? 0 : count * left.plain.utf8.count)
             }
             guard let holds = compare(comparison, left, right) else {
                 throw .evaluation("\(comparison.rawValue) cannot compare \(left.phrase) with \(right.phrase)")
@@ -120,8 +120,8 @@ struct Expression: Equatable, Sendable {
             return .bool(holds)
         case .size(let node):
             let value = try value(node)
-            try budget.spend(bytes: 4 * (value.string?.utf8.count ?? 0))
-            if case .object(let fields) = value { try budget.spend(steps: fields.count / 4) }
+            try fuel.spend(bytes: 4 * (value.string?.utf8.count ?? 0))
+            if case .object(let fields) = value { try fuel.spend(steps: fields.count / 4) }
             if value.isBlobReference { throw .insideBlob("the argument of size()") }
             guard let size = value.size else {
                 throw .evaluation("size() needs a string, an array or an object, not \(value.phrase)")
@@ -138,7 +138,7 @@ struct Expression: Equatable, Sendable {
     private static func operand(_ node: Node, _ scope: Scope) throws(NodeError) -> JSONValue {
         let value = try value(node, scope)
         // Using a number parses its text, which may be long.
-        if case .number(let text) = value { try scope.budget.spend(bytes: 8 * text.utf8.count) }
+        if case .number(let text) = value { try scope.fuel.spend(bytes: 8 * text.utf8.count) }
         return value
     }
 
@@ -147,12 +147,12 @@ struct Expression: Equatable, Sendable {
         _ key: Node, of base: Node, isOptional: Bool, _ path: String, in scope: Scope
     ) throws(NodeError) -> (key: JSONValue, found: JSONValue?) {
         let (value, key) = (try operand(base, scope), try operand(key, scope))
-        if let found = try select(key, of: value, isOptional: isOptional, path, scope.budget) { return (key, found) }
+        if let found = try select(key, of: value, isOptional: isOptional, path, scope.fuel) { return (key, found) }
         // A step also has the fields of its output. If that is in a blob, the field is unknown, not missing.
         guard case .name(let name) = base, !Step.ownNames.contains(name), let output = value.member("output"),
             output.isBlobReference
         else { return (key, nil) }
-        return (key, try select(key, of: output, isOptional: isOptional, "\(path).output", scope.budget))
+        return (key, try select(key, of: output, isOptional: isOptional, "\(path).output", scope.fuel))
     }
 
     /// The fields of a reference that describe its file.
@@ -160,13 +160,13 @@ struct Expression: Equatable, Sendable {
 
     /// A field of an object or an element of an array; nil if there is none.
     private static func select(
-        _ key: JSONValue, of base: JSONValue, isOptional: Bool, _ path: String, _ budget: Budget
+        _ key: JSONValue, of base: JSONValue, isOptional: Bool, _ path: String, _ fuel: Fuel
     ) throws(NodeError) -> JSONValue? {
-        if case .object(let fields) = base { try budget.spend(steps: fields.count / 4) }
+        if case .object(let fields) = base { try fuel.spend(steps: fields.count / 4) }
         if base.isBlobReference, base.isMovedValue || !fileFields.contains(key) { throw .insideBlob(path) }
         switch (base, key) {
         case (.object(let fields), .string(let name)):
-            try budget.spend(steps: 0, bytes: fields.count * name.utf8.count / 4)
+            try fuel.spend(steps: 0, bytes: fields.count * name.utf8.count / 4)
             return base.member(name)
         case (.array(let elements), .number) where key.wholeNumber != nil:
             return key.wholeNumber.flatMap { elements.indices.contains($0) ? elements[$0] : nil }

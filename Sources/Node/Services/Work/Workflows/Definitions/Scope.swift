@@ -2,17 +2,17 @@ import JSON
 
 /// The names that expressions can use, and the work that they may still do.
 struct Scope {
-    let budget: Budget
+    let fuel: Fuel
     /// The value of `input`, `item`, `index`, `execution`, `previous_steps` or a step.
     let value: (String) -> JSONValue?
 }
 
 /// Limits the work of conditions and templates, in steps of the `Meter`.
 ///
-/// Every node evaluates them and must reach the same result, so a budget depends on the execution alone and not on the
-/// rest of the turn. Values share their memory, which lets a short template denote gigabytes. `measure` therefore walks
-/// a value under the budget before anything compares, joins or encodes it.
-final class Budget {
+/// Every node evaluates them and must reach the same result, so the fuel depends on the execution alone and not on the
+/// rest of the turn. Values share their memory, which lets a short template denote gigabytes. `measure` therefore
+/// spends fuel on walking a value before anything compares, joins or encodes it.
+final class Fuel {
     /// The steps for all conditions, lists and names of one execution together, and for each input.
     static let steps = 600_000
     /// The most bytes of a rendered value.
@@ -20,7 +20,7 @@ final class Budget {
 
     private(set) var used = 0
 
-    /// - Throws: 422 if the budget is exhausted.
+    /// - Throws: 422 if the fuel is exhausted.
     func spend(steps: Int = 1, bytes: Int = 0) throws(NodeError) {
         used += steps + bytes / Meter.bytesPerStep
         guard used > Self.steps else { return }

@@ -134,7 +134,7 @@ struct Step: Sendable {
         description = given.description.flatMap { (1...64 << 10).contains($0.utf8.count) ? $0 : nil }
         context = given.context.isEmpty ? nil : try Template(.object(given.context))
         for (key, value) in given.context where try Template(value).names.isEmpty {
-            _ = try TaskInput(json: Template([key: value]).render(in: Scope(budget: Budget()) { _ in nil }))
+            _ = try TaskInput(json: Template([key: value]).render(in: Scope(fuel: Fuel()) { _ in nil }))
         }
         needs = given.dependsOn.all
         onFailure = given.onFail == "fail" ? .fail : given.onFail == "continue" ? .goOn : .step(given.onFail)

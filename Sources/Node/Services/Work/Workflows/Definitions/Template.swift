@@ -77,18 +77,18 @@ indirect enum Template: Sendable {
     /// The text, if the template is one without expressions.
     var constant: String? { if case .constant(.string(let text)) = self { text } else { nil } }
 
-    /// - Throws: 422 if the value would have more than `limit` bytes, or if the scope's budget is exhausted. Both are
+    /// - Throws: 422 if the value would have more than `limit` bytes, or if the scope's fuel is exhausted. Both are
     ///   found before the memory is used.
-    func render(in scope: Scope, limit: Int = Budget.maximumBytes) throws(NodeError) -> JSONValue {
+    func render(in scope: Scope, limit: Int = Fuel.maximumBytes) throws(NodeError) -> JSONValue {
         var left = limit
         let value = try render(scope, textBytes: &left)
-        try scope.budget.measure(value, limit: limit)
+        try scope.fuel.measure(value, limit: limit)
         return value
     }
 
     /// `textBytes` is the number of bytes that joined texts may still take.
     private func render(_ scope: Scope, textBytes left: inout Int) throws(NodeError) -> JSONValue {
-        try scope.budget.spend()
+        try scope.fuel.spend()
         switch self {
         case .constant(let value): return value
         case .value(let expression): return try expression.value(in: scope)
@@ -100,7 +100,7 @@ indirect enum Template: Sendable {
                 }
             }
             let punctuation = 2 * values.count + 2
-            left -= try scope.budget.measure(.array(values), limit: max(0, left) + punctuation) - punctuation
+            left -= try scope.fuel.measure(.array(values), limit: max(0, left) + punctuation) - punctuation
             if values.contains(where: \.hasBlobReference) {
                 throw .insideBlob("an expression in the text \"\(literalText.shown)\"")
             }

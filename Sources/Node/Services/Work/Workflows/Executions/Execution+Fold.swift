@@ -15,8 +15,8 @@ extension Execution {
 
     /// Computes everything from the fields, in time proportional to the number of parts.
     mutating func fold(_ meter: Meter) {
-        let budget = Budget()
-        defer { meter.charge(steps: budget.used + 20 * steps.count + 10 * (tasks.count + decisions.count)) }
+        let fuel = Fuel()
+        defer { meter.charge(steps: fuel.used + 20 * steps.count + 10 * (tasks.count + decisions.count)) }
         steps = .init(repeating: StepState(), count: workflow.steps.count)
         (openParts, windows, end, outcome, finalOutput, expiredWaits) = ([:], [:], nil, nil, .null, [])
         (suspendedStatus, reversal, voidUndos, repeatedUndos) = (nil, nil, [:], [])
@@ -32,12 +32,12 @@ extension Execution {
             let tag = undoTag(ofStep: at)
             let basis: Basis =
                 workflow.isLost(at)
-                ? lostBasis(of: parts[at], tag: tag) : basisFromDependencies(of: at, budget).tagged(tag)
+                ? lostBasis(of: parts[at], tag: tag) : basisFromDependencies(of: at, fuel).tagged(tag)
             steps[at].basis = basis
             for name in parts[at] { setAsideVoid(name, keeping: basis) }
             do throws(NodeError) {
-                steps[at] = try begin(at, budget)
-                if steps[at].hasBegun { sortParts(ofStep: at, budget) }
+                steps[at] = try begin(at, fuel)
+                if steps[at].hasBegun { sortParts(ofStep: at, fuel) }
             } catch {
                 steps[at] = StepState(status: .failed, error: SecretScrubber.clean(error.message))
                 steps[at].code = WorkFailure.Code(error)
@@ -55,7 +55,7 @@ extension Execution {
                     basis: basis.adding(at).adding(version).adding(steps[at].digest)))
         }
         reversal = findReversal(evidence)
-        for at in steps.indices where reversal != nil { findVoidWork(in: parts[at], ofStep: at, budget) }
+        for at in steps.indices where reversal != nil { findVoidWork(in: parts[at], ofStep: at, fuel) }
         for (name, at) in undoParts { setAsideVoid(name, keeping: basis(ofPart: name, step: at)) }
         conclude(evidence)
         followReceivers(tasks.keys)
@@ -78,9 +78,9 @@ extension Execution {
                 moved.insert(part.step)
             }
         }
-        let budget = Budget()
-        defer { meter.charge(steps: budget.used + 20 * changed.count) }
-        for at in moved { changes.parts.formUnion(fillWindow(ofStep: at, budget)) }
+        let fuel = Fuel()
+        defer { meter.charge(steps: fuel.used + 20 * changed.count) }
+        for at in moved { changes.parts.formUnion(fillWindow(ofStep: at, fuel)) }
         return moved.allSatisfy { windows[$0]?.openCount != 0 }
     }
 
@@ -111,20 +111,20 @@ extension Execution {
     }
 
     /// Opens the unfinished parts of a step, as far as `max_parallel` allows.
-    mutating func open(_ parts: [Part], ofStep at: Int, _ budget: Budget) {
-        guard parts[0].index != nil else { return openParts[parts[0].name] = named(parts[0], budget) }
+    mutating func open(_ parts: [Part], ofStep at: Int, _ fuel: Fuel) {
+        guard parts[0].index != nil else { return openParts[parts[0].name] = named(parts[0], fuel) }
         let order = parts.compactMap(\.index)
         windows[at] = Window(isUndo: parts[0].isUndo, pending: Set(order), order: order[...])
-        _ = fillWindow(ofStep: at, budget)
+        _ = fillWindow(ofStep: at, fuel)
     }
 
     /// Returns the parts that it has opened.
-    private mutating func fillWindow(ofStep at: Int, _ budget: Budget) -> [String] {
+    private mutating func fillWindow(ofStep at: Int, _ fuel: Fuel) -> [String] {
         guard var window = windows.removeValue(forKey: at) else { return [] }
         var opened: [String] = []
         while window.openCount < workflow.steps[at].maximumParallel, let index = window.order.popFirst() {
             guard window.pending.remove(index) != nil else { continue }
-            let part = named(part(ofStep: at, index: index, isUndo: window.isUndo), budget)
+            let part = named(part(ofStep: at, index: index, isUndo: window.isUndo), fuel)
             openParts[part.name] = part
             opened.append(part.name)
             window.openCount += 1
@@ -136,16 +136,16 @@ extension Execution {
     /// The request and the step's definition count, so different work of a lost `ExecutionStart` is void.
     /// Outputs do not count, or a step would run again whenever both sides of a partition had done its predecessor. The
     /// list of a `for_each` counts, because a different list is different work.
-    func basisFromDependencies(of at: Int, _ budget: Budget) -> Basis {
+    func basisFromDependencies(of at: Int, _ fuel: Fuel) -> Basis {
         let step = workflow.steps[at]
         var own = requestDigest.adding(step.digest)
         if case .approval(_, let approvers, _, _) = step.work, approvers.isEmpty { own = own.adding(terms.approver) }
         let basis: Basis = step.dependsOn.reduce(own) { $0.including(steps[$1].course) }
         guard !step.dependsOn.isEmpty, step.dependsOn.allSatisfy({ steps[$0].isOver }),
-            let list = try? step.forEach?.value(in: scope(ofStep: at, budget)).encoded()
+            let list = try? step.forEach?.value(in: scope(ofStep: at, fuel)).encoded()
         else { return basis }
-        // If this exhausts the budget, `begin` fails the step.
-        try? budget.spend(bytes: list.count)
+        // If this exhausts the fuel, `begin` fails the step.
+        try? fuel.spend(bytes: list.count)
         return basis.adding(Basis(digesting: list))
     }
 
@@ -168,10 +168,10 @@ extension Execution {
 
     private mutating func noteExpiredWaits(_ names: [String], of at: Int) {
         guard case .event = workflow.steps[at].work else { return }
-        let budget = Budget()
+        let fuel = Fuel()
         for name in names.sorted() {
             guard failure(name)?.isProvisional == true, let decision = decision(name),
-                let part = part(name).map({ named($0, budget) })
+                let part = part(name).map({ named($0, fuel) })
             else { continue }
             expiredWaits.append((part, decision.untilMs))
         }
@@ -184,7 +184,7 @@ extension Execution {
     }
 
     /// Decides whether a step has to wait, is skipped, or begins.
-    private func begin(_ at: Int, _ budget: Budget) throws(NodeError) -> StepState {
+    private func begin(_ at: Int, _ fuel: Fuel) throws(NodeError) -> StepState {
         guard !workflow.isLost(at) else { return StepState(status: .skipped) }
         let step = workflow.steps[at]
         let before = step.dependsOn.map { (number: $0, view: steps[$0]) }
@@ -198,18 +198,18 @@ extension Execution {
             let isTolerated = step.rescues.contains(number) || workflow.steps[number].onFailure == .goOn
             if !isTolerated { blockers.insert(number) }
         }
-        try budget.spend(steps: before.count * blockers.count / 16)
+        try fuel.spend(steps: before.count * blockers.count / 16)
         let isCutOff = !before.isEmpty && before.allSatisfy { $0.view.status == .skipped }
         guard isNeeded, blockers.isEmpty, !isCutOff else { return StepState(status: .skipped, blockers: blockers) }
-        if let when = step.when, try !when.holds(in: scope(ofStep: at, budget)) { return StepState(status: .skipped) }
+        if let when = step.when, try !when.holds(in: scope(ofStep: at, fuel)) { return StepState(status: .skipped) }
         guard let list = step.forEach else { return StepState(hasBegun: true) }
-        let value = try list.value(in: scope(ofStep: at, budget))
+        let value = try list.value(in: scope(ofStep: at, fuel))
         if value.isBlobReference { throw .insideBlob("for_each") }
         guard let items = value.elements, items.count <= Self.maximumParts else {
             throw .evaluation(
                 "for_each: expected an array of at most \(Self.maximumParts) elements, found \(value.phrase)")
         }
-        try budget.spend(steps: 10 * items.count)
+        try fuel.spend(steps: 10 * items.count)
         return StepState(hasBegun: true, items: items)
     }
 
@@ -223,7 +223,7 @@ extension Execution {
 
     /// Ends a step that has begun, or opens its parts. The first failure ends it, unless its `on_fail` lets the other
     /// elements finish.
-    private mutating func sortParts(ofStep at: Int, _ budget: Budget) {
+    private mutating func sortParts(ofStep at: Int, _ fuel: Fuel) {
         let (step, parts) = (workflow.steps[at], parts(ofStep: at))
         var (state, errors, unfinished) = (steps[at], [Int: String](), [Part]())
         for (index, part) in parts.enumerated() {
@@ -241,7 +241,7 @@ extension Execution {
         } else if unfinished.isEmpty {
             state.status = .completed
         } else {
-            return open(unfinished, ofStep: at, budget)
+            return open(unfinished, ofStep: at, fuel)
         }
         // The steps that handle a failure can read the other elements' results, and the response to a rejected
         // approval.

@@ -20,7 +20,7 @@ extension Execution {
     /// Replaces the open parts with the attempts to wait for, or else with the next undos.
     mutating func openUndos() {
         (openParts, windows) = (Dictionary(draining().map { ($0.name, $0) }) { first, _ in first }, [:])
-        if openParts.isEmpty, let (at, parts) = undoing() { open(parts, ofStep: at, Budget()) }
+        if openParts.isEmpty, let (at, parts) = undoing() { open(parts, ofStep: at, Fuel()) }
     }
 
     /// Whether a part is an undo that was assigned to an agent, or whose child or wait has started, on any basis. Once
@@ -78,13 +78,13 @@ extension Execution {
     /// Fills `voidUndos` and `repeatedUndos`. A part that was finished on several bases has one undo for each, under the
     /// same name. The name refers to a claimed undo if there is one. Otherwise it refers to the first unfinished undo,
     /// and if all have ended, to a failed one.
-    mutating func findVoidWork(in parts: [String], ofStep at: Int, _ budget: Budget) {
+    mutating func findVoidWork(in parts: [String], ofStep at: Int, _ fuel: Fuel) {
         guard workflow.steps[at].undo != nil else { return }
         let found = parts.map { part in
             (part, voidResults(of: part, step: at).filter { needsUndo($0.value, ofStep: at) })
         }
         .filter { !$0.1.isEmpty }
-        let items = found.isEmpty ? [] : fixedItems(ofStep: at, budget)
+        let items = found.isEmpty ? [] : fixedItems(ofStep: at, fuel)
         for (part, void) in found {
             let (undo, index) = ("undo." + part, parse(part)?.index)
             let current = steps[at].basis
@@ -104,9 +104,9 @@ extension Execution {
     }
 
     /// The list of a step if it is the same on every basis; otherwise empty.
-    private func fixedItems(ofStep at: Int, _ budget: Budget) -> [JSONValue] {
+    private func fixedItems(ofStep at: Int, _ fuel: Fuel) -> [JSONValue] {
         guard let list = workflow.steps[at].forEach, list.names.isSubset(of: ["input", "execution"]) else { return [] }
-        return (try? list.value(in: scope(ofStep: at, budget)))?.elements ?? []
+        return (try? list.value(in: scope(ofStep: at, fuel)))?.elements ?? []
     }
 
     /// A rejected approval has a result, but no effect.
@@ -123,11 +123,11 @@ extension Execution {
 
     /// The running attempts of steps with an undo, the children that have not ended, and the parts that clean up.
     private func draining() -> [Part] {
-        let budget = Budget()
+        let fuel = Fuel()
         let awaited = steps.indices.filter { workflow.steps[$0].undo != nil || workflow.steps[$0].work.isChild }
         let running = awaited.flatMap { parts(ofStep: $0) }.filter { isRunning($0.name) }
         return (running + partsToCleanUp).map { part in
-            var part = named(part, budget)
+            var part = named(part, fuel)
             part.isDraining = true
             return part
         }

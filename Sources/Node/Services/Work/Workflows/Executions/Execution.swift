@@ -437,15 +437,15 @@ struct Execution: Sendable {
 
     // MARK: - Expressions
 
-    func scope(ofStep at: Int, _ budget: Budget) -> Scope { scope(Part(name: "", step: at), budget) }
+    func scope(ofStep at: Int, _ fuel: Fuel) -> Scope { scope(Part(name: "", step: at), fuel) }
 
     /// The names that the expressions of a part can use. In the undo of an element, the step's output is that of the
     /// element.
-    func scope(_ part: Part, _ budget: Budget) -> Scope {
+    func scope(_ part: Part, _ fuel: Fuel) -> Scope {
         let undone =
             part.isUndo
             ? voidUndos[part.name]?.value ?? resultToUndo(part.name.dropping(bytes: "undo.".utf8.count)) : nil
-        return Scope(budget: budget) { [self] name in
+        return Scope(fuel: fuel) { [self] name in
             switch name {
             case "input": return terms.input
             case "item": return part.item
@@ -457,7 +457,7 @@ struct Execution: Sendable {
                 ])
             case "previous_steps":
                 let earlier = workflow.ancestors(of: part.step)
-                try? budget.spend(steps: earlier.reduce(0) { $0 + 1 + workflow.steps[$1].dependsOn.count })
+                try? fuel.spend(steps: earlier.reduce(0) { $0 + 1 + workflow.steps[$1].dependsOn.count })
                 return .object(earlier.filter { steps[$0].hasOutput }.map { (workflow.steps[$0].id, steps[$0].output) })
             default: break
             }
@@ -491,12 +491,12 @@ struct Execution: Sendable {
     }
 
     /// A part with its target and correlation id.
-    func named(_ part: Part, _ budget: Budget) -> Part {
+    func named(_ part: Part, _ fuel: Fuel) -> Part {
         func text(_ template: Template?) throws(NodeError) -> Name? {
             guard let template else { return nil }
             if let constant = template.constant { return Name(constant) }
-            try template.checkIsName(in: scope(part, budget))
-            let value = try template.render(in: scope(part, budget), limit: 2 * Name.maximumBytes)
+            try template.checkIsName(in: scope(part, fuel))
+            let value = try template.render(in: scope(part, fuel), limit: 2 * Name.maximumBytes)
             guard value.string?.isEmpty == false || value.double != nil else {
                 throw .evaluation("expected a non-empty string or a number as a name or id, found \(value.phrase)")
             }
@@ -530,11 +530,11 @@ struct Execution: Sendable {
 
     /// Renders a template of a part. The meter is charged for that, and for encoding the value.
     func render(
-        _ template: Template, for part: Part, limit: Int = Budget.maximumBytes, _ meter: Meter
+        _ template: Template, for part: Part, limit: Int = Fuel.maximumBytes, _ meter: Meter
     ) throws(NodeError) -> JSONValue {
-        let budget = Budget()
-        defer { meter.charge(steps: 2 * budget.used) }
-        return try template.render(in: scope(part, budget), limit: limit)
+        let fuel = Fuel()
+        defer { meter.charge(steps: 2 * fuel.used) }
+        return try template.render(in: scope(part, fuel), limit: limit)
     }
 
     /// Refuses a value that would make the execution too large to read in one turn.

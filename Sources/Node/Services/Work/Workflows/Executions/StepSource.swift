@@ -31,7 +31,7 @@ struct StepSource: WorkSource {
             execution.task(name) != nil
                 || !part.isUndo && execution.steps[part.step].hasBegun && execution.result(name) == nil
         else { return nil }
-        return (execution, execution.named(part, Budget()))
+        return (execution, execution.named(part, Fuel()))
     }
 
     func owner(of task: Name, _ tx: borrowing Transaction) throws(NodeError)

@@ -7,7 +7,7 @@ extension Execution {
     /// includes the steps that have not begun.
     var awaitedEvents: Set<AwaitedEvent> {
         guard end == nil else { return [] }
-        let budget = Budget()
+        let fuel = Fuel()
         func text(_ template: Template, _ part: Part?, of step: Int) -> AwaitedEvent.Text {
             let isKnown =
                 part != nil
@@ -16,7 +16,7 @@ extension Execution {
                 }
             if isKnown,
                 let value = try? template.render(
-                    in: scope(part ?? Part(name: "", step: step), budget), limit: 2 * Name.maximumBytes)
+                    in: scope(part ?? Part(name: "", step: step), fuel), limit: 2 * Name.maximumBytes)
             {
                 return .exactly(Name(value.plain))
             }
