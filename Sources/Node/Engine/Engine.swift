@@ -416,8 +416,8 @@ package struct Engine: ~Copyable, Sendable {
     /// index after a write.
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
-    /// Applies the new entries of the log, in order. The write-ahead log gets them first, because the next write may drop
-    /// them from memory.
+    /// Applies the new entries of the log, in order. The write-ahead log gets them first, because the next write may
+    /// drop  them from memory.
     mutating func applyNewEntries(_ reaction: inout Reaction) {
         noteEntries()
         trimIndex()

@@ -5,8 +5,8 @@ import JSON
 /// The memory and the disk space of one core, by owner and by kind.
 ///
 /// Documents and archived events are counted as they are written. Events in memory are attributed only on request,
-/// from a sample, so that publishing pays nothing for it. The write-ahead log and the snapshots store the same data as the
-/// memory, so their size is divided in the same proportions.
+/// from a sample, so that publishing pays nothing for it. The write-ahead log and the snapshots store the same data as
+/// the  memory, so their size is divided in the same proportions.
 package struct UsageReport: Sendable {
     package struct Amount: Equatable, Sendable {
         package var count = 0, memoryBytes = 0, diskBytes = 0
@@ -28,7 +28,7 @@ package struct UsageReport: Sendable {
     /// By `Owner.name`, and then by kind.
     package private(set) var amounts: [Name: [String: Amount]] = [:]
 
-    /// - Parameter journalBytes: The size of the write-ahead log and the snapshots, which only the server can measure.
+    /// - Parameter storeBytes: The size of the write-ahead log and the snapshots, which only the server can measure.
     package init(_ engine: borrowing Engine, storeBytes: Int) {
         engine.documents.forEachUsage { owner, kind, used in
             add(Amount(count: used.count, memoryBytes: used.bytes), kind, Owner(owner).name)
