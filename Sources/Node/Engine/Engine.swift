@@ -417,7 +417,7 @@ package struct Engine: ~Copyable, Sendable {
     private mutating func trimIndex() { index.drop(held: cluster.log.start, remembered: cluster.log.remembered) }
 
     /// Applies the new entries of the log, in order. The write-ahead log gets them first, because the next write may
-    /// drop  them from memory.
+    /// drop them from memory.
     mutating func applyNewEntries(_ reaction: inout Reaction) {
         noteEntries()
         trimIndex()

@@ -151,8 +151,7 @@ struct NodeWorld {
     }
     /// For each node, the types of frame that never reach it. Its links stay open.
     var lostFrames: [Int: [Frame.FrameType]] = [:]
-    /// Nodes whose disk has only its reserve left. That affects their blobs, and their write-ahead log if they have
-    /// one.
+    /// Nodes whose disk has only its reserve left. That affects their blobs, and any write-ahead log.
     var fullDisks: Set<Int> = []
     /// Responses must conform to their schemas. Off for tests that forge events, which a node serves as they are stored.
     var checksResponses = true

@@ -6,7 +6,7 @@ import JSON
 ///
 /// Documents and archived events are counted as they are written. Events in memory are attributed only on request,
 /// from a sample, so that publishing pays nothing for it. The write-ahead log and the snapshots store the same data as
-/// the  memory, so their size is divided in the same proportions.
+/// the memory, so their size is divided in the same proportions.
 package struct UsageReport: Sendable {
     package struct Amount: Equatable, Sendable {
         package var count = 0, memoryBytes = 0, diskBytes = 0

@@ -3,7 +3,7 @@ import JSON
 import Gossip
 
 /// The write path of a durable node: changes are recorded in the write-ahead log, and their effects are released only
-/// once the  records are on the disk.
+/// once the records are on the disk.
 extension Engine {
     /// Whether all records are on the disk, so that a response is sent immediately.
     package var isSynced: Bool { wal?.isUnsynced != true }
@@ -127,7 +127,7 @@ extension Engine {
             let number = wal?.number
             wal?.foundFull(now: reaction.now)
             // The new segment did not fit, so the write-ahead log continues in the previous one. The snapshot is tied
-            // to the  start of the new segment, and must be abandoned.
+            // to the start of the new segment, and must be abandoned.
             if wal?.number != number { dropSaving(&reaction) }
             if wal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
             logDiskSpace(before: hadCapacity, &reaction)

@@ -9,7 +9,7 @@ import Testing
 @testable import Server
 
 /// A crash test harness: the real core, write-ahead log, recovery and disk writer on a `FaultyDisk`. The node handles
-/// requests,  is killed at arbitrary points, and recovers from the disk.
+/// requests, is killed at arbitrary points, and recovers from the disk.
 struct DurableLife: ~Copyable {
     let disk: FaultyDisk
     private let longest: Int
