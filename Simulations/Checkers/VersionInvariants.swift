@@ -21,11 +21,10 @@ extension Cluster {
     /// Checks an effect before it is carried out. Call it only in a run that has an `upgrade`.
     func checkVersions(in effect: Effect, _ bytes: [UInt8], of node: Node) {
         switch effect {
-        case .requireVersion: checkFinishWasRequested(node, "its lock file")
+        case .requireVersion(let version):
+            if version >= VersionInvariants.new { checkFinishWasRequested(node, "its lock file") }
         case .disk(.commit(let data)), .disk(.segment(_, let data)), .disk(.snapshot(_, let data)):
             if statesNewVersion(data) { checkNewFormat(at: node, "a file") }
-        case .keys(let secrets):
-            if secrets.ring.keyset != nil || !secrets.ring.dataKeys.isEmpty { checkNewFormat(at: node, "its keys") }
         case .write(let link, let range):
             do throws(DecodeError) { try checkFrame(Array(bytes[range]), on: link, of: node) } catch {
                 fail("the previous release can read a handshake", "node \(node.index): \(error)")
@@ -42,8 +41,7 @@ extension Cluster {
             upgrade?.announcers[node.index] = node.life
             return checkNewFormat(at: node, "a link")
         }
-        let sendsKeyset = try hasKeyset(frame)
-        guard sendsKeyset || upgrade?.announcers[node.index] == node.life else { return }
+        guard upgrade?.announcers[node.index] == node.life else { return }
         checkNewFormat(at: node, "a link")
         let end = wires[Int(link.rawValue >> 1)].ends[1 - Int(link.rawValue & 1)]
         var detail: String { "node \(node.index) sends a frame of type \(frame[4]) to node \(end.node)" }
@@ -109,20 +107,6 @@ private func statesNewVersion(_ bytes: [UInt8]) -> Bool {
         offset = body + length
     }
     return false
-}
-
-/// Whether a `keys` frame has more than the fields of version 10.
-private func hasKeyset(_ frame: [UInt8]) throws(DecodeError) -> Bool {
-    guard frame[4] == Frame.FrameType.keys.rawValue else { return false }
-    let bytes = frame.span.bytes
-    var cursor = ByteCursor(bytes)
-    _ = (try cursor.take(17), try cursor.varint(bytes))  // Checksum, type, salt and counter.
-    for _ in 0..<(try cursor.varint(bytes)) {
-        _ = (try cursor.u32(bytes), try cursor.varint(bytes))  // A key's id and time, and then its two secrets.
-        _ = (try cursor.block(bytes, limit: 32), try cursor.block(bytes, limit: 32))
-    }
-    for _ in 0..<(try cursor.varint(bytes)) { _ = (try cursor.u64(bytes), try cursor.varint(bytes)) }  // Evictions.
-    return cursor.remaining > 0
 }
 
 /// The sender's version in a hello or a `version` frame; nil for any other frame.

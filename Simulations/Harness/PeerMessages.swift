@@ -91,10 +91,10 @@ private struct Sample {
         }
     }
 
-    /// Whether this is a datagram or hello of a version before this release's range.
+    /// Whether this is a datagram or hello of a release that has no version in common with this one.
     var isOutdated: Bool {
         guard bytes.count > 10, isDatagram || bytes[4] == Frame.FrameType.hello.rawValue else { return false }
-        return bytes[isDatagram ? 6 : 10] < Frame.protocols.lowerBound
+        return bytes[isDatagram ? 8 : 10] < Frame.protocols.lowerBound
     }
 
     var line: String {

@@ -4,10 +4,11 @@ import Gossip
 import JSON
 import NodeCore
 
-/// Three consecutive releases, which run the same code with other ranges of versions.
+/// Three consecutive releases, which run the same code with other ranges of versions. An empty node of the
+/// old release starts below the range of the new one.
 private enum Release {
     static let version = VersionInvariants.old
-    static let old = version...version, new = version...version + 1, later = version + 1...version + 2
+    static let old = version - 1...version, new = version...version + 1, later = version + 1...version + 2
 }
 
 /// Under load, nodes change between two releases. One is replaced, and the upgrade is then finished amid power failures
