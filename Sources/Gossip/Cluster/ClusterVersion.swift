@@ -2,10 +2,10 @@ import CRDT
 
 /// The formats that a node uses on its disk and on its links (docs/internals/versions.md). Both numbers only rise.
 ///
-///     active 10, required 10 ── finish ──► active 10, required 11 ── all members require 11 ──► active 11, required 11
+///     active 11, required 11 ── finish ──► active 11, required 12 ── all members require 12 ──► active 12, required 12
 ///     the old release can return           the old release is refused                           new formats are written
 package struct ClusterVersion: Equatable, Sendable {
-    /// The version of release 0.2.0. No later release reads the formats before it.
+    /// The oldest version that a readable file can state. An empty node of release 0.3.0 starts at it.
     package static let first: UInt8 = 10
 
     /// The newest version whose formats the node may write.

@@ -73,7 +73,7 @@ extension Cluster {
     }
 
     private var sharesKeyset: Bool {
-        hasKeys && version.active >= Keyset.firstVersion && secrets?.isDerived == false && secrets?.trial == nil
+        hasKeys && secrets?.isDerived == false && secrets?.trial == nil
     }
 
     /// Whether this node should create a keyset. A node that is still joining receives one instead.

@@ -85,7 +85,7 @@ package struct KeyRing: Equatable, Sendable {
     package private(set) var keys: [ClusterKey] = []
     /// The latest eviction of each member, oldest first.
     package private(set) var evictions: [Eviction] = []
-    /// Nil before `Keyset.firstVersion`, and at a node that has only been given a cluster key.
+    /// Nil at a node that has only been given a cluster key.
     package internal(set) var keyset: Keyset?
     /// The data keys of this keyset and of all earlier ones, by id.
     package internal(set) var dataKeys: [DataKey] = []

@@ -11,11 +11,9 @@ package struct DataKey: Equatable, Sendable {
 
 /// The secrets that outlive a rotation of the cluster key (docs/internals/keys.md).
 ///
-/// Several nodes may create a keyset independently, for example when they finish an upgrade. `supersedes` is a total order,
-/// so they agree on one. The data keys of the others are kept, in `KeyRing.dataKeys`.
+/// Several nodes may create a keyset independently, for example when a running cluster is given a key. `supersedes` is a
+/// total order, so they agree on one. The data keys of the others are kept, in `KeyRing.dataKeys`.
 package struct Keyset: Equatable, Sendable {
-    /// The first cluster version that has keysets.
-    package static let firstVersion: UInt8 = 11
     /// The size of an authority's secret: 4 bytes for its name, and 32 for its private key.
     static let authorityBytes = 36
 
@@ -26,8 +24,8 @@ package struct Keyset: Equatable, Sendable {
     var createdMs: UInt64
     /// The key for new data.
     var dataKey: ClusterKey.ID
-    /// The secrets of the certificate authorities. The first one signs. There are others only if the cluster was upgraded
-    /// during a rotation, when each valid key could have signed client certificates.
+    /// The secrets of the certificate authorities. The first one signs. There are others only if the keyset was derived
+    /// from several valid keys, each of which could have signed client certificates.
     package internal(set) var authorities: [[UInt8]]
 
     /// Within a generation, the keyset that clients have known longer wins. An inherited one does so whatever the clocks say.

@@ -141,7 +141,10 @@ struct Datagram: Equatable, Sendable {
         guard try cursor.u64(bytes) == cluster else { return .foreignCluster }
         let sender = try cursor.replica(bytes)
         let start = try cursor.u64(bytes)
-        guard mine.contains(version) else { return .foreignVersion(from: sender, protocols) }
+        // An unknown peer gets the sender's lowest version, which may precede this node's range.
+        guard version <= mine.upperBound, protocols.overlaps(mine) else {
+            return .foreignVersion(from: sender, protocols)
+        }
         let cookie = try cursor.u64(bytes)
         let type = try cursor.u8(bytes)
         var fields = ByteCursor(try cursor.take(Int(try cursor.u8(bytes))))

@@ -17,8 +17,8 @@ extension Membership {
         return mine.highestCommon(with: member.protocols)
     }
 
-    /// Handles a datagram in an unsupported version. If there is a common version, the sender does not know this node
-    /// yet, so this node introduces itself in that version. Otherwise it logs a warning and responds once per warning,
+    /// Handles a datagram in an unsupported version. If there is a common version, the sender remembers a later
+    /// release here, so this node introduces itself. Otherwise it logs a warning and responds once per warning,
     /// so that the sender logs one too.
     mutating func handleUnsupportedVersion(
         _ sender: ReplicaID, _ theirs: Versions, at address: Address, now: Instant, into effects: inout Effects

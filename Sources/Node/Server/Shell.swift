@@ -71,8 +71,7 @@ final class Shell {
         (directory, acceptsLoss) = (options.data, options.acceptsLoss)
         let store =
             try options.data.isEmpty ? nil : DurableStore(options.data, supporting: options.supportedVersions, log: log)
-        let supportsKeysets = options.supportedVersions.upperBound >= Keyset.firstVersion
-        let keys = KeyStore(directory: options.data, foundsCluster: supportsKeysets && store?.foundsCluster == true)
+        let keys = KeyStore(directory: options.data)
         let found = try keys.open(options, log: log)
         try options.checkPeers(haveKey: found.secrets != nil)
         try options.checkClients(haveKey: found.secrets != nil)
@@ -146,8 +145,6 @@ final class Shell {
         (settings.mailboxSize, settings.mailboxHistory) = (options.mailboxSize, options.mailboxHistory)
         settings.ackTimeoutMs = options.ackTimeoutMs
         prepareBlobs(options)
-        // A keyset proves that the upgrade was finished, even if the backup is older. The only voter finishes it again.
-        if keys.foundsCluster, found.secrets?.storesKeyset == true { store?.require(Keyset.firstVersion) }
         own = try start(settings, store)
         if let secrets = found.secrets {
             try keys.save(secrets, isReplacement: options.replacesKeys)

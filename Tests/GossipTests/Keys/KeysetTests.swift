@@ -79,8 +79,8 @@ struct KeysetTests {
         for old in evicted.dataKeys { #expect(result.dataKey(old.id) == old) }
     }
 
-    @Test("An eviction at a node that has not finished the upgrade ends the keyset of the others")
-    func evictionDuringUpgrade() {
+    @Test("An eviction at a node that has no keyset yet ends the keyset of the others")
+    func evictionWithoutKeyset() {
         let result = merged([first, KeyRing(adopting: 1, atMs: 200), KeyRing([key(1)]).revoked(for: 2)])
         #expect(result.keyset == nil)
     }

@@ -101,6 +101,20 @@ struct DatagramTests {
         }
     }
 
+    @Test("A datagram in an earlier version is read if its sender has a version in common with this node")
+    func earlierVersion() throws {
+        var bytes = encode(.gossip)
+        let earlier = Frame.protocols.lowerBound - 1
+        bytes.replaceSubrange(6...8, with: [earlier, earlier, earlier])
+        #expect(try read(resealed(bytes)) == .foreignVersion(from: ReplicaID(5), earlier...earlier))
+        bytes[8] += 1
+        guard case .datagram(let datagram) = try read(resealed(bytes)) else {
+            Issue.record("the datagram was not read")
+            return
+        }
+        #expect(datagram.message == .gossip)
+    }
+
     @Test("A datagram that is not meant for this node is distinguished from a damaged one")
     func refusals() throws {
         var bytes = encode(.gossip)

@@ -34,6 +34,17 @@ struct AffiliationTests {
         #expect(first.id != Affiliation(settings(.local, name: "b")).id)
     }
 
+    @Test("An empty first node only joins its running cluster if that was founded before the supported versions")
+    func formerCluster() throws {
+        var first = settings(.local)
+        first.supportedVersions = 10...11
+        let id = try #require(Affiliation(first).id)
+        (first.runningClusters, first.supportedVersions) = ([id.description], 11...12)
+        #expect(Affiliation(first) == Affiliation(id, .voter, isProvisional: true))
+        first.supportedVersions = 12...13
+        #expect(Affiliation(first) == Affiliation(id, .joining))
+    }
+
     @Test("A restart keeps the stage", arguments: [Admission.voter, .pending, .copying(percent: 40), .joining])
     func restart(admission: Admission) {
         #expect(start { $0.admission = admission } == Affiliation(old, admission, keepsRoster: true))

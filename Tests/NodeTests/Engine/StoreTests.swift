@@ -322,17 +322,33 @@ import Testing
         #expect(later == nil)
     }
 
-    @Test("The next release opens the directory of a node that has never joined a cluster")
-    func upgradeBeforeJoining() throws {
+    @Test(
+        "The next release opens the directory of a node that has never joined, even if it knows its cluster's id",
+        arguments: [Founding.onRequest, .shared(ClusterID(origin: 1), isFounder: false)])
+    func upgradeBeforeJoining(founding: Founding) throws {
         let old = Frame.protocols.upperBound
         var world = try StoreWorld()
         world.directory = MemoryDirectory()
-        world.settings.founding = .onRequest
+        world.settings.founding = founding
         try world.restart()
         world.pass(milliseconds: 1_000, step: 100)
         #expect(!world.directory.contents.isEmpty)
         world.settings.supportedVersions = old...old + 1
         try world.restart()
+    }
+
+    @Test("A member at version 10 is refused with advice, even if it has no entries", arguments: [false, true])
+    func unfinishedUpgrade(hasEntries: Bool) throws {
+        var world = try StoreWorld()
+        world.directory = MemoryDirectory()
+        world.settings.supportedVersions = 10...10
+        try world.restart()
+        world.pass(milliseconds: 1_000, step: 100)
+        if hasEntries { world.post(1) }
+        let files = world.directory.contents
+        world.settings.supportedVersions = Frame.protocols
+        #expect { try world.restart() } throws: { ($0 as? StoreError)?.message.contains("run Hypha 0.3.0") == true }
+        #expect(world.directory.contents == files)
     }
 
     @Test("CRC-32C of the check string, whole and in two parts")

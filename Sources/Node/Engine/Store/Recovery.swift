@@ -147,7 +147,7 @@ struct Recovery: ~Copyable {
         }
         endHistory()
         // A node that has never joined has stored its release's lowest version, and has no upgrade that it could finish.
-        if clusterID == nil, engine.cluster.log.everKnown.entries.isEmpty { version.raiseToSupported() }
+        if !hasJoined { version.raiseToSupported() }
         try version.checkWritable(fresh.settings.startingVersion(stored: version.active, isFounder: false))
         engine.countDocumentReferences()
         blocked.removeAll { [log = engine.cluster.log] in log.hasRead($0.log, $0.sequence) }
@@ -157,6 +157,13 @@ struct Recovery: ~Copyable {
         if let first = blocked.first, damage.isEmpty, !lacksKey {
             lose("entry \(first.sequence) of log \(first.log) depends on entries that are missing", nil)
         }
+    }
+
+    /// Whether the node has entries, or may have had its cluster's state. It learns the cluster's id before the version.
+    private var hasJoined: Bool {
+        guard engine.cluster.log.everKnown.entries.isEmpty else { return true }
+        let hasState = remembered.contains { [node] in $0.replica == node && $0.admission.hasState }
+        return clusterID != nil && (hasState || !damage.isEmpty)
     }
 
     /// Loads the newest intact snapshot. Returns the number of the first segment that it does not include.

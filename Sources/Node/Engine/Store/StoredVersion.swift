@@ -32,10 +32,12 @@ struct StoredVersion {
     /// Throws if this release can no longer write the formats of a version.
     func checkWritable(_ version: UInt8) throws(StoreError) {
         guard version < supported.lowerBound else { return }
+        let release =
+            version == ClusterVersion.first
+            ? "Hypha 0.3.0" : "the release that supports versions \(version) and \(version + 1)"
         throw StoreError(
             .olderFormat,
             "the data directory has cluster version \(version), and this release needs at least \(supported.lowerBound); "
-                + "first run the release that supports versions \(version) and \(version + 1), and `hypha upgrade finish`"
-        )
+                + "first run \(release) on it, and finish the upgrade with `hypha upgrade finish`")
     }
 }

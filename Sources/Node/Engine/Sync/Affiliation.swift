@@ -60,7 +60,9 @@ struct Affiliation: Equatable, Sendable {
         case .shared(let id, let isFounder): self.init(id, isFounder ? .voter : .joining)
         case .local where settings.standsAlone:
             let version = settings.versionOfFormerCluster ?? settings.supportedVersions.upperBound
-            self.init(settings.localID(foundedAt: version), .voter, isProvisional: true)
+            // An older cluster may not have finished its upgrade. It would follow a voter, but refuses a joining node.
+            let isSupported = version >= settings.supportedVersions.lowerBound
+            self.init(settings.localID(foundedAt: version), isSupported ? .voter : .joining, isProvisional: isSupported)
         case .local, .onRequest: self.init(nil, .joining)
         }
     }

@@ -4,7 +4,7 @@ import JSON
 
 /// Operator commands for the cluster's keys.
 extension Engine {
-    /// Creates the keyset if the cluster's version has one and this node lacks it.
+    /// Creates the keyset if this node is a voter and lacks it.
     ///
     /// Only a new, durable cluster gets a random authority. An existing one keeps the authority that its clients trust, and one
     /// without disks must derive the same authority again after all its nodes have restarted.

@@ -39,7 +39,7 @@ struct CertificateCommand: Command {
             secret = secrets.cipher.authority(of: key)
             let advice =
                 source.data.isEmpty
-                ? "pass a node's data directory with --data" : "found the cluster, or finish its upgrade"
+                ? "pass a node's data directory with --data" : "let the node found or join its cluster first"
             printError("note: this certificate may end when the key \(key.id) is dropped; to avoid that, \(advice)")
         }
         let (authority, random) = (

@@ -16,8 +16,6 @@ struct KeyStore {
 
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
-    /// Whether the directory's data is about to found a new cluster, after `hypha data restore --new-cluster`.
-    var foundsCluster = false
     private var path: String { "\(directory)/keys" }
     private var replacedPath: String { "\(directory)/\(Self.replacedName)" }
 
@@ -35,16 +33,9 @@ struct KeyStore {
         return secrets
     }
 
-    /// The directory's keysets, and those of a key file. A directory that is empty, or whose upgrade is not
-    /// finished, must not take a keyset from a newer file: its node would use it alone, and could not go back. The founder of a
-    /// restored cluster is the exception, because no peer can give it the authority that the clients trust.
+    /// The directory's keysets, and those of a key file. A node in memory gets its keyset from the cluster.
     private func keysets(and others: [WrappedKeyset]) throws -> [WrappedKeyset] {
-        guard !directory.isEmpty else { return [] }
-        let file = try KeysetFile(in: directory)
-        guard foundsCluster || file.text != nil || DirectoryLock.format(directory) >= Keyset.firstVersion else {
-            return []
-        }
-        return file.keysets + others
+        try directory.isEmpty ? [] : KeysetFile(in: directory).keysets + others
     }
 
     /// The keys with which `hypha cert` signs: those of the directory, or else the given ones.
@@ -178,22 +169,8 @@ struct KeyStore {
         let keyset = WrappedKeyset.text(of: secrets.ring)
         try recordReplacement(by: secrets.ring, canBeUndone: isReplacement)
         // In this order, `keys` opens the other file after a crash in between.
-        try writeKeys(KeyFile.lines(of: secrets) + keyset)
+        try write(KeyFile.heading + KeyChecksum.prepended(to: KeyFile.lines(of: secrets) + keyset), to: "keys")
         if !keyset.isEmpty { try write(keyset, to: KeysetFile.name) }
-    }
-
-    /// Saves the keys of restored data of this cluster version. Data from before keysets gets no `KeysetFile`, because the
-    /// earlier release may still run on it, and would not keep that file current.
-    func saveRestored(_ secrets: Cluster.Secrets, version: UInt8) throws(Problem) {
-        guard version < Keyset.firstVersion else { return try save(secrets) }
-        try writeKeys(KeyFile.lines(of: secrets) + WrappedKeyset.text(of: secrets.ring))
-    }
-
-    private func writeKeys(_ lines: String) throws(Problem) {
-        do { try write(KeyFile.heading + KeyChecksum.prepended(to: lines), to: "keys") } catch {
-            // A file of release 0.2.0 lacks only the checksum, which must not prevent a start on a full disk.
-            guard (try? ProcessEnvironment.current.readFile(path)) == KeyFile.heading + lines else { throw error }
-        }
     }
 
     /// The versions of `keys` that `--replace-keys` has overwritten, oldest first.
@@ -268,9 +245,6 @@ struct KeyStore {
 }
 
 extension Cluster.Secrets {
-    /// Whether the keys on the disk include a keyset, or the data keys of one.
-    var storesKeyset: Bool { !(trial?.stored ?? ring).dataKeys.isEmpty }
-
     /// The keys that were not dropped, starting with the one that is used for encryption.
     var liveKeys: [ClusterKey] { ring.live.filter { $0.id == sealing } + ring.live.filter { $0.id != sealing } }
 }

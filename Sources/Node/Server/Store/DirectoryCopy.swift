@@ -28,7 +28,7 @@ enum DirectoryCopy {
         var undo: [() -> Void] = []
         do {
             try checkSource(source)
-            let sourceKeys = KeyStore(directory: source, foundsCluster: purpose == .found)
+            let sourceKeys = KeyStore(directory: source)
             let (secrets, nodeKeys, givesKeyset) = try sourceKeys.offlineKeys(keyFile: options.keyFile)
             let keyset = try KeysetFile(in: source)
             if !options.keyFile.isEmpty, !options.discardsUnreadable {
@@ -56,7 +56,7 @@ enum DirectoryCopy {
             let keys = KeyStore(directory: target)
             undo.append { for name in ["keys", KeysetFile.name] { unlink("\(target)/\(name)") } }
             if !options.discardsUnreadable || !keyset.isLocked(for: secrets) { try keys.copyKeyset(from: origin) }
-            if purpose != .backup, let nodeKeys { try keys.saveRestored(nodeKeys, version: report.version) }
+            if purpose != .backup, let nodeKeys { try keys.save(nodeKeys) }
             let copiedKeyset = try KeysetFile(in: target)
             copiedKeyset.verify(&report, secrets)
             try FileManifest(in: origin).verify(&report, copiedKeyset)
@@ -80,7 +80,6 @@ enum DirectoryCopy {
             if let folder = destination.aside?.folder {
                 printOutput("moved the earlier contents, with any file `keys`, to \(folder)\n")
             }
-            if report.version < Keyset.firstVersion { noteLaterKeyset(in: options.keyFile, purpose) }
             return report
         } catch {
             for step in undo.reversed() { step() }
@@ -98,18 +97,6 @@ enum DirectoryCopy {
         guard try DirectoryPath.names(directory, source).contains(where: { DataFile(name: $0) != nil }) else {
             throw Problem("\(source) is not a data directory")
         }
-    }
-
-    /// Explains where restored data from before keysets gets its certificate authority, if the key file has a keyset.
-    private static func noteLaterKeyset(in keyFile: String, _ purpose: LockMark.State) {
-        guard purpose != .backup, let text = try? ProcessEnvironment.current.readFile(keyFile),
-            !WrappedKeyset.all(in: text).isEmpty
-        else { return }
-        let consequence =
-            purpose == .found
-            ? "to keep the certificate authority, this release finishes the upgrade again when the node starts"
-            : "the node gets the certificate authority from its peers, so if it has none, restore with --new-cluster"
-        printError("note: this backup is from before `hypha upgrade finish`, and the keys are newer; \(consequence)")
     }
 
     /// Copies the data files, archive and blobs of one directory, and reports on the copy. It stays marked as unfinished.

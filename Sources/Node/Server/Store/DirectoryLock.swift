@@ -80,12 +80,6 @@ final class DirectoryLock {
         }
     }
 
-    /// The cluster version that a directory requires, or the first one if it has no readable lock file.
-    static func format(_ path: String) -> UInt8 {
-        let text = (try? ProcessEnvironment.current.readFile("\(path)/\(name)")) ?? ""
-        return (try? LockMark(Array(text.utf8)))?.format ?? ClusterVersion.first
-    }
-
     /// Writes the lock file of a copied directory, without locking it. No other process may be using the directory.
     static func mark(_ directory: Int32, _ path: String, _ state: LockMark.State, format: UInt8 = ClusterVersion.first)
         throws(Problem)

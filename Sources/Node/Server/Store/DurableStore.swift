@@ -23,7 +23,6 @@ final class DurableStore {
     }
 
     var path: String { lock.path }
-    var foundsCluster: Bool { lock.source == .newCluster }
 
     /// Starts the node from the directory. If reading takes long, its progress is logged once a second.
     func open(

@@ -8,9 +8,7 @@ import JSON
 /// keeps its original time of creation, however, and other chats may have used the id between that time and the import.
 /// So each message names its chat's *generation*, which is the chat's time of creation on the hybrid logical clock.
 struct ChatGenerations: Equatable, Sendable {
-    /// The first cluster version in which messages have a generation.
-    static let firstVersion: UInt8 = 11
-    /// The generation of a message from an earlier cluster version. Its time alone decides to which chat it belongs.
+    /// The generation of a stored message that names none. Its time alone decides to which chat it belongs.
     static let unknown: UInt64 = 0
 
     private static let opening = Array(#"","chat_generation":""#.utf8), digits = 16

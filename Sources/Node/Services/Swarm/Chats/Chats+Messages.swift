@@ -83,9 +83,7 @@ extension Chats {
         // A retry must have the same content as the original.
         if let known = draft.original(bytes, tx), let generation = Self.generation(at: known, tx) {
             draft.generation = generation
-        } else if let chat = index.chat(id), let me = tx.cluster.member(tx.cluster.me),
-            me.version.active >= ChatGenerations.firstVersion
-        {
+        } else if let chat = index.chat(id) {
             draft.generation = index[chat].createdAt
         }
         let (status, json) = try tx.posting.post(draft, bytes)

@@ -52,11 +52,8 @@ package enum ClusterAuthority {
 
         /// The authority's fingerprint. Throws unless the node knows this cluster key.
         func fingerprint(forKey key: String) throws -> String {
-            // Nodes of version 0.2 send no header, and derive their authority from the key.
-            let found =
-                fingerprint(verifiedWith: try OperatorToken.make(from: key))
-                ?? make(library, secret: secret(library, derivedFrom: key)).fingerprint
-            guard let found, certificate(found) != nil else {
+            let token = try OperatorToken.make(from: key)
+            guard let found = fingerprint(verifiedWith: token), certificate(found) != nil else {
                 throw Problem(
                     "\(response.node) is not a node of the cluster that has this key, or the key was dropped; check the "
                         + "address, and compare the key with `hypha key show`")

@@ -4,7 +4,7 @@ import Transport
 
 /// The checksum in a file `keys`. A key has no redundancy, so with a changed character it would pass as another valid key.
 ///
-/// The checksum is a comment, which release 0.2.0 ignores. It precedes its lines, so that a truncated file still has it. It
+/// The checksum is a comment. It precedes its lines, so that a truncated file still has it. It
 /// covers only their words, because secret stores and editors change white space. An operator may add keys before or after them.
 package enum KeyChecksum {
     package static let prefix = "# checksum-1 "

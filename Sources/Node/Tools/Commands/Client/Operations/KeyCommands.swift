@@ -75,14 +75,11 @@ struct KeyRotateCommand: AsyncCommand {
         guard !settings.options.json else { return printOutput(line(response)) }
         printOutput("the cluster's new key is \(response["id"]?.plain ?? "")\n")
         guard evicted != nil || revokes, let key = response["key"]?.string else { return }
-        // Nodes of version 0.2 send no fingerprint, and derive their authority from the key.
-        let library = try OpenSSL.shared.get()
-        let derived = ClusterAuthority.make(library, secret: ClusterAuthority.secret(library, derivedFrom: key))
-        let fingerprint = response["fingerprint"]?.string ?? derived.fingerprint ?? ""
+        let fingerprint = response["fingerprint"]?.plain ?? ""
         printOutput("remote clients must log in again: hypha login URL --fingerprint \(printable(fingerprint))\n")
         printOutput("members that were offline need this key: \(printable(key))\n")
         // The revocation has succeeded even if this check fails.
-        guard response["fingerprint"] != nil, let names = try? await members(without: key, fingerprint), !names.isEmpty
+        guard let names = try? await members(without: key, fingerprint), !names.isEmpty
         else { return }
         printError(
             "warning: the new key is not confirmed by \(printable(names.prefix(10).joined(separator: ", "))); restart "
