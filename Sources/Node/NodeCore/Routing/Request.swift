@@ -20,7 +20,7 @@ package final class Endpoint: Sendable {
     package let target: Target
     /// The index in `Router.labels` under which its requests are counted.
     package let label: UInt8
-    /// The route's identifier in forwarded requests, such as `POST /api/tasks/{id}/credential`.
+    /// The route's identifier in forwarded requests, such as `POST /api/tasks/{id}/claim`.
     let key: String
     let pathNames: [String]
     /// The route's own query parameters, plus those common to all routes of its kind.
