@@ -241,33 +241,83 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Computes the effects of an input. The caller decides when to release them.
+    ///
+    /// The order of the phases matters:
+    ///
+    /// 1. The input has a work limit of its own. All later phases share the turn's limit for background work.
+    /// 2. Services `follow` the input's writes before any other handler reads their indexes.
+    /// 3. Requests that wait for a clock, the cluster or a blob continue before the due work, which then includes the
+    ///    consequences of their writes.
+    /// 4. Postponed inputs and lists come after the due work, because that builds the indexes that they read.
+    /// 5. The node leaves after these requests, because it refuses writes from then on.
+    /// 6. Sessions advance once all applied events have been delivered. Otherwise a heartbeat could move a client's
+    ///    cursor past an event that it has not received.
+    /// 7. A handover comes after the last decision, because the response must cover all decisions of this node.
+    /// 8. The wake-up comes last, because every phase can set a deadline.
     private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         if case .turnEnded = input { return }
+        acceptOrPostpone(input, bytes, &reaction)
+
+        let stepsBefore = beginBackgroundWork(now: reaction.now)
+        follow(&reaction)
+        resumeWaitingRequests(&reaction)
+        runDueWork(&reaction)
+        resumeInputsAndLists(&reaction)
+        if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
+        advanceSessions(&reaction)
+        if engine.owesHandover { services.handOver(&engine, &reaction) }
+        requestWakeUp(&reaction)
+        background.steps += engine.meter.total - stepsBefore
+    }
+
+    private mutating func acceptOrPostpone(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        // After a stall, peers may have taken over this node's work. It must know that before it handles a request.
         engine.noteStall(now: reaction.now)
         engine.meter.begin(allowing: Meter.stepsPerUnit)
         if !postponesClients || !postpone(input, bytes, now: reaction.now) { accept(input, bytes, &reaction) }
         services.dispatcher.isPaused = !postponed.isEmpty
-        if background.turn != reaction.now { background = (reaction.now, 0) }
-        let before = engine.meter.total
-        defer { background.steps += engine.meter.total - before }
+    }
+
+    /// Limits the meter to the steps of background work that remain in this turn. Returns the meter's total so far.
+    private mutating func beginBackgroundWork(now: Instant) -> Int {
+        if background.turn != now { background = (now, 0) }
+        let total = engine.meter.total
         engine.meter.begin(allowing: Meter.backgroundStepsPerTurn - background.steps)
-        follow(&reaction)
+        return total
+    }
+
+    /// Continues the requests that have waited for their `Hypha-Clock`, for this node to find its cluster, or for
+    /// blobs.
+    private mutating func resumeWaitingRequests(_ reaction: inout Reaction) {
         if !engine.postponesClients { respondToWaiters(&reaction) }
         if !earlyStreams.isEmpty, reaction.now >= engine.settledAt { openEarlyStreams(&reaction) }
         if let due = gate.wake, due <= reaction.now { openGate(&reaction) }
+    }
+
+    /// The engine goes first, because it can change the node's mode, which determines the work that services may do.
+    private mutating func runDueWork(_ reaction: inout Reaction) {
         engine.advance(&reaction)
         services.schedule(&engine)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
         follow(&reaction)
+    }
+
+    /// Continues the inputs that a snapshot merge has postponed, and the lists that wait for an index.
+    private mutating func resumeInputsAndLists(_ reaction: inout Reaction) {
         if !postponed.isEmpty {
             resumeClients(&reaction)
             services.dispatcher.isPaused = !postponed.isEmpty
         }
         if !earlyLists.isEmpty, !engine.postponesClients { respondToEarlyLists(&reaction) }
-        if let due = engine.leaveDue, due <= reaction.now, !engine.isLeaving { leave(&reaction) }
+    }
+
+    private mutating func advanceSessions(_ reaction: inout Reaction) {
         engine.advanceSessions(&reaction)
         follow(&reaction)
-        if engine.owesHandover { services.handOver(&engine, &reaction) }
+    }
+
+    /// Requests one wake-up for the earliest deadline. Inputs and lists that still wait are checked again in 1 ms.
+    private mutating func requestWakeUp(_ reaction: inout Reaction) {
         services.schedule(&engine)
         var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
         if !earlyLists.isEmpty || !postponed.isEmpty {
