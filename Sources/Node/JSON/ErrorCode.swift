@@ -43,33 +43,53 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case diskFull = "disk_full"
     case backlogFull = "backlog_full"
 
+    /// What an error says about the subject of a request. Code that handles errors branches on this, and the HTTP
+    /// status follows from it.
+    package enum Category: Equatable, Sendable {
+        /// The subject does not exist on this node.
+        case absent
+        /// This node cannot do the work now, for example because it has not loaded a blob or is still catching up. The
+        /// subject may exist and the request may be valid, so do not record a failure or treat the subject as absent.
+        case notReady
+        /// The request was refused or has failed for another reason.
+        case other(status: UInt16)
+    }
+
     /// The HTTP status (RFC 9110, section 15).
     package var status: UInt16 {
+        switch category {
+        case .absent: 404
+        case .notReady: 503
+        case .other(let status): status
+        }
+    }
+
+    package var category: Category {
         switch self {
-        case .invalidRequest, .invalidJSON, .unknownField: 400
-        case .unauthenticated: 401
-        case .forbidden: 403
-        case .notFound, .unknownRoute: 404
-        case .methodNotAllowed: 405
-        case .requestTimeout: 408
-        case .conflict, .claimLost, .journalChanged, .paused: 409
-        case .gone: 410
-        case .preconditionFailed: 412
-        case .tooLarge: 413
-        case .unsupportedMediaType: 415
-        case .rangeNotSatisfiable: 416
-        case .expectationFailed: 417
-        case .misdirected: 421
-        case .tooMuchWork, .unknownBlob: 422
-        case .upgradeRequired: 426
-        case .rateLimited, .budgetExceeded: 429
-        case .headersTooLarge: 431
-        case .internalError, .unreadableValue: 500
-        case .notImplemented: 501
-        case .unavailable, .catchingUp, .clockNotReached, .noMajority, .blobLost, .outcomeUnknown: 503
-        case .ackTimeout, .noReply: 504
-        case .unsupportedVersion: 505
-        case .limitReached, .diskFull, .backlogFull: 507
+        case .invalidRequest, .invalidJSON, .unknownField: .other(status: 400)
+        case .unauthenticated: .other(status: 401)
+        case .forbidden: .other(status: 403)
+        case .notFound, .unknownRoute: .absent
+        case .methodNotAllowed: .other(status: 405)
+        case .requestTimeout: .other(status: 408)
+        case .conflict, .claimLost, .journalChanged, .paused: .other(status: 409)
+        case .gone: .other(status: 410)
+        case .preconditionFailed: .other(status: 412)
+        case .tooLarge: .other(status: 413)
+        case .unsupportedMediaType: .other(status: 415)
+        case .rangeNotSatisfiable: .other(status: 416)
+        case .expectationFailed: .other(status: 417)
+        case .misdirected: .other(status: 421)
+        case .tooMuchWork, .unknownBlob: .other(status: 422)
+        case .upgradeRequired: .other(status: 426)
+        case .rateLimited, .budgetExceeded: .other(status: 429)
+        case .headersTooLarge: .other(status: 431)
+        case .internalError, .unreadableValue: .other(status: 500)
+        case .notImplemented: .other(status: 501)
+        case .unavailable, .catchingUp, .clockNotReached, .noMajority, .blobLost, .outcomeUnknown: .notReady
+        case .ackTimeout, .noReply: .other(status: 504)
+        case .unsupportedVersion: .other(status: 505)
+        case .limitReached, .diskFull, .backlogFull: .other(status: 507)
         }
     }
 }

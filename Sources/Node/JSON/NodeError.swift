@@ -15,6 +15,7 @@ public struct NodeError: Error, Equatable, Sendable {
     /// other error becomes an internal error.
     package init(_ error: any Error) { self = error as? NodeError ?? NodeError(.internalError, "\(error)") }
 
+    package var category: ErrorCode.Category { code.category }
     package var status: UInt16 { code.status }
 
     /// Appends the JSON fields to an unfinished object that has a field already.

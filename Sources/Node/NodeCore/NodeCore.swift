@@ -538,7 +538,7 @@ package struct NodeCore: ~Copyable, Sendable {
             }
             if let error = engine.currentRequest.partialDenial.take() { _ = services.denied(error, engine, reaction) }
         } catch {
-            if traits.kind == .stream, error.status == 503, request.dialect.streamsToBrowsers {
+            if traits.kind == .stream, error.category == .notReady, request.dialect.streamsToBrowsers {
                 if reaction.now < engine.settledAt, !engine.isLeaving, earlyStreams.count < Self.maximumEarly {
                     earlyStreams.append(id)
                     waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: bytes.array)
@@ -622,7 +622,7 @@ package struct NodeCore: ~Copyable, Sendable {
         } catch {
             engine.counters.refused += 1
             // 1008 tells a client that its token is invalid, and 1013 that it should try again.
-            let code: UInt16 = error.status == 503 ? 1_013 : 1_008
+            let code: UInt16 = error.category == .notReady ? 1_013 : 1_008
             reaction.effects.append(.close(session, code: code, reason: String(error.message.prefix(120))))
         }
     }

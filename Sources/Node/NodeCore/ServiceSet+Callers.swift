@@ -65,7 +65,7 @@ extension ServiceSet {
             engine.currentRequest.caller = caller
             if isDueEarlier { due = nil }
         } catch {
-            if error.status != 503 { access.service.refusals.note(failed: credential, error, reaction.now) }
+            if error.category != .notReady { access.service.refusals.note(failed: credential, error, reaction.now) }
             due = nil
             throw error
         }

@@ -39,7 +39,7 @@ extension MCP.Client {
 
     private func find(then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
         .find(task: taskID, where: { $0["type"]?.string == "question" }) { answer in
-            answer.isGood ? then(answer) : refuse(answer.status == 404 ? -32_602 : -32_603, answer.message)
+            answer.isGood ? then(answer) : refuse(answer.isAbsent ? -32_602 : -32_603, answer.message)
         }
     }
 

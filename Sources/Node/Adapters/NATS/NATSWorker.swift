@@ -17,7 +17,7 @@ enum NATSWorker {
         ]
         let first = ExchangeStep.ask(.post("/api/agents/\(subject)/heartbeat", [:])) { known in
             // A known agent keeps the rest of its manifest, such as capabilities.
-            .ask(APIRequest(known.status == 404 ? .put : .patch, "/api/agents/\(subject)", manifest)) { response in
+            .ask(APIRequest(known.isAbsent ? .put : .patch, "/api/agents/\(subject)", manifest)) { response in
                 response.status == 403 ? ExchangeStep.silence : claim(subject)
             }
         }

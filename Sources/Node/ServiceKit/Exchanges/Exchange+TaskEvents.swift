@@ -39,7 +39,7 @@ extension ExchangeStep {
         then: @escaping @Sendable (APIResponse) -> ExchangeStep
     ) -> ExchangeStep {
         .events(ofTask: id, where: isWanted) { answer in
-            guard answer.status == 404 else { return then(answer) }
+            guard answer.isAbsent else { return then(answer) }
             return .pause(milliseconds: 500) { .events(ofTask: id, where: isWanted, then: then) }
         }
     }

@@ -66,6 +66,8 @@ package struct APIResponse: Sendable {
     }
 
     package var isGood: Bool { status < 300 }
+    /// Whether the subject of the request does not exist on this node (`ErrorCode.Category.absent`).
+    package var isAbsent: Bool { status == 404 }
     /// The error message of a failed request.
     package var message: String { body["message"]?.string ?? "the node responded with status \(status)" }
 }

@@ -46,7 +46,8 @@ package struct MovedDetails: Sendable {
 
     /// The details, sorted by name.
     ///
-    /// - Throws: `NodeError.blobIsSlow` until the blobs are read, and another 503 if no reachable node has one.
+    /// - Throws: `NodeError.blobIsSlow` until the blobs are read, and another `notReady` error if no reachable
+    ///   node has one.
     package func fields(_ tx: borrowing Transaction) throws(NodeError) -> [DocumentMap.Field] {
         guard !startReading(tx) else { throw .blobIsSlow }
         var all = tx.detailsInMemory(of: document)

@@ -212,7 +212,7 @@ public struct Client: Sendable {
     package static func isRetryable(_ error: any Error, isIdempotent: Bool) -> Bool {
         switch error {
         case let error as ConnectionError: isIdempotent || !error.mayHaveBeenReceived
-        case let error as APIError where error.status == 503 || error.code == "disk_full": !error.isLostBlob
+        case let error as APIError where error.isNotReady || error.code == "disk_full": !error.isLostBlob
         // Retry a 429 only if it has `Retry-After`, as a rate limit does. Without that header it reports an exhausted
         // budget, which waiting does not fix.
         case let error as APIError where error.status == 429: error.retryAfter != nil

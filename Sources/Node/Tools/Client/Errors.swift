@@ -22,6 +22,12 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
         self.status = status ?? Int(ErrorCode(rawValue: code)?.status ?? 400)
     }
 
+    /// Whether the subject of the request does not exist on the node (`ErrorCode.Category.absent`).
+    package var isAbsent: Bool { status == 404 }
+
+    /// Whether the node cannot do the work now (`ErrorCode.Category.notReady`).
+    package var isNotReady: Bool { status == 503 }
+
     /// Whether all members have responded, and none has the blob. Unlike other errors with 503, waiting does not help.
     package var isLostBlob: Bool { code == ErrorCode.blobLost.rawValue }
 

@@ -99,7 +99,7 @@ actor AgentTokens {
         do {
             try await setExpiry(of: token, inMs: Self.lifetimeMs)
             tokens[key]?.renewAtMs = nowMs + Self.lifetimeMs / 2
-        } catch let error as APIError where error.status == 404 {
+        } catch let error as APIError where error.isAbsent {
             tokens[key] = nil
         } catch {
             // A revoked token is kept, so that the agent stays locked out until `hypha run` is restarted.

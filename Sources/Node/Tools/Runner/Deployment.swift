@@ -167,7 +167,7 @@ final class Deployment: Sendable {
                         try await Task.sleep(for: .seconds(3))
                         try await context.cluster.request(.get, path)
                     }
-                } catch let error as APIError where error.status == 404 {}
+                } catch let error as APIError where error.isAbsent {}
             }
         }
     }

@@ -101,7 +101,7 @@ final class MCPAgent: Sendable {
                     }
                 }
                 pauseMs = Self.listingPauseMs
-            } catch let error as APIError where error.status == 404 {
+            } catch let error as APIError where error.isAbsent {
                 // The first registration has not arrived yet.
                 changes.continuation.yield()
             } catch {

@@ -139,7 +139,7 @@ package struct Subjects: Service {
         counters.refused += 1
         // Clients stop reconnecting after an authorization error, so a temporary refusal must not look like one.
         let reason =
-            error.status == 429 || error.status == 503
+            error.status == 429 || error.category == .notReady
             ? "Connection throttling is active. Please try again later." : "Authorization Violation"
         tx.clients.disconnect(session, code: 1_008, "-ERR '\(reason)'\r\n")
         close(session)

@@ -108,7 +108,7 @@ package enum SoormaWorker {
                     .post("/api/tasks/\(id)/claim", ["agent_id": .string(agent)]),
                     .get("/api/executions/\(execution)?wait_ms=60000"),
                 ]) { answers in
-                    guard ![404, 409].contains(answers[0].status) else {
+                    guard !answers[0].isAbsent, answers[0].status != 409 else {
                         // The task was cancelled, or another agent has it now.
                         return .ask(.post("/api/executions/\(execution)/cancel", [:])) { _ in claim(agent) }
                     }

@@ -126,7 +126,7 @@ extension Accounts {
             do throws(NodeError) {
                 try advanceReversal(of: own, id, waitedMs: tx.nowMs - min(sinceMs, tx.nowMs), &tx)
             } catch {
-                if error.status != 503 { tx.report(error, while: "reversing payment \(id.shown)") }
+                if error.category != .notReady { tx.report(error, while: "reversing payment \(id.shown)") }
                 return NextCheck(atMs: tx.nowMs + Self.othersRetryMs, isLive: true)
             }
             reversingSinceMs[id] = sinceMs
@@ -159,7 +159,7 @@ extension Accounts {
                 kind: .doublePayment, subject: id.text, detail: copy.value.terms.payee.text,
                 kept: record.first.value.terms.summary, lost: copy.value.terms.summary)
             do throws(NodeError) { try tx.report(conflict, in: name, as: copy.key.text) } catch {
-                if error.status != 503 { tx.report(error, while: "reporting payment \(id.shown)") }
+                if error.category != .notReady { tx.report(error, while: "reporting payment \(id.shown)") }
                 return false
             }
         }

@@ -547,7 +547,7 @@ package struct Tasks: Service {
             try settleClaims(&decider, dueMs: timerMs, &tx)
             if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
         } catch {
-            if error.status != 503, error.code != .limitReached {
+            if error.category != .notReady, error.code != .limitReached {
                 tx.log(.warning, "task \(task.shown): \(error.message)")
             }
             superviseMs = tx.nowMs + Self.retryMs

@@ -417,8 +417,8 @@ package struct Workflows: Service {
 
     /// An execution, if the reader has the grant `read task` for its workflow.
     ///
-    /// - Throws: 403 and 404. If its details have moved, also 503, as `MovedDetails.fields` does. That does not mean that
-    ///   the execution is missing, so use `find` or `findUnlessMoved` instead of `try?`.
+    /// - Throws: 403, or an `absent` error. If its details have moved, also a `notReady` error (`MovedDetails.fields`).
+    ///   That does not mean that the execution is missing, so use `find` or `findUnlessMoved` instead of `try?`.
     mutating func execution(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> Execution
     {
         let name = DocumentKind.execution.name(id)

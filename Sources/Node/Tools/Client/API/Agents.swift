@@ -57,7 +57,7 @@ extension Client {
     public func contextValue(_ key: String, in namespace: String) async throws -> JSONValue? {
         do {
             return try await request(.get, "/api/context/\(namespace)/\(key)")["value"]
-        } catch let error as APIError where error.status == 404 {
+        } catch let error as APIError where error.isAbsent {
             return nil
         }
     }

@@ -151,7 +151,7 @@ extension Tasks {
                 return try apply(.complete(attempt.agent, attempt.token, TaskOutput(value: value)), to: &decider, &tx)
                     != nil
             } catch {
-                guard error.status != 503 else { throw error }
+                guard error.category != .notReady else { throw error }
                 guard isRunning else { return false }
                 // The response stays in the log, and the next check reads it again.
                 guard error.code != .limitReached else { throw error }

@@ -38,7 +38,7 @@ extension Tasks {
                 try work(source, request.body.entries[at].entry, call)
             } catch {
                 let error = NodeError(error)
-                throw error.status == 503 || error.code == .paused ? error : error.located(at: "entries[\(at)]")
+                throw error.category == .notReady || error.code == .paused ? error : error.located(at: "entries[\(at)]")
             }
         }
         // A refused entry must not leave the effects of those before it. A single one is checked as it begins.

@@ -21,8 +21,10 @@ extension Workflows {
     mutating func callingTask(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallingTask? {
         guard let (id, part) = task.executionAndPart else {
             do throws(NodeError) { return try tasks?.service.posted(task, tx).map { CallingTask(posted: $0) } } catch {
-                guard error.status == 503 else { return nil }
-                throw error
+                switch error.category {
+                case .absent, .other: return nil
+                case .notReady: throw error
+                }
             }
         }
         return try find(id, for: .node, tx).map { CallingTask(part: part, of: $0) }

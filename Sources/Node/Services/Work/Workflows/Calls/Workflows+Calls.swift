@@ -55,7 +55,7 @@ extension Workflows {
     /// The function may never read the outcome of a detached call, so a child that cannot follow a retry refuses the call.
     private mutating func checkCanContinue(detached id: Name, _ tx: borrowing Transaction) throws(NodeError) {
         do throws(NodeError) { _ = try childToRetry(id, tx) } catch {
-            guard error.status == 404 || error.status == 409 else { throw error }
+            guard error.category == .absent || error.status == 409 else { throw error }
             throw .invalid(field: "name", "its child cannot continue: \(error.message)")
         }
     }

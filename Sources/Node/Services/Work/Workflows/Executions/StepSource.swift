@@ -18,8 +18,10 @@ struct StepSource: WorkSource {
     private func execution(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> (Execution, part: String)? {
         guard let (id, part) = task.executionAndPart, !tx.cluster.isQuarantined(.execution, id) else { return nil }
         do throws(NodeError) { return (try workflows.service.execution(id, for: .node, tx), part) } catch {
-            guard error.status == 404 else { throw error }
-            return nil
+            switch error.category {
+            case .absent: return nil
+            case .notReady, .other: throw error
+            }
         }
     }
 

@@ -73,7 +73,7 @@ extension Workflows {
         index.remove(key)
         underReview.remove(key)
         forgetDetails(of: key, tx)
-        guard error.status == 404 else { throw error }
+        guard error.category == .absent else { throw error }
         return .settled(.onChange)
     }
 
@@ -211,7 +211,7 @@ extension Workflows {
             if !effects.isEmpty || ready.count < parts.count { decider.awaitCapacity(forMs: capacityPauseMs) }
             return false
         } catch {
-            guard error.status != 503 else { throw error }
+            guard error.category != .notReady else { throw error }
             return try carryOut(
                 [.end(ExecutionEnd(status: .failed, error: error.message, cause: WorkFailure(error)))], of: decider, &tx
             )

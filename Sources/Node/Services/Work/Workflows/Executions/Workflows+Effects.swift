@@ -60,8 +60,8 @@ extension Workflows {
                 try carryOut(effect, of: decider, &decided, &tx)
             } catch {
                 // The children that were begun or retried so far need their decisions.
-                if error.status == 503, case .begin = effect, !decided.changes.isEmpty { break }
-                guard error.status != 503, let part = effect.part else { throw error }
+                if error.category == .notReady, case .begin = effect, !decided.changes.isEmpty { break }
+                guard error.category != .notReady, let part = effect.part else { throw error }
                 skipped = part
                 decided.set(
                     ExecutionField.claim.own(part, tx),

@@ -39,11 +39,13 @@ extension Workflows {
 
     /// Nil if an execution is missing, unreadable or hidden from the reader.
     ///
-    /// - Throws: 503 if it exists, but its details are not at hand.
+    /// - Throws: A `notReady` error if it exists, but its details are not at hand.
     mutating func find(_ id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError) -> Execution? {
         do throws(NodeError) { return try execution(id, for: reader, tx) } catch {
-            guard error.status == 503 else { return nil }
-            throw error
+            switch error.category {
+            case .absent, .other: return nil
+            case .notReady: throw error
+            }
         }
     }
 

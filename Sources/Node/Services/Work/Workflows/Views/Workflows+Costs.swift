@@ -98,7 +98,7 @@ extension Workflows {
                 }
             }
         } catch {
-            guard error.status != 503 else { throw error }
+            guard error.category != .notReady else { throw error }
             if error.code == .unreadableValue { tx.report(error, while: "reading the costs of execution \(id.shown)") }
             return []
         }

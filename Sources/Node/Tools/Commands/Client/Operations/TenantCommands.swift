@@ -110,7 +110,7 @@ struct TenantCapCommand: AsyncCommand {
         do {
             let budget = try await tenant.request(.get, path)
             return budget["locked"] == .bool(true) ? budget : .none
-        } catch let error as APIError where error.status == 404 {
+        } catch let error as APIError where error.isAbsent {
             return .none
         }
     }

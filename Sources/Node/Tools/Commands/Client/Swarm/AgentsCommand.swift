@@ -64,7 +64,7 @@ struct AgentsCommand: AsyncCommand {
         guard registers || !changes.isEmpty else { return try await options.show(path) }
         let patch = changes.reduce(JSONValue.object([])) { $1.added(to: $0) }
         do { options.show(try await client.request(.patch, path, body: patch)) } catch let error as APIError
-            where error.status == 404
+            where error.isAbsent
         {
             guard registers else { throw Problem("there is no agent \(printable(agent)); add --register to create it") }
             options.show(try await client.request(.put, path, body: patch))

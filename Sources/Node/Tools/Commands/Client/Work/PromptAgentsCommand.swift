@@ -50,7 +50,7 @@ struct PromptAgentsCommand: AsyncCommand {
         ])
         guard changes != [:] else { return try await options.show(path) }
         var known: JSONValue = [:]
-        do { known = try await client.request(.get, path) } catch let error as APIError where error.status == 404 {
+        do { known = try await client.request(.get, path) } catch let error as APIError where error.isAbsent {
             guard model != nil else {
                 throw Problem("there is no prompt agent \(printable(agent)); add --model to create it")
             }

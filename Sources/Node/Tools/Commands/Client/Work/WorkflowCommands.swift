@@ -166,7 +166,7 @@ struct ExecutionCommand: AsyncCommand {
         do {
             let text = try await options.stepsText(of: task, showsPrompts: showsPrompts)
             return text.isEmpty ? "" : "\n\(printable(task))\n" + text
-        } catch let error as APIError where error.status == 404 {
+        } catch let error as APIError where error.isAbsent {
             // There is no task for an element that has not begun, or for a result that a fork has copied.
             return ""
         }
