@@ -92,6 +92,9 @@ package protocol WorkSource: Sendable {
     /// The execution under whose concurrency key an execution runs.
     func root(of execution: Name) -> Name
 
+    /// An execution and its ancestors, whose budgets all cover its model calls. The root comes last.
+    func ancestry(of execution: Name?) -> [ExecutionReference]
+
     /// How long an execution still needs its concurrency key.
     func keyNeed(of execution: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed
 

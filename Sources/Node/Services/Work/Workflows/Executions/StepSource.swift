@@ -3,6 +3,7 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
+import Spending
 import Tasks
 
 /// Offers the parts that agents do as tasks, under the id `<execution>:<part>`.
@@ -288,6 +289,8 @@ struct StepSource: WorkSource {
     }
 
     func root(of execution: Name) -> Name { workflows.service.index.root(of: execution) }
+
+    func ancestry(of execution: Name?) -> [ExecutionReference] { workflows.service.ancestry(of: execution) }
 
     func keyNeed(of execution: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
         try workflows.service.keyNeed(of: execution, tx)

@@ -60,8 +60,8 @@ extension Workflows {
 
     private static let searchedExecutions = 1_000
 
-    /// An execution and its ancestors, whose budgets all cover its model calls. The root comes last.
-    package func ancestry(of execution: Name?) -> [ExecutionReference] {
+    /// See `WorkSource.ancestry`.
+    func ancestry(of execution: Name?) -> [ExecutionReference] {
         var (found, next) = ([ExecutionReference](), execution)
         while let id = next, let entry = index.all[id], found.count < 1_000 {
             // A poster may choose a workflow's name as the id of its task. No budget has the empty name.
