@@ -1,18 +1,20 @@
 // swift-tools-version: 6.2
 import PackageDescription
 
-let wholeModuleFlags = ["-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "1"]
+// Debug builds are set up for the shortest first build. CONTRIBUTING.md describes these two variables.
+let isIncremental = Context.environment["BUILD_INCREMENTAL"] == "1"
+let isOptimised = Context.environment["BUILD_OPTIMISED"] == "1"
 
-/// CI builds once and runs no debugger. Whole modules without debug information compile in about half the time.
-let cleanBuildFlags = wholeModuleFlags + ["-Xfrontend", "-gnone"]
+func frontend(_ flags: String...) -> [String] { flags.flatMap { ["-Xfrontend", $0] } }
 
-/// Other debug builds keep the line numbers for backtraces, and leave the compiler's checks of its own output to CI.
-/// To inspect variables in a debugger, build with `-Xswiftc -Xfrontend -Xswiftc -g`.
-let incrementalBuildFlags = ["-gline-tables-only", "-disable-llvm-verify", "-sil-verify-none"].flatMap {
-    ["-Xfrontend", $0]
-}
+/// Compiling whole modules, without debug information, takes about half the time of compiling file by file.
+let wholeModuleFlags =
+    ["-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "2"] + frontend("-gnone")
 
-let debugFlags = Context.environment["CI"] == nil ? incrementalBuildFlags : cleanBuildFlags
+/// The last flags omit the compiler's checks of its own output, and the index of the standard library.
+let debugFlags =
+    (isIncremental ? frontend("-gline-tables-only") : wholeModuleFlags)
+    + frontend("-disable-llvm-verify", "-sil-verify-none") + ["-index-ignore-system-modules"]
 
 /// All targets are built in Swift 6 mode, and a file must import each module whose members it uses.
 let strict: [SwiftSetting] = [
@@ -22,9 +24,9 @@ let strict: [SwiftSetting] = [
     .unsafeFlags(debugFlags, .when(configuration: .debug)),
 ]
 
-/// Optimises a module in debug builds too, and keeps its assertions. The tests spend most of their time in the three
-/// lowest modules, and run twice as fast with this. Remove it from a module to step through that in a debugger.
-let optimised = SwiftSetting.unsafeFlags(["-O", "-assert-config", "Debug"], .when(configuration: .debug))
+/// For the three lowest modules, in which the tests spend most of their time. It keeps their assertions.
+let optimised = SwiftSetting.unsafeFlags(
+    isOptimised ? ["-O", "-assert-config", "Debug"] : [], .when(configuration: .debug))
 
 /// Lets other modules inline and specialise a library's `package` functions. Cross-module optimisation covers only
 /// symbols with public linkage, which this flag gives to all of them. Without it, an event costs 55 % more instructions.
@@ -37,35 +39,26 @@ let standalone: [LinkerSetting] = [.unsafeFlags(["-static-stdlib"], .when(config
 /// A module in `Sources/Node`. It may import only the modules that it `uses`.
 func module(
     _ name: String, _ path: String? = nil, uses: [Target.Dependency], excluding folders: [String] = [],
-    embeds files: [String] = [], settings: [SwiftSetting] = []
+    embedsFiles: Bool = false, settings: [SwiftSetting] = []
 ) -> Target {
-    // An embedded file is a huge array literal, which an incremental build would compile twice.
-    let embedding: [SwiftSetting] = files.isEmpty ? [] : [.unsafeFlags(wholeModuleFlags, .when(configuration: .debug))]
-    return .target(
+    .target(
         name: name, dependencies: uses, path: "Sources/Node/\(path ?? name)", exclude: folders,
-        resources: files.map { .embedInCode($0) }, swiftSettings: strict + settings + embedding)
+        swiftSettings: strict + settings, plugins: embedsFiles ? ["EmbedFiles"] : [])
 }
 
 let kit: [Target.Dependency] = ["CRDT", "Gossip", "JSON", "Engine", "ServiceKit"]
 
 /// A feature with routes of its own (docs/internals/services.md).
-func service(_ name: String, in group: String, uses others: [Target.Dependency] = [], embeds files: [String] = [])
+func service(_ name: String, in group: String, uses others: [Target.Dependency] = [], embedsFiles: Bool = false)
     -> Target
 {
-    module(name, "Services/\(group)/\(name)", uses: kit + others, embeds: files)
+    module(name, "Services/\(group)/\(name)", uses: kit + others, embedsFiles: embedsFiles)
 }
 
 /// The protocol of another product. Only `NodeCore` and other adapters import it.
 func adapter(_ name: String, _ path: String? = nil, uses others: [Target.Dependency] = []) -> Target {
     module(name, "Adapters/\(path ?? name)", uses: kit + others)
 }
-
-let consoleModules = [
-    "main", "dom", "api", "store", "routes", "format", "ui", "charts", "health", "describe", "overview", "executions",
-    "execution", "graph", "tasks", "approvals", "agents", "chats", "events", "signals", "groups", "context", "costs",
-    "usage", "cluster", "blobs", "journal", "steps", "conversation",
-]
-let consoleFiles = ["Page/console.html", "Page/console.css"] + consoleModules.map { "Page/\($0).js" }
 
 let features: [Target] = [
     service("Agents", in: "Swarm", uses: ["Chats", "Tasks", "Mailboxes"]),
@@ -82,13 +75,13 @@ let features: [Target] = [
     service("Tasks", in: "Work", uses: ["Accounts", "Spending"]),
     service("Workflows", in: "Work", uses: ["Access", "Agents", "Tasks", "Spending", "ModelAPI"]),
     service("Accounts", in: "Work"),
-    service("Models", in: "Models", uses: ["ModelAPI", "Spending", "Tasks", "Workflows"]),
+    service("Models", in: "Models", uses: ["ModelAPI", "Spending", "Tasks"]),
     service("Spending", in: "Models", uses: ["ModelAPI"]),
     service("Access", in: "Operations"),
     service("Retention", in: "Operations", uses: ["Access", "Queues", "Mailboxes", "Workflows"]),
     service("Imports", in: "Operations"),
     service("Quarantine", in: "Operations"),
-    service("Console", in: "Operations", embeds: consoleFiles),
+    service("Console", in: "Operations", embedsFiles: true),
     adapter("MCP", uses: ["PartFormats"]),
     adapter("A2A", uses: ["PartFormats"]),
     adapter("NATS"),
@@ -110,7 +103,7 @@ let node = parts + ["NodeCore"]
 
 /// The core imports all features, so that a new one needs only its line above and its line in `Services.swift`.
 let importingFeatures = SwiftSetting.unsafeFlags(
-    features.flatMap { ["-Xfrontend", "-import-module", "-Xfrontend", $0.name] })
+    features.flatMap { frontend("-import-module", $0.name) })
 
 let system: [Target.Dependency] = ["JSON", "Transport", "CEpoll"]
 
@@ -143,7 +136,7 @@ let package = Package(
         module("HyphaClient", "Tools/Client", uses: system),
         module(
             "CLISupport", "Tools/CLISupport", uses: system + ["HyphaClient"],
-            embeds: ["Libraries/hypha.mjs", "Libraries/hypha.d.mts"]),
+            embedsFiles: true),
         module("Gateway", "Tools/Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
         module("Runner", "Tools/Runner", uses: system + ["HyphaClient", "CLISupport", "PartFormats"]),
         module("Bridge", "Tools/Bridge", uses: system + ["HyphaClient", "CLISupport"]),
@@ -158,6 +151,7 @@ let package = Package(
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],
             swiftSettings: strict, linkerSettings: standalone),
+        .plugin(name: "EmbedFiles", capability: .buildTool(), path: "Packaging/EmbedFiles"),
         // Chooses between the fast run of the unit tests and the full one.
         .target(name: "Soak", path: "Tests/Soak", swiftSettings: strict),
         .testTarget(name: "CRDTTests", dependencies: ["CRDT"], swiftSettings: strict),

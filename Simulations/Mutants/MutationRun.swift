@@ -87,8 +87,8 @@ struct MutationRun {
     /// Copies the sources, but keeps the previous build directory so that the build is incremental.
     private func copySources() throws(Mutant.Problem) {
         let script = """
-            mkdir -p \(MutationRun.place) && cd \(MutationRun.place) && rm -rf Sources Simulations Tests Package.swift \
-            && cp -Rp ../../Sources ../../Simulations ../../Tests ../../Package.swift .
+            mkdir -p \(MutationRun.place) && cd \(MutationRun.place) && rm -rf Sources Simulations Tests Packaging Package.swift \
+            && cp -Rp ../../Sources ../../Simulations ../../Tests ../../Packaging ../../Package.swift .
             """
         var last = ""
         let end = Subprocess.run(["sh", "-c", script], in: ".", silence: 60) { last = $0 }

@@ -1,40 +1,10 @@
 /// The files of the web console (docs/internals/console.md).
 package enum ConsolePage {
-    package static let html = PackageResources.console_html
-    package static let styleSheet = PackageResources.console_css
+    package static let html = Array(embeddedFiles["console.html"]!.utf8)
+    package static let styleSheet = Array(embeddedFiles["console.css"]!.utf8)
 
-    /// The ES modules, by file name. `Package.swift` embeds them.
-    package static let modules: [String: [UInt8]] = [
-        "main.js": PackageResources.main_js,
-        "dom.js": PackageResources.dom_js,
-        "api.js": PackageResources.api_js,
-        "store.js": PackageResources.store_js,
-        "routes.js": PackageResources.routes_js,
-        "format.js": PackageResources.format_js,
-        "ui.js": PackageResources.ui_js,
-        "blobs.js": PackageResources.blobs_js,
-        "charts.js": PackageResources.charts_js,
-        "health.js": PackageResources.health_js,
-        "describe.js": PackageResources.describe_js,
-        "overview.js": PackageResources.overview_js,
-        "executions.js": PackageResources.executions_js,
-        "execution.js": PackageResources.execution_js,
-        "graph.js": PackageResources.graph_js,
-        "tasks.js": PackageResources.tasks_js,
-        "journal.js": PackageResources.journal_js,
-        "steps.js": PackageResources.steps_js,
-        "conversation.js": PackageResources.conversation_js,
-        "approvals.js": PackageResources.approvals_js,
-        "agents.js": PackageResources.agents_js,
-        "chats.js": PackageResources.chats_js,
-        "events.js": PackageResources.events_js,
-        "signals.js": PackageResources.signals_js,
-        "groups.js": PackageResources.groups_js,
-        "context.js": PackageResources.context_js,
-        "costs.js": PackageResources.costs_js,
-        "usage.js": PackageResources.usage_js,
-        "cluster.js": PackageResources.cluster_js,
-    ]
+    /// The ES modules, by file name.
+    package static let modules = embeddedFiles.filter { $0.key.hasSuffix(".js") }.mapValues { Array($0.utf8) }
 
     /// The `Content-Security-Policy`. Only the node's own files can be scripts, and Trusted Types forbid `innerHTML` and
     /// its relatives. Connections may go to any host, because the page contacts other nodes.

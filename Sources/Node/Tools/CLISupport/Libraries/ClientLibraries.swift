@@ -1,5 +1,5 @@
 /// The single-file client library that every node serves.
 package enum ClientLibraries {
-    package static let javaScript = PackageResources.hypha_mjs
-    package static let typeDeclarations = PackageResources.hypha_d_mts
+    package static let javaScript = Array(embeddedFiles["hypha.mjs"]!.utf8)
+    package static let typeDeclarations = Array(embeddedFiles["hypha.d.mts"]!.utf8)
 }
