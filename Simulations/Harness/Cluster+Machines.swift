@@ -200,7 +200,7 @@ extension Cluster {
             node.standing = .unknown
         }
         node.readAtEnd = node.disk == nil ? VersionVector() : node.read
-        pastApproximations += node.core?.engine.signals.approximations ?? 0
+        pastApproximations += node.core?.engine.signals.map.approximations ?? 0
         interruptBlobJobs(node)
         node.core = nil
         node.state = state

@@ -18,7 +18,7 @@ import JSON
 /// - A node has *read* an entry once it has received and applied it, and *holds* it until retention drops it.
 /// - A member is *present* if it is alive or suspect. The *roster* lists the members that majorities are computed from,
 ///   including absent ones that may return.
-/// - A *signal* is a score that decays over time. SEMP events reward or penalize it.
+/// - A *signal* is a score that decays over time. SEMP events reward or penalize it (`SignalState`).
 package struct Engine: ~Copyable, Sendable {
     package var settings: NodeSettings
     /// The topics that services reserve, and the conflicts that they want reported.
@@ -32,7 +32,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The members, the links and the replicated log.
     package var cluster: Cluster
     package internal(set) var index = EventIndex()
-    package internal(set) var signals: SignalMap
+    package internal(set) var signals: SignalState
     package internal(set) var documents: DocumentMap
     /// The clients subscribed at this node.
     package internal(set) var sessions = Sessions()
@@ -59,7 +59,6 @@ package struct Engine: ~Copyable, Sendable {
     var reading = ReadPosition()
     var delivery = DeliveryState()
     var fanOut = FanOut()
-    var signalFeed = SignalFeed()
     /// The buffer in which the body of an entry is built.
     var scratch: [UInt8] = []
     /// The cached JSON of the fields that all local events of the same millisecond have in common.
@@ -121,7 +120,7 @@ package struct Engine: ~Copyable, Sendable {
         startedAt = now
         awakeSince = now
         origin = JSONText.canonical(settings.name)
-        signals = SignalMap(lambda: settings.decay)
+        signals = SignalState(decay: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
         handover = Handover(settings.profile)
         cluster = Cluster(
@@ -164,6 +163,7 @@ package struct Engine: ~Copyable, Sendable {
         transfers.checkInvariants()
         history.archive?.checkInvariants()
         sessions.checkInvariants()
+        signals.feed.checkInvariants(sessions)
     }
 
     // MARK: - Notifying services
@@ -195,7 +195,7 @@ package struct Engine: ~Copyable, Sendable {
         removeOrphans(&reaction)
         if !declarations.evictsBlocks { history.blobs.follow(cluster.log, in: &blobs) }
         countDocumentReferences()
-        quotas.signalGrowth.advance(toMs: cluster.stampMs(reaction.now))
+        signals.growth.advance(toMs: cluster.stampMs(reaction.now))
         if wal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)
@@ -244,7 +244,7 @@ package struct Engine: ~Copyable, Sendable {
         fanOut.wake = nil
         if fanOut.steps > 0 { finishDelivery(&reaction) }
         if !sessions.readyToResume.isEmpty { advanceResumes(&reaction) }
-        if signalFeed.hasWork { sendSignals(&reaction) }
+        if signals.feed.hasWork { sendSignals(&reaction) }
         if sessions.needsHeartbeat || delivery.heartbeatDue != nil { sendHeartbeats(&reaction) }
     }
 

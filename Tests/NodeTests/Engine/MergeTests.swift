@@ -169,7 +169,7 @@ struct ReadableTests {
             _ = world.post(second % 2, "reward", #"{"pattern":"p","value":0.01}"#)
             world.run(milliseconds: 5_000)
         }
-        let oldest = world.nodes[0].engine.signals.oldestReadableMs
+        let oldest = world.nodes[0].engine.signals.map.oldestReadableMs
         #expect(oldest > startMs + 60_000 && oldest < startMs + 145_000)
         for request in [
             Request.get("/api/signals", query: ["at": oldest]),
@@ -186,7 +186,7 @@ struct ReadableTests {
             #expect(response.status == 410 && response.message.contains("\(oldest)"), "\(response.text)")
         }
         // Compaction must not change signals: both nodes agree at all times that both can still evaluate.
-        let at = max(oldest, world.nodes[1].engine.signals.oldestReadableMs)
+        let at = max(oldest, world.nodes[1].engine.signals.map.oldestReadableMs)
         for ms in [at, at + 30_000, at + 59_000] {
             #expect(world.strengths(0, at: ms) == world.strengths(1, at: ms))
         }

@@ -27,9 +27,9 @@ extension NodeWorld {
     /// Everything about a node's state that peers with equal logs must share.
     fileprivate func state(_ i: Int) -> [UInt64] {
         let node = nodes[i]
-        let minutes = node.engine.signals.hashes(after: 0).flatMap { [$0.minute, $0.hash] }
+        let minutes = node.engine.signals.map.hashes(after: 0).flatMap { [$0.minute, $0.hash] }
         return [
-            node.engine.cluster.log.digest, node.engine.documents.hash, UInt64(node.engine.signals.operationCount),
+            node.engine.cluster.log.digest, node.engine.documents.hash, UInt64(node.engine.signals.map.operationCount),
         ] + minutes
     }
 
@@ -159,7 +159,7 @@ struct SnapshotStateTests {
         #expect(world.nodes[2].engine.transfers.incoming == nil)
         #expect(world.nodes[0].engine.transfers.outgoing.isEmpty && world.nodes[1].engine.transfers.outgoing.isEmpty)
         if afterMs >= 60 {
-            #expect(world.nodes[2].engine.documents.count == 0 && world.nodes[2].engine.signals.count == 0)
+            #expect(world.nodes[2].engine.documents.count == 0 && world.nodes[2].engine.signals.map.count == 0)
         }
         #expect(world.post(2, id: id(900), "proposal", #"{"action":"own"}"#).status == 503, "it is still joining")
         world.run(milliseconds: 6_000)
@@ -210,7 +210,8 @@ struct StateComparisonTests {
             let stamp = HybridTimestamp(time: node.engine.cluster.hybrid.last, replica: ReplicaID(0xdead))
             guard what == "documents" else {
                 let name = Array("foreign".utf8)
-                return node.engine.signals.insert(.touch, scope: name.span.bytes, pattern: name.span.bytes, at: stamp)
+                return node.engine.signals.map.insert(
+                    .touch, scope: name.span.bytes, pattern: name.span.bytes, at: stamp)
             }
             var put: [UInt8] = []
             DocumentMap.encode("node/\(id(5_020))", [.set(field: "data/n", value: Array("1".utf8))], into: &put)
@@ -221,7 +222,8 @@ struct StateComparisonTests {
         _ = world.post(0, "test", "{}")
         world.run(milliseconds: 2_000)
         #expect(world.state(0) == world.state(1))
-        #expect(world.nodes[1 - broken].engine.signals.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
+        #expect(
+            world.nodes[1 - broken].engine.signals.map.operationCount >= Int(sound[2]) + (what == "operations" ? 1 : 0))
         let shown = world.send(1 - broken, .get("/api/graph/nodes/\(id(5_020))")).object["data"] as? [String: Any]
         #expect(what == "operations" ? world.state(0)[1] == sound[1] : shown?["n"] as? Int == 1)
         #expect(world.strengths(0) == world.strengths(1))

@@ -25,15 +25,13 @@ extension Engine {
         guard allows(.read), allows(.delete) else { return false }
         let isWaiting = cluster.awaitsAbsent
         let keptBytes = isWaiting ? bytesForAbsent : 0
-        let folds = signals.count > 0 && signals.byteCount > keptBytes
+        let folds = signals.map.count > 0 && signals.map.byteCount > keptBytes
         let drops = documents.tombstoneCount > keptBytes / Self.tombstoneBytes
         let areMany = drops && documents.tombstoneCount > settings.replication.maximumTombstones
         let old = folds || areMany ? cluster.collectable(.operations, now: now) ?? 0 : 0
 
-        let (operations, through) = (signals.operationCount, max(folds ? old : 0, signals.target))
-        var hasMore =
-            signals.count > 0 && through > 0 && signals.collapse(through: through, atMost: Self.compactionsPerTurn)
-        let folded = operations - signals.operationCount
+        let (folded, hasMoreSignals) = signals.compact(through: folds ? old : 0, atMost: Self.compactionsPerTurn)
+        var hasMore = hasMoreSignals
         counters.foldedOperations += folded
 
         var dropped = 0

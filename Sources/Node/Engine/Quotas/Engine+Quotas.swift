@@ -2,9 +2,8 @@ import CRDT
 import Gossip
 import JSON
 
-/// The usage that is not derived from documents, and the counts of refusals.
+/// The memory of other cores, and the counts of refusals.
 struct QuotaState: Sendable {
-    var signalGrowth = SignalGrowth()
     /// The memory for documents and signals that the other cores of this process use: those of tenants, and the node's
     /// own.
     var neighbourBytes = 0
@@ -99,19 +98,10 @@ extension Engine {
         return growth < 0
     }
 
-    /// Charges the growth of signals to the writer of the event at a position.
-    mutating func chargeSignals(_ bytes: Int, forEventAt position: Int, _ stamp: HybridTimestamp) {
-        // An entry has no role, and no name without a credential, so the current caller is the better source.
-        let isOfCaller = stamp.replica == cluster.log.me && !currentRequest.caller.isNode
-        if isOfCaller, currentRequest.caller.isOperator { return }
-        let owner = isOfCaller ? currentRequest.caller.owner : Owner(writer: cluster.log.writer(at: position))
-        quotas.signalGrowth.add(bytes, to: owner, atMs: stamp.milliseconds)
-    }
-
     // MARK: - Memory
 
     /// The memory that this core's documents and signals use.
-    package var documentsBytes: Int { documents.usedBytes + signals.byteCount }
+    package var documentsBytes: Int { documents.usedBytes + signals.map.byteCount }
 
     package mutating func setNeighbourBytes(_ bytes: Int, ofBlobs blobBytes: Int) {
         (quotas.neighbourBytes, quotas.neighbourBlobBytes) = (bytes, blobBytes)
@@ -173,7 +163,7 @@ extension Engine {
     private func remedy(for owner: Owner, atShare share: Int) -> String {
         let work = declarations.workKinds.map(\.rawValue)
         let deleted = owner.stored.map { documents.tombstoneBytes(of: $0, exceptKinds: work) } ?? 0
-        let growth = signalBytes(of: owner)
+        let growth = signals.byteCount(of: owner)
         var (kept, lifetimes) = (0, "")
         for (kind, lifetime) in declarations.lifetimes.sorted(by: { $0.key.rawValue < $1.key.rawValue }) {
             guard let stored = owner.stored else { break }
@@ -192,12 +182,10 @@ extension Engine {
         return text
     }
 
-    private func signalBytes(of owner: Owner) -> Int { min(quotas.signalGrowth[owner], signals.byteCount) }
-
     private func bytes(inShareOf owner: Owner) -> Int {
         guard let stored = owner.stored else { return 0 }
         let work = declarations.workKinds.reduce(0) { $0 + documents.usage(ofKind: $1.rawValue, by: stored).bytes }
-        return documents.byteCount(of: stored) - work + signalBytes(of: owner)
+        return documents.byteCount(of: stored) - work + signals.byteCount(of: owner)
     }
 
     // MARK: - Counts

@@ -33,12 +33,12 @@ package struct UsageReport: Sendable {
         engine.documents.forEachUsage { owner, kind, used in
             add(Amount(count: used.count, memoryBytes: used.bytes), kind, Owner(owner).name)
         }
-        var signalBytes = engine.signals.byteCount
-        for (owner, growth) in engine.quotas.signalGrowth.byOwner.sorted(by: { $0.key < $1.key }) {
+        var signalBytes = engine.signals.map.byteCount
+        for (owner, growth) in engine.signals.growth.byOwner.sorted(by: { $0.key < $1.key }) {
             add(Amount(memoryBytes: min(growth, signalBytes)), "signal", owner.name)
             signalBytes -= min(growth, signalBytes)
         }
-        add(Amount(count: engine.signals.count, memoryBytes: signalBytes), "signal", Owner.operator.name)
+        add(Amount(count: engine.signals.map.count, memoryBytes: signalBytes), "signal", Owner.operator.name)
         let log = engine.cluster.log
         add(entries: log.start..<log.end, of: log, as: "log-entry")
         add(entries: log.keptOrder.prefix { $0 < log.start }, of: log, as: "kept-event")
@@ -59,7 +59,7 @@ package struct UsageReport: Sendable {
         let (live, garbage) = (engine.blobs.table.live, engine.blobs.table.garbage)
         let blobs = Amount(count: live.count + garbage.count, diskBytes: live.bytes + garbage.bytes)
         return Amount(
-            count: engine.documents.count + engine.signals.count + engine.cluster.log.heldEntries
+            count: engine.documents.count + engine.signals.map.count + engine.cluster.log.heldEntries
                 + (archive?.events ?? 0),
             memoryBytes: engine.documentsBytes + engine.cluster.log.heldBytes,
             diskBytes: storeBytes + (archive?.bytes ?? 0)) + blobs

@@ -18,7 +18,7 @@ extension Engine {
         presence.writeMetrics(into: &out)
         // State.
         writeEvents(into: &out)
-        writeSignals(into: &out)
+        signals.writeMetrics(foldedOperations: counters.foldedOperations, into: &out)
         writeDocuments(into: &out)
         writeQuotaMetrics(into: &out)
         writeState(into: &out)
@@ -68,15 +68,6 @@ extension Engine {
         out.counter(
             "copies_unresolved_total", "Duplicates whose original was dropped before they could be resolved.",
             counters.unresolvedCopies)
-    }
-
-    private func writeSignals(into out: inout MetricsWriter) {
-        out.gauge("signals", "Known signals, including those that have faded.", signals.count)
-        out.gauge("operations", "Signal operations stored individually.", signals.operationCount)
-        out.counter("operations_folded_total", "Signal operations folded into a base value.", counters.foldedOperations)
-        out.counter(
-            "signal_approximations_total", "Folds that were approximate because the limit of operations was reached.",
-            signals.approximations)
     }
 
     private func writeDocuments(into out: inout MetricsWriter) {

@@ -17,7 +17,7 @@ package struct EngineHealth: JSONView {
         (self.problem, settings, cluster) = (engine.problem ?? problem, engine.settings, engine.cluster)
         (nowMs, uptimeMs) = (cluster.nowMs(now), now.milliseconds(since: engine.startedAt))
         (mode, hasJoined, unsyncedBytes) = (engine.mode, engine.hasJoined, engine.wal?.unsyncedBytes)
-        (events, signals, quarantined) = (engine.index.eventCount, engine.signals.count, engine.quarantinedNames)
+        (events, signals, quarantined) = (engine.index.eventCount, engine.signals.map.count, engine.quarantinedNames)
         (sessions, remoteSessions) = (engine.sessions.count, engine.presence.remoteCount)
     }
 

@@ -13,7 +13,7 @@ package final class DataExport {
     private let secrets: Cluster.Secrets?
 
     package var documents: DocumentMap { engine.documents }
-    package var signals: SignalMap { engine.signals }
+    package var signals: SignalMap { engine.signals.map }
     /// The hybrid time of the latest entry, in milliseconds.
     package var lastWriteMs: UInt64 { engine.cluster.log.heads.lastTime >> 16 }
 

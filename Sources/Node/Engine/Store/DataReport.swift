@@ -81,7 +81,7 @@ package struct DataReport: Sendable {
         report.logs = log.everKnown.entries.map { ($0.replica, $0.sequence) }
         report.events = recovery.engine.index.eventCount
         report.documents = recovery.engine.documents.count
-        report.signals = recovery.engine.signals.count
+        report.signals = recovery.engine.signals.map.count
         (report.damage, report.isPartial) = (recovery.damage, recovery.isPartial)
         if !report.lacksKey { report.missingHistory = EntrySet(log.gaps(behind: VersionVector())) }
         // A segment is never rewritten, so it keeps the bytes of repaired damage and of torn commits.

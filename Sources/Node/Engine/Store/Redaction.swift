@@ -98,7 +98,7 @@ package struct Redaction {
         let json = entry.extracting(header.body)
         guard EventKind(header.kind) != nil, let event = EventView(json), rules.isErased(event, json, at: header.time)
         else { return nil }
-        return header.redacted(entry, keeping: event.signals.count > 2 ? Self.signalEffect(of: json) : [])
+        return header.redacted(entry, keeping: event.updatesSignals ? Self.signalEffect(of: json) : [])
     }
 
     /// A SEMP event that changes the same signals by the same amounts, and has no other content.

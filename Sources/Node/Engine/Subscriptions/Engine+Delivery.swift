@@ -190,6 +190,7 @@ extension Engine {
         let isKnown = state.resume == nil && state.channel != nil && mark ?? 0 >= UInt64(cluster.log.start)
         let cursor = mark.map { isKnown ? cursorText(through: Int($0) - 1) : [] } ?? []
         sessions.overran(session, into: &reaction.effects)
+        signals.feed.endWatch(of: session)
         send("overrun", to: session, ref: nil, &reaction) { out in
             if !cursor.isEmpty {
                 out.append(constant: ",\"cursor\":\"")

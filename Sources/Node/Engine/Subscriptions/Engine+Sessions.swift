@@ -22,6 +22,7 @@ extension Engine {
         guard let state = sessions[session] else { return }
         notifications.occurrences.append(.closed(session, agent: state.agent))
         sessions.close(session, into: &reaction.effects)
+        signals.feed.endWatch(of: session)
         presence.close(session)
     }
 
@@ -47,7 +48,7 @@ extension Engine {
             (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
             sessions.setResume(session, resume)
         }
-        if state.signals != nil { signalFeed.drained.append(session) }
+        signals.feed.drained(session)
     }
 
     // MARK: - Subscribing and sending

@@ -49,8 +49,6 @@ package struct Sessions: Sendable {
         package var channel: ChannelID?
         /// Set while the session replays missed events. It is on no channel meanwhile.
         package var resume: Resume?
-        /// Set if the session subscribes to signals.
-        package var signals: SignalWatch?
     }
 
     private struct Channel: Sendable {
@@ -69,8 +67,6 @@ package struct Sessions: Sendable {
     /// The resuming sessions that are ready for more events, in the order in which they are served. The queue may also
     /// hold sessions that have since ended or caught up.
     var readyToResume = UniqueQueue<SessionID>()
-    /// Sessions that subscribe to signals.
-    package private(set) var watchers: Set<SessionID> = []
     private var agents: [Name: Set<SessionID>] = [:]
     /// The channels on which each agent receives its chat messages.
     package private(set) var chatChannels: [Name: Set<ChannelID>] = [:]
@@ -122,11 +118,10 @@ package struct Sessions: Sendable {
             "\(channels.count) channels, but \(numbers.count) subscriptions and \(freeChannels.count) free numbers")
         guard sessions.count <= 256 else { return }
         var listeners = [Int](repeating: 0, count: channels.count)
-        var (resumes, watches) = (0, 0)
+        var resumes = 0
         for session in sessions.values {
             if let channel = session.channel { listeners[Int(channel.rawValue)] += 1 }
             if session.resume != nil { resumes += 1 }
-            if session.signals != nil { watches += 1 }
         }
         var used = 0
         for (number, count) in listeners.enumerated() where number == 0 || count > 0 {
@@ -136,7 +131,6 @@ package struct Sessions: Sendable {
         }
         precondition(used == channelCount, "\(channelCount) channels, \(used) of them in use")
         precondition(resumes == resuming.count, "\(resumes) sessions resume, and \(resuming.count) are listed")
-        precondition(watches == watchers.count, "\(watches) sessions watch signals, and \(watchers.count) are listed")
     }
 
     // MARK: - Changing
@@ -170,7 +164,6 @@ package struct Sessions: Sendable {
     package mutating func close(_ id: SessionID, into effects: inout [Effect]) {
         identify(id, nil)
         resuming.remove(id)
-        watchers.remove(id)
         guard let session = sessions.removeValue(forKey: id) else { return }
         leave(session.channel, into: &effects)
     }
@@ -216,21 +209,10 @@ package struct Sessions: Sendable {
         if resume?.isWaiting == false { readyToResume.append(id) }
     }
 
-    /// Sets the signal subscription of a session; nil for none.
-    mutating func setSignals(_ id: SessionID, _ watch: SignalWatch?) {
-        guard sessions[id] != nil else { return }
-        sessions[id]?.signals = watch
-        if watch == nil { watchers.remove(id) } else { watchers.insert(id) }
-    }
-
-    /// Removes the watch of a session and returns it. The caller puts it back with `setSignals`.
-    mutating func takeSignals(_ id: SessionID) -> SignalWatch? { sessions[id]?.signals.take() }
-
     /// Ends all subscriptions of a client that read too slowly.
     package mutating func overran(_ id: SessionID, into effects: inout [Effect]) {
         sessions[id]?.filters = []
         setResume(id, nil)
-        setSignals(id, nil)
         guard let channel = sessions[id]?.channel else { return }
         sessions[id]?.channel = nil
         leave(channel, into: &effects)

@@ -5,36 +5,21 @@ import Gossip
 /// after a write that arrived once its tombstone was collected, after data loss on a disk, or because of a bug. Peers
 /// therefore exchange hashes, and on a mismatch each merges the other's snapshot.
 ///
-/// A frame starts with one byte: 1 reports a mismatch, and 0 is followed by these fields:
-/// - the digest of the logs (8 bytes) and the hash of the documents (8 bytes);
-/// - the hybrid clock value up to which the sender has folded signal operations (8 bytes);
-/// - a count (varint), and that many pairs of a minute since the Unix epoch (varint) and the hash of its operations (8
-///   bytes).
+/// A frame starts with one byte. 1 reports a mismatch. 0 is followed by the digest of the logs (8 bytes), the hash of
+/// the documents (8 bytes), and a `SignalDigest`.
 extension Engine {
     /// Sends the hashes of this node's state to a peer whose logs are equal.
     mutating func compareState(with link: LinkID, _ reaction: inout Reaction) {
         guard allows(.read) else { return }
         applyNewEntries(&reaction)
         let digest = cluster.log.digest
-        var folded = signals.foldedThrough
-        var minutes = signals.hashes(after: folded)
-        if minutes.count > Self.maximumMinutes {
-            // Send the hashes of only the newest minutes. Raising `folded`, the time after which operations are
-            // compared, makes the peer skip the older minutes too.
-            minutes.removeFirst(minutes.count - Self.maximumMinutes)
-            folded = max(folded, minutes[0].minute * Signal.tickMs << 16 - 1)
-        }
+        let signalDigest = SignalDigest(signals.map)
         let hash = documents.hash
         cluster.sendState(.stateHashes, on: link, now: reaction.now, into: &clusterEffects, &reaction.bytes) { out in
             out.append(0)
             out.append(littleEndian: digest)
             out.append(littleEndian: hash)
-            out.append(littleEndian: folded)
-            out.append(varint: UInt64(minutes.count))
-            for minute in minutes {
-                out.append(varint: minute.minute)
-                out.append(littleEndian: minute.hash)
-            }
+            signalDigest.encode(into: &out)
         }
     }
 
@@ -45,7 +30,7 @@ extension Engine {
         // If the logs have diverged since, the states are expected to differ.
         guard try cursor.u64(bytes) == cluster.log.digest, allows(.read) else { return }
         let isSame = try cursor.u64(bytes) == documents.hash
-        let minutes = try differingMinutes(&cursor, bytes)
+        let minutes = try SignalDigest(&cursor, bytes).minutes(differingFrom: signals.map)
         counters.comparisons += 1
         guard !isSame || !minutes.isEmpty else { return }
         counters.mismatches += 1
@@ -73,22 +58,4 @@ extension Engine {
     }
 
     private static let maximumDoublings: UInt64 = 9
-    /// The maximum number of per-minute hashes that are compared. This far exceeds the window for late operations.
-    private static let maximumMinutes = 4_096
-
-    /// The minutes in which a peer's signal operations differ from the local ones. Minutes that either node has already
-    /// compacted into totals (folded) are skipped.
-    private func differingMinutes(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) -> [UInt64] {
-        let folded = max(try cursor.u64(bytes), signals.foldedThrough)
-        var theirs: [UInt64: UInt64] = [:]
-        for _ in 0..<(try cursor.count(bytes, limit: Self.maximumMinutes)) {
-            let minute = try cursor.varint(bytes)
-            theirs[minute] = try cursor.u64(bytes)
-        }
-        var mine: [UInt64: UInt64] = [:]
-        for entry in signals.hashes(after: folded) { mine[entry.minute] = entry.hash }
-        // Start after the minute in which compaction stopped, because only some of that minute's operations are left.
-        let first = folded >> 16 / Signal.tickMs + 1
-        return Set(mine.keys).union(theirs.keys).filter { $0 >= first && mine[$0] != theirs[$0] }.sorted()
-    }
 }

@@ -70,7 +70,7 @@ extension Engine {
         guard let heads = merge.heads else { return true }
         meter.charge(steps: min(Self.fieldsPerStep, documents.byteCount / 64))
         guard documents.finish(&merge.documents, atMost: Self.fieldsPerStep) else { return false }
-        signals.finish(&merge.signals)
+        signals.map.finish(&merge.signals)
         merge.heads = nil
         noteEverything()
         try cluster.cover(heads, unserved: SnapshotPart.unservedLogs(in: merge.parts), now: now)
@@ -83,8 +83,8 @@ extension Engine {
         switch part.kind {
         case .begin: break
         case .documents: try documents.merge(chunk: bytes, &merge.documents)
-        case .signals: try signals.merge(chunk: bytes, &merge.signals)
-        case .signalGrowth: try quotas.signalGrowth.merge(rows: bytes)
+        case .signals: try signals.map.merge(chunk: bytes, &merge.signals)
+        case .signalGrowth: try signals.growth.merge(rows: bytes)
         case .ids:
             while cursor.remaining > 0 {
                 let id = UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes))

@@ -63,8 +63,8 @@ struct Snapshot: Sendable {
     private let base: VersionVector?
 
     init(_ engine: borrowing Engine, for base: VersionVector?) {
-        (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals, SignalMap.Walk()))
-        signalGrowth = engine.quotas.signalGrowth.rows
+        (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals.map, SignalMap.Walk()))
+        signalGrowth = engine.signals.growth.rows
         (heads, self.base) = (engine.cluster.log.heads, base)
         log = base == nil ? engine.cluster.log.withoutServedBodies : engine.cluster.log
         next = (log.remembered, log.nextStored(from: 0), base == nil ? log.end : log.start)
@@ -202,7 +202,7 @@ extension Engine {
         // Validate each chunk on arrival. A merge treats data that the snapshot lacks as deleted, so skipping a
         // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }
-        if part.kind == .signals { try signals.check(chunk: part.bytes.span.bytes) }
+        if part.kind == .signals { try signals.map.check(chunk: part.bytes.span.bytes) }
         notePart(part)
         transfers.incoming?.parts.append(part)
     }

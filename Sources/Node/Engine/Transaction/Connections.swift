@@ -107,22 +107,6 @@ package struct Connections: ~Copyable, EngineView {
         engine.sessions.unsubscribe(session, filter, into: &reaction.effects)
     }
 
-    /// Sends a session the changes of the signals in the scopes of these filters.
-    package mutating func watchSignals(_ session: SessionID, _ filters: [Filter]) throws(NodeError) {
-        var watch = engine.sessions[session]?.signals ?? SignalWatch(scopes: [])
-        guard filters.allSatisfy({ $0.kind == .semp && $0.types == nil && $0.agents == nil }) else {
-            throw .invalid(field: "filter", "signals can be filtered only by scope; leave topic, types and agents out")
-        }
-        let scopes = filters.compactMap(\.address)
-        watch.scopes = scopes.count < filters.count ? [] : watch.scopes.union(scopes)
-        guard watch.scopes.count <= Sessions.maximumFilters else {
-            throw .invalid(field: "filter", "more than \(Sessions.maximumFilters) scopes; use wider patterns")
-        }
-        engine.sessions.setSignals(session, watch)
-    }
-
-    package mutating func stopWatchingSignals(_ session: SessionID) { engine.sessions.setSignals(session, nil) }
-
     // MARK: - Sending
 
     /// Sends `{"type": type, "ref": ref, …}`. `fields` appends further fields, each with a leading comma. On an event

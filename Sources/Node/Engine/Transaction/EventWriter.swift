@@ -99,19 +99,4 @@ package struct EventWriter: ~Copyable, EngineView {
         try engine.writeEvent(draft, json, id: id, &reaction)
         engine.counters.accepted += 1
     }
-
-    /// Strengthens a signal in the node's name, or weakens it if `amount` is negative. `trace` names the cause.
-    package mutating func adjustSignal(
-        _ pattern: String, in scope: String, by amount: Double, trace: String
-    ) throws(NodeError) {
-        let event = JSONValue.members([
-            "type": amount < 0 ? "penalty" : "reward", "scope": .string(scope), "trace_id": .string(trace),
-            "agent_id": .string(engine.settings.name),
-            "payload": ["pattern": .string(pattern), "value": .number("\(abs(amount))"), "alpha": .number(1)],
-        ]).encoded()
-        let draft = try SEMPDraft(try SEMPFields(event.span.bytes), event.span.bytes)
-        let id = engine.newID()
-        try engine.writeEvent(draft, event.span.bytes, id: id, patterns: [JSONText.canonical(pattern)], &reaction)
-        engine.counters.announced += 1
-    }
 }

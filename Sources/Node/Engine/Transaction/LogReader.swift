@@ -203,33 +203,6 @@ package struct LogReader: ~Copyable, EngineView {
     package func vector(ofCursor cursor: String) throws(DecodeError) -> VersionVector {
         logs.known(of: try CompactVector(text: Array(cursor.utf8).span.bytes))
     }
-
-    // MARK: - Signals
-
-    package var signals: SignalMap { _read { yield engine.signals } }
-
-    /// The signals that an event has changed, as the API shows them now, each with the canonical text of its scope.
-    package func signals(changedAt position: Int) -> [(scope: [UInt8], json: [UInt8])] {
-        let atMs = engine.cluster.stampMs(reaction.now)
-        return engine.readEvent(at: position) { json in
-            var found: [(scope: [UInt8], json: [UInt8])] = []
-            guard let view = EventView(json) else { return found }
-            let scope = json.extracting(view.address)
-            view.eachPattern(json) { pattern in
-                let reading = engine.signals.reading(scope: scope, pattern: pattern, atMs: atMs)
-                let (scope, pattern) = (scope.withUnsafeBytes { Array($0) }, pattern.withUnsafeBytes { Array($0) })
-                var text: [UInt8] = []
-                engine.append(signal: pattern, in: scope, reading, atMs: atMs, into: &text)
-                found.append((scope, text))
-            }
-            return found
-        }
-    }
-
-    /// Appends a signal as the API shows it. Its pattern and scope are canonical text.
-    package func append(
-        signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading, atMs: UInt64, into out: inout [UInt8]
-    ) { engine.append(signal: pattern, in: scope, reading, atMs: atMs, into: &out) }
 }
 
 /// Lookups that run for every event. Through `LogReader.engine`, the compiler would copy the whole `Cluster` for each call.

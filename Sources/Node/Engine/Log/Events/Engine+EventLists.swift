@@ -157,7 +157,7 @@ extension Engine {
             drafts.findsSignals = true
         } else if draft.type.adjustsSignals {
             drafts.takesSignals = true
-            if draft.parents != nil || JSONText.withCanonical(draft.scope, event, { signals.has(scope: $0) }) {
+            if draft.parents != nil || JSONText.withCanonical(draft.scope, event, { signals.map.has(scope: $0) }) {
                 drafts.findsSignals = true
             }
         }

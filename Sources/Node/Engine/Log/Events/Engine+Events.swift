@@ -145,7 +145,9 @@ extension Engine {
         _ draft: some EventDraft, _ bytes: RawSpan, id: UUID, patterns: [[UInt8]], _ reaction: borrowing Reaction
     ) -> (view: EventView, stamp: HybridTimestamp) {
         var acceptance = nextAcceptance(signals: patterns, reaction)
-        if !patterns.isEmpty { acceptance.alpha = draft.ownAlpha(bytes, signals, atMs: acceptance.stamp.milliseconds) }
+        if !patterns.isEmpty {
+            acceptance.alpha = draft.ownAlpha(bytes, signals.map, atMs: acceptance.stamp.milliseconds)
+        }
         let view = draft.render(bytes, id: id, accepted: acceptance, into: &scratch)
         return (view, acceptance.stamp)
     }
@@ -264,82 +266,6 @@ extension Engine {
         return mine.means(theirs)
     }
 
-    // MARK: - Which signals an event touches
-
-    /// The patterns of the signals that an event updates. The accepting node chooses them once and stores them in the
-    /// event (`docs/reference/signals.md`). A dry run returns an upper bound.
-    private mutating func patterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
-        let found = draft.ownPatterns(bytes) ?? otherPatterns(for: draft, bytes, now: now)
-        dryRun?.patterns.formUnion(found)
-        return found
-    }
-
-    private func otherPatterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
-        if let parents = draft.parents {
-            let inherited = patterns(ofAncestors: SEMPFields.ids(in: parents, bytes))
-            // In a dry run, the missing ancestors may be earlier events of the same request, so assume the worst case.
-            return dryRun != nil && inherited.isEmpty ? Self.maximumPatternList : inherited
-        }
-        let strongest = JSONText.withCanonical(draft.scope, bytes) { scope -> [[UInt8]] in
-            // The response reveals the patterns, so the caller must be allowed to read the scope.
-            guard currentRequest.caller.may(.read, .scope, scope) else { return [] }
-            meter.charge(steps: signals.count(scope: scope))
-            return signals.strongest(Self.maximumPatterns, scope: scope, atMs: cluster.stampMs(now)).map(\.pattern)
-        }
-        guard let tried = dryRun?.patterns else { return strongest }
-        // In a dry run, the earlier events of the request have not updated the signals. Any signal that they touch
-        // could be among the strongest, so include them all for an upper bound.
-        let possible = tried.union(strongest)
-        return possible.count < Self.maximumPatterns ? Array(possible) : Self.maximumPatternList
-    }
-
-    /// The maximum number of signals that one event updates.
-    private static let maximumPatterns = 256
-    /// The largest possible pattern list, as an upper bound for dry runs.
-    private static let maximumPatternList = (0..<maximumPatterns).map { number in
-        [UInt8(number)] + Array(repeating: UInt8(ascii: "a"), count: Name.maximumBytes - 1)
-    }
-    /// The maximum number of ancestors that are searched for patterns.
-    private static let maximumAncestors = 64
-    /// The search for ancestors ends once their entries add up to this many bytes.
-    private static let maximumAncestorBytes = 2 << 20
-
-    /// The patterns of the nearest generation of ancestors that has any. The search is breadth-first, in parent order,
-    /// and visits each event once. An unknown ancestor could be the nearest match, so it makes the result empty.
-    private func patterns(ofAncestors parents: [UUID?]) -> [[UInt8]] {
-        var generation = parents
-        var seen: Set<UUID> = []
-        var readBytes = 0
-        while !generation.isEmpty {
-            var found: [[UInt8]] = []
-            var distinct: Set<[UInt8]> = []
-            var next: [UUID?] = []
-            for id in generation {
-                guard let id else { return [] }
-                guard seen.insert(id).inserted else { continue }
-                guard seen.count <= Self.maximumAncestors, readBytes < Self.maximumAncestorBytes else { return found }
-                let readable = index.uses(of: id, log: cluster.log).filter {
-                    isReadable($0, for: currentRequest.caller)
-                }
-                guard let position = readable.first(where: { index.kind(at: $0) == .semp }) ?? readable.first
-                else { return [] }
-                readEvent(at: position) { json in
-                    readBytes += json.byteCount
-                    meter.charge(steps: 8, bytes: 4 * json.byteCount)
-                    guard let fields = try? SEMPFields(json), let view = EventView(json) else { return }
-                    view.eachPattern(json) { pattern in
-                        let text = pattern.withUnsafeBytes { Array($0) }
-                        if found.count < Self.maximumPatterns, distinct.insert(text).inserted { found.append(text) }
-                    }
-                    if let parents = fields.parents { next += SEMPFields.ids(in: parents, json) }
-                }
-            }
-            if !found.isEmpty { return found }
-            generation = next
-        }
-        return []
-    }
-
     // MARK: - Applying
 
     /// Indexes and applies an event of a peer.
@@ -356,8 +282,8 @@ extension Engine {
         if let outcome {
             settle(outcome, with: position)
             if let sibling = outcome.sibling { compare(position, sibling, view.id, &reaction) }
-        } else if view.signals.count > 2 {
-            fold(position, view)
+        } else if view.updatesSignals {
+            applyToSignals(position, view)
         }
         let isLive = outcome?.sibling == nil
         var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
@@ -373,16 +299,16 @@ extension Engine {
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         guard let outcome else { return }
         listCopies(of: position)
-        for copy in outcome.demoted { retract(copy, mayBeAbsent: true) }
-        for copy in outcome.promoted where !isInSnapshot(copy) { fold(copy) }
-        if !index.isCanonical(position) { retract(position, mayBeAbsent: true) }
+        for copy in outcome.demoted { retractFromSignals(copy, mayBeAbsent: true) }
+        for copy in outcome.promoted where !isInSnapshot(copy) { applyToSignals(copy) }
+        if !index.isCanonical(position) { retractFromSignals(position, mayBeAbsent: true) }
     }
 
     /// Indexes an event and applies it to the signals, without delivering it to clients.
     mutating func indexAndFold(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
-        if let outcome { settle(outcome, with: position) } else { fold(position, view) }
+        if let outcome { settle(outcome, with: position) } else { applyToSignals(position, view) }
     }
 
     /// Adds an event from the log to the index. Returns nil if the entry holds no valid event.
@@ -422,32 +348,14 @@ extension Engine {
         }
     }
 
-    /// Applies the event at a position to its signals.
-    private mutating func fold(_ position: Int, _ known: EventView? = nil) {
-        guard known?.signals.count ?? 3 > 2 else { return }
-        guard cluster.log.holds(position) else { return counters.unresolvedCopies += 1 }
-        let (stamp, offset) = (cluster.log.stamp(at: position), index.jsonOffset(at: position) ?? 0)
-        let (areWatched, before) = (!sessions.watchers.isEmpty, signals.byteCount)
-        cluster.log.read(position) { entry in
-            let json = entry.extracting(offset..<entry.byteCount)
-            guard let view = known ?? EventView(json) else { return }
-            view.eachPattern(json) { pattern in
-                let scope = json.extracting(view.address)
-                signals.insert(view.operation, scope: scope, pattern: pattern, at: stamp)
-                if areWatched { signalFeed.changed.append(SignalWatch.Key(scope, pattern)) }
-            }
-        }
-        chargeSignals(signals.byteCount - before, forEventAt: position, stamp)
-    }
-
     /// Corrects the signals after a duplicate event has arrived. Only the copy with the lowest timestamp (the canonical
     /// one) counts, so the effect of a former canonical copy is undone and that of the new one is applied.
     private mutating func settle(_ outcome: EventIndex.Outcome, with copy: Int) {
         listCopies(of: copy)
-        for position in outcome.demoted { retract(position, mayBeAbsent: position == copy) }
-        for position in outcome.promoted { fold(position) }
+        for position in outcome.demoted { retractFromSignals(position, mayBeAbsent: position == copy) }
+        for position in outcome.promoted { applyToSignals(position) }
         // Undo the duplicate's own effect too. It was not applied here, but a peer's snapshot may have included it.
-        if !index.isCanonical(copy) { retract(copy, mayBeAbsent: true) }
+        if !index.isCanonical(copy) { retractFromSignals(copy, mayBeAbsent: true) }
     }
 
     /// Reports the other copies of a private event to the services again, so that they learn which copy is canonical.
@@ -457,33 +365,6 @@ extension Engine {
             guard let view = readEvent(at: copy, { EventView($0) }) else { continue }
             note(.event(AppliedEvent(position: copy, view: view, isLive: false)))
         }
-    }
-
-    /// Undoes the effect of a non-canonical copy on the signals.
-    private mutating func retract(_ position: Int, mayBeAbsent: Bool) {
-        let stamp = cluster.log.stamp(at: position)
-        // If retention has dropped the entry, it is unknown which signals it updated. Search all signals for operations
-        // with its timestamp instead.
-        guard cluster.log.holds(position) else {
-            let found = signals.remove(at: [stamp])
-            if found == 0, !mayBeAbsent, stamp.time <= signals.foldedThrough { counters.unresolvedCopies += 1 }
-            return
-        }
-        let offset = index.jsonOffset(at: position) ?? 0
-        cluster.log.read(position) { entry in
-            let json = entry.extracting(offset..<entry.byteCount)
-            guard let view = EventView(json) else { return }
-            view.eachPattern(json) { pattern in
-                signals.remove(
-                    scope: json.extracting(view.address), pattern: pattern, at: stamp, mayBeAbsent: mayBeAbsent)
-            }
-        }
-    }
-
-    /// Undoes the effects of all non-canonical copies, which a peer's snapshot may have reintroduced.
-    mutating func retractCopies() {
-        let log = cluster.log
-        signals.remove(at: Set(index.copies().map { log.stamp(at: $0) }))
     }
 
     /// Counts and logs a conflict if two copies of one id differ.

@@ -128,9 +128,12 @@ package struct EventView: Equatable {
             isPrivate: isPrivate.kind == .true_, content: fields.content)
     }
 
+    /// Whether `signals` is longer than the empty array, `[]`.
+    var updatesSignals: Bool { signals.count > 2 }
+
     /// Calls `body` with the canonical text of each pattern, in order.
     func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {
-        guard signals.count > 2 else { return }
+        guard updatesSignals else { return }
         JSONScanner.eachString(in: signals, json) { body(json.extracting($0.inner)) }
     }
 }

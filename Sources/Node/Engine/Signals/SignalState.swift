@@ -1,0 +1,115 @@
+import CRDT
+import JSON
+
+/// The signals of a node. A signal is a strength from 0 to 1 that belongs to a pattern in a scope. SEMP events raise and
+/// lower it, and it decays over time (docs/reference/signals.md).
+///
+/// Signals have no log entries of their own. Every node derives them from the same events:
+///
+/// 1. The accepting node chooses the patterns that an event updates, and stores them in the event (`SignalPatterns`).
+/// 2. Each node applies the event as one operation on each of those signals (`apply`). Operations are ordered by stamp,
+///    so their order of arrival does not matter. The CRDT and the formula are in `CRDT.Signal`.
+/// 3. If two nodes have accepted the same event, only the copy with the lowest stamp counts (`retract`).
+/// 4. Clients that watch the scope are sent the new value (`SignalFeed`).
+/// 5. Operations that every member has received are folded into checkpoints, and faded signals are deleted (`compact`).
+///
+/// This type knows neither the log nor the sessions. `Engine+Signals.swift` connects it to both.
+package struct SignalState: Sendable {
+    /// The replicated part, which snapshots carry and peers compare (`SignalDigest`).
+    package internal(set) var map: SignalMap
+    /// The memory that each owner's events have added to `map`.
+    var growth = SignalGrowth()
+    var feed = SignalFeed()
+
+    /// - Parameter decay: The fraction of a strength that remains after a minute, unless its signal has its own rate.
+    init(decay: Double) { map = SignalMap(lambda: decay) }
+
+    // MARK: - Events
+
+    /// Applies an event to the signals that it names, and returns the bytes by which they have grown. Applying it again
+    /// changes nothing.
+    mutating func apply(_ event: EventView, _ json: RawSpan, at stamp: HybridTimestamp) -> Int {
+        let before = map.byteCount
+        event.eachPattern(json) { pattern in
+            let scope = json.extracting(event.address)
+            map.insert(event.operation, scope: scope, pattern: pattern, at: stamp)
+            feed.noteChange(scope: scope, pattern: pattern)
+        }
+        return map.byteCount - before
+    }
+
+    /// Undoes `apply`. Pass `mayBeAbsent` if the event may never have been applied.
+    mutating func retract(_ event: EventView, _ json: RawSpan, at stamp: HybridTimestamp, mayBeAbsent: Bool) {
+        event.eachPattern(json) { pattern in
+            map.remove(scope: json.extracting(event.address), pattern: pattern, at: stamp, mayBeAbsent: mayBeAbsent)
+        }
+    }
+
+    /// Undoes an event that retention has dropped. Its patterns are unknown, so this searches all signals for its stamp.
+    /// Returns false if its operations may already be part of a checkpoint, from which they cannot be removed.
+    mutating func retract(droppedEventAt stamp: HybridTimestamp) -> Bool {
+        map.remove(at: [stamp]) > 0 || stamp.time > map.foldedThrough
+    }
+
+    // MARK: - Memory
+
+    /// The bytes of signals that count towards an owner's share of the memory.
+    func byteCount(of owner: Owner) -> Int { min(growth[owner], map.byteCount) }
+
+    /// Folds at most `limit` operations up to a hybrid clock time, and deletes the signals that have faded by then. It
+    /// also continues earlier work with a later time. Every member must have received the operations up to `time`.
+    mutating func compact(through time: UInt64, atMost limit: Int) -> (folded: Int, hasMore: Bool) {
+        let (before, through) = (map.operationCount, max(time, map.target))
+        let hasMore = map.count > 0 && through > 0 && map.collapse(through: through, atMost: limit)
+        return (before - map.operationCount, hasMore)
+    }
+
+    // MARK: - Output
+
+    /// Appends a signal as JSON for clients. A nil reading means that the signal has decayed completely; it is shown
+    /// with strength 0 at `atMs`. `leads` converts the time of its last update to wall time.
+    func append(
+        signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading?, atMs: UInt64, _ leads: Leads,
+        into out: inout [UInt8]
+    ) {
+        // The id is derived from the scope and pattern, so it is the same on every node.
+        let scopeHash = XXH64.hash(scope.span.bytes)
+        let id = UUID(
+            computed: XXH64.hash(pattern.span.bytes, seed: scopeHash),
+            XXH64.hash(pattern.span.bytes, seed: ~scopeHash))
+        out.append(constant: "{\"id\":\"")
+        id.write(into: &out)
+        out.append(constant: "\",\"scope\":\"")
+        out.append(contentsOf: scope)
+        out.append(constant: "\",\"pattern\":\"")
+        out.append(contentsOf: pattern)
+        out.append(constant: "\",\"strength\":")
+        out.append(json: reading?.strength ?? 0)
+        out.append(constant: ",\"last_updated\":\"")
+        ISOTime.write(milliseconds: leads.wallMs(atStampMs: reading?.lastUpdatedMs ?? atMs), into: &out)
+        out.append(constant: "\",\"alpha\":")
+        let rates = map.rates(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
+        out.append(json: rates?.alpha.map(Self.asWritten) ?? Signal.defaultAlpha)
+        out.append(constant: ",\"lambda\":")
+        out.append(json: rates?.lambda.map(Self.asWritten) ?? map.lambda)
+        out.append(UInt8(ascii: "}"))
+    }
+
+    /// Appends a signal with its value at `atMs`.
+    func append(_ key: SignalFeed.Key, atMs: UInt64, _ leads: Leads, into out: inout [UInt8]) {
+        let reading = map.reading(scope: key.scope.span.bytes, pattern: key.pattern.span.bytes, atMs: atMs)
+        append(signal: key.pattern, in: key.scope, reading, atMs: atMs, leads, into: &out)
+    }
+
+    /// A rate is stored in single precision. Widened, 0.9 would be shown as 0.8999999761581421.
+    private static func asWritten(_ rate: Double) -> Double { Double(Float(rate).description) ?? rate }
+
+    func writeMetrics(foldedOperations: Int, into out: inout MetricsWriter) {
+        out.gauge("signals", "Known signals, including those that have faded.", map.count)
+        out.gauge("operations", "Signal operations stored individually.", map.operationCount)
+        out.counter("operations_folded_total", "Signal operations folded into a base value.", foldedOperations)
+        out.counter(
+            "signal_approximations_total", "Folds that were approximate because the limit of operations was reached.",
+            map.approximations)
+    }
+}

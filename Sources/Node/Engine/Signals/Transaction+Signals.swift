@@ -1,0 +1,58 @@
+import CRDT
+import Gossip
+import JSON
+
+// The access of services to signals: reading, watching and adjusting them.
+
+extension LogReader {
+    package var signals: SignalMap { _read { yield engine.signals.map } }
+
+    /// The signals that an event has changed, as the API shows them now, each with the canonical text of its scope.
+    package func signals(changedAt position: Int) -> [(scope: [UInt8], json: [UInt8])] {
+        let atMs = engine.cluster.stampMs(reaction.now)
+        return engine.readEvent(at: position) { json in
+            var found: [(scope: [UInt8], json: [UInt8])] = []
+            guard let view = EventView(json) else { return found }
+            view.eachPattern(json) { pattern in
+                let key = SignalFeed.Key(scope: json.extracting(view.address).array, pattern: pattern.array)
+                var text: [UInt8] = []
+                engine.signals.append(key, atMs: atMs, engine.documents.leads, into: &text)
+                found.append((key.scope, text))
+            }
+            return found
+        }
+    }
+
+    /// Appends a signal as the API shows it. Its pattern and scope are canonical text.
+    package func append(
+        signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading, atMs: UInt64, into out: inout [UInt8]
+    ) { engine.signals.append(signal: pattern, in: scope, reading, atMs: atMs, engine.documents.leads, into: &out) }
+}
+
+extension Connections {
+    /// Sends a session the changes of the signals in the scopes of these filters.
+    package mutating func watchSignals(_ session: SessionID, _ filters: [Filter]) throws(NodeError) {
+        try engine.signals.feed.watch(filters, by: session)
+        // A command can still run after its session has ended.
+        if engine.sessions[session] == nil { stopWatchingSignals(session) }
+    }
+
+    package mutating func stopWatchingSignals(_ session: SessionID) { engine.signals.feed.endWatch(of: session) }
+}
+
+extension EventWriter {
+    /// Strengthens a signal in the node's name, or weakens it if `amount` is negative. `trace` names the cause.
+    package mutating func adjustSignal(
+        _ pattern: String, in scope: String, by amount: Double, trace: String
+    ) throws(NodeError) {
+        let event = JSONValue.members([
+            "type": amount < 0 ? "penalty" : "reward", "scope": .string(scope), "trace_id": .string(trace),
+            "agent_id": .string(engine.settings.name),
+            "payload": ["pattern": .string(pattern), "value": .number("\(abs(amount))"), "alpha": .number(1)],
+        ]).encoded()
+        let draft = try SEMPDraft(try SEMPFields(event.span.bytes), event.span.bytes)
+        let id = engine.newID()
+        try engine.writeEvent(draft, event.span.bytes, id: id, patterns: [JSONText.canonical(pattern)], &reaction)
+        engine.counters.announced += 1
+    }
+}
