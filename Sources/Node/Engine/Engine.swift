@@ -57,7 +57,7 @@ package struct Engine: ~Copyable, Sendable {
     var partitions = PartitionTracker()
     /// A cache of this node's version vector and its encoded form.
     var reading = ReadPosition()
-    var delivery = DeliveryState()
+    var cursors = Cursors()
     var fanOut = FanOut()
     /// The buffer in which the body of an entry is built.
     var scratch: [UInt8] = []
@@ -245,7 +245,9 @@ package struct Engine: ~Copyable, Sendable {
         if fanOut.steps > 0 { finishDelivery(&reaction) }
         if !sessions.readyToResume.isEmpty { advanceResumes(&reaction) }
         if signals.feed.hasWork { sendSignals(&reaction) }
-        if sessions.needsHeartbeat || delivery.heartbeatDue != nil { sendHeartbeats(&reaction) }
+        if cursors.takeHeartbeat(now: reaction.now, areNeeded: sessions.needsHeartbeat) {
+            cursors.sendHeartbeats(to: sessions, cluster.log, mark: UInt64(index.end), &reaction)
+        }
     }
 
     /// Ends an input: sends presence changes to the peers, and sets one wake-up for all parts, never in the past.
@@ -267,7 +269,7 @@ package struct Engine: ~Copyable, Sendable {
         if staleness.isStale, let until = staleness.wake, until > reaction.now {
             consider(until)
         }
-        consider(delivery.heartbeatDue)
+        consider(cursors.heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
         consider(lease.wake)

@@ -2,7 +2,8 @@ import CRDT
 import Gossip
 import JSON
 
-/// The life cycle of sessions: connecting, subscribing and disconnecting.
+/// The life cycle of sessions: connecting, subscribing and disconnecting. `Sessions` keeps their subscriptions, and
+/// `Presence` reports them to the peers.
 extension Engine {
     // MARK: - Connecting and disconnecting
 
@@ -42,12 +43,9 @@ extension Engine {
 
     /// Continues sending to a session once all of its earlier output has left this process.
     package mutating func emptied(_ session: SessionID, _ reaction: inout Reaction) {
-        guard let state = sessions[session] else { return }
+        guard sessions[session] != nil else { return }
         notifications.occurrences.append(.emptied(session))
-        if var resume = state.resume {
-            (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
-            sessions.setResume(session, resume)
-        }
+        sessions.drained(session)
         signals.feed.drained(session)
     }
 
@@ -56,25 +54,16 @@ extension Engine {
     mutating func subscribe(
         _ session: SessionID, _ filters: [Filter], _ cursor: CursorRequest, ref: [UInt8]?, _ reaction: inout Reaction
     ) throws(NodeError) {
-        try checkChatSubscription(filters, sessions[session]?.agent)
+        try Sessions.checkChatSubscription(filters, sessions[session]?.agent)
         // Refuse cursors while this node catches up. Events that arrive as part of a snapshot are not delivered to
         // subscribers, so the client's cursor would silently skip them.
         guard cursor == .none || allows(.read) else { throw .catchingUp }
         var resume: Resume?
         if case .seen(let seen) = cursor {
-            guard sessions[session]?.filters?.isEmpty ?? true else {
-                throw NodeError(
-                    .conflict,
-                    "a cursor applies to the whole connection, which already has subscriptions; give all filters at "
-                        + "once as \"filters\", unsubscribe first, or use another connection"
-                )
-            }
+            try sessions.checkMayResume(session)
             resume = try begin(seen, now: reaction.now)
         }
-        // Charge for the session's existing filters as well as the new ones, because all of them are indexed again.
-        for filter in (sessions[session]?.filters ?? []).union(filters) {
-            meter.charge(steps: 4 * (filter.types?.count ?? 1) * (filter.agents?.count ?? 1))
-        }
+        meter.charge(steps: sessions.steps(toSubscribe: session, to: filters))
         try sessions.subscribe(
             session, filters, wantsCursors: cursor != .none, resume: resume, into: &reaction.effects)
         // Send `resumed` first. It lists the events that can no longer be replayed, and the client must learn of them
@@ -83,24 +72,11 @@ extension Engine {
         guard ref != nil || cursor != .none else { return }
         let text = cursor == .none ? [] : cursorText(of: session)
         send("subscribed", to: session, ref: ref, &reaction) { out in
-            guard !text.isEmpty else { return }
-            out.append(constant: ",\"cursor\":\"")
-            out += text
-            out.append(UInt8(ascii: "\""))
+            if !text.isEmpty { EventFrame.append(cursorField: text, into: &out) }
         }
     }
 
-    /// Refuses a subscription to chat messages from a client that has not identified its agent.
-    func checkChatSubscription(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
-        guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
-        throw NodeError(
-            .forbidden,
-            "chat messages are delivered only to members; identify your agent first, with ?agent=NAME or "
-                + "{\"type\":\"identify\",\"agent_id\":\"NAME\"}")
-    }
-
-    /// Sends one message to a session. On an event stream, the event name is `name`, or `type` by default. `rest`
-    /// appends further fields.
+    /// Sends one message to a session. `EventFrame.append(message:)` describes the parameters.
     package func send(
         _ type: StaticString, to session: SessionID, ref: [UInt8]?, name: StaticString? = nil,
         _ reaction: inout Reaction,
@@ -108,52 +84,65 @@ extension Engine {
     ) {
         // If the session has just been closed, assume WebSocket framing. The message is then the response to a command,
         // and event streams have no commands.
-        let isStream = sessions[session].map { $0.form != .webSocket } ?? false
-        let start = reaction.bytes.count
-        if isStream {
-            reaction.bytes.append(constant: "event: ")
-            reaction.bytes.append(constant: name ?? type)
-            reaction.bytes.append(constant: "\ndata: ")
-        }
-        reaction.bytes.append(constant: "{\"type\":\"")
-        reaction.bytes.append(constant: type)
-        reaction.bytes.append(UInt8(ascii: "\""))
-        if let ref {
-            reaction.bytes.append(constant: ",\"ref\":")
-            reaction.bytes += ref
-        }
-        rest(&reaction.bytes)
-        reaction.bytes.append(UInt8(ascii: "}"))
-        if isStream {
-            EventFrame.escapeSeparators(from: start, into: &reaction.bytes)
-            reaction.bytes.append(constant: "\n\n")
-        }
-        reaction.effects.append(.send(session, start..<reaction.bytes.count))
+        let form = sessions[session]?.form ?? .webSocket
+        let frame = EventFrame.append(message: type, form, ref: ref, name: name, into: &reaction.bytes, rest)
+        reaction.effects.append(.send(session, frame))
     }
-}
 
-/// The cursor parameter of a subscription.
-package enum CursorRequest: Equatable {
-    /// The client wants no cursors.
-    case none
-    /// The client wants cursors, starting with the next event.
-    case fromNow
-    /// The client resumes from this cursor; nil requests all retained events.
-    case seen(CompactVector?)
+    // MARK: - Ending sessions
 
-    /// Parses a cursor, `earliest`, or the empty string.
-    package init(_ text: String) throws(NodeError) {
-        switch text {
-        case "": self = .fromNow
-        case "earliest": self = .seen(nil)
-        default:
-            let bytes = Array(text.utf8)
-            do throws(DecodeError) { self = .seen(try CompactVector(text: bytes.span.bytes)) } catch {
-                throw .invalid(
-                    field: "cursor",
-                    "invalid cursor (\(error)); send a cursor unchanged, \"earliest\" for all retained events, or \"\" "
-                        + "for new events only")
-            }
+    /// Disconnects a client that reads too slowly, after sending it the cursor to resume from.
+    package mutating func overran(_ session: SessionID, mark: UInt64?, _ reaction: inout Reaction) {
+        guard let state = sessions[session] else { return }
+        notifications.occurrences.append(.overran(session))
+        counters.overrun += 1
+        guard state.form != .adapterStream else { return end(session, code: 1_006, "connect again", &reaction) }
+        // Send a cursor only if it is reliable. It is not if the client has received nothing from its current channel,
+        // because its progress is then unknown, or if retention has dropped the last position that it received.
+        let isKnown = state.resume == nil && state.channel != nil && mark ?? 0 >= UInt64(cluster.log.start)
+        let cursor = mark.map { isKnown ? cursorText(through: Int($0) - 1) : [] } ?? []
+        sessions.overran(session, into: &reaction.effects)
+        signals.feed.endWatch(of: session)
+        let farewell = Farewell.overrun(cursor: cursor)
+        send(farewell.type, to: session, ref: nil, &reaction) { farewell.appendFields(to: &$0) }
+        let hint = cursor.isEmpty || cursor.count > 64 ? "" : "; resume from \(String(decoding: cursor, as: UTF8.self))"
+        reaction.effects.append(.close(session, code: 1_013, reason: "too slow\(hint)"))
+    }
+
+    /// Closes a session from the server side.
+    package mutating func end(_ session: SessionID, code: UInt16, _ reason: String, _ reaction: inout Reaction) {
+        reaction.effects.append(.close(session, code: code, reason: reason))
+        closed(session, &reaction)
+    }
+
+    /// Sends every client its cursor and the addresses of other nodes, and disconnects it.
+    mutating func disconnectSessions(_ reaction: inout Reaction) {
+        let others = cluster.membership.members.filter { $0.state == .alive && $0.replica != settings.replica }
+        let (nodes, hasOthers) = (others.compactMap(\.url), !others.isEmpty)
+        for session in sessions.ids {
+            let farewell = Farewell.drain(cursor: cursorText(of: session), nodes: nodes, hasOthers: hasOthers)
+            // Take the session off its broadcast channel first. Otherwise the `drain` message could overtake events
+            // that are still queued there, although its cursor already covers them.
+            reaction.effects.append(.setChannel(session, nil))
+            send(farewell.type, to: session, ref: nil, &reaction) { farewell.appendFields(to: &$0) }
+        }
+        endSessions(code: 1_001, reason: "this node is shutting down; connect to another one", &reaction)
+    }
+
+    /// Disconnects the clients that have cursors, because this node has merged a peer's state in place of entries that
+    /// it cannot deliver. When they resume, here or elsewhere, they are notified of any gaps.
+    mutating func disconnectReaders(_ reaction: inout Reaction) {
+        for session in sessions.ids where sessions[session]?.wantsCursors == true {
+            end(session, code: 1_012, "this node has caught up from a snapshot; resume from the last cursor", &reaction)
+        }
+    }
+
+    mutating func endSessions(code: UInt16, reason: String, _ reaction: inout Reaction) {
+        for session in sessions.ids {
+            // Close an adapter's stream as a lost connection (code 1006). Client SDKs wait before reconnecting after
+            // that, but reconnect in a tight loop after a clean end.
+            let isSDK = sessions[session]?.form == .adapterStream
+            end(session, code: isSDK ? 1_006 : code, reason, &reaction)
         }
     }
 }

@@ -1,6 +1,6 @@
 import CRDT
 
-/// The framing of an event for a client. On an event stream, a frame is a Server-Sent Event (HTML standard, section
+/// The framing of events and other messages for a client. On an event stream, a frame is a Server-Sent Event (HTML standard, section
 /// 9.2.6) whose data has no line break.
 package enum EventFrame {
     /// The prefix of the event's JSON on `/ws`.
@@ -24,11 +24,7 @@ package enum EventFrame {
     ) {
         switch form {
         case .webSocket:
-            if let cursor = cursor() {
-                out.append(constant: ",\"cursor\":\"")
-                out += cursor
-                out.append(UInt8(ascii: "\""))
-            }
+            if let cursor = cursor() { append(cursorField: cursor, into: &out) }
             out.append(UInt8(ascii: "}"))
         case .eventStream, .adapterStream:
             escapeSeparators(from: start, into: &out)
@@ -47,6 +43,41 @@ package enum EventFrame {
         out += event
         close(form, from: start, cursor: cursor, into: &out)
         return start..<out.count
+    }
+
+    /// Appends a message other than an event, `{"type": type, "ref": ref, …}`. `fields` appends further fields, each with
+    /// a leading comma. On an event stream, the event name is `name`, or `type` by default.
+    static func append(
+        message type: StaticString, _ form: Sessions.Form, ref: [UInt8]?, name: StaticString?, into out: inout [UInt8],
+        _ fields: (inout [UInt8]) -> Void
+    ) -> Range<Int> {
+        let start = out.count
+        if form != .webSocket {
+            out.append(constant: "event: ")
+            out.append(constant: name ?? type)
+            out.append(constant: "\ndata: ")
+        }
+        out.append(constant: "{\"type\":\"")
+        out.append(constant: type)
+        out.append(UInt8(ascii: "\""))
+        if let ref {
+            out.append(constant: ",\"ref\":")
+            out += ref
+        }
+        fields(&out)
+        out.append(UInt8(ascii: "}"))
+        if form != .webSocket {
+            escapeSeparators(from: start, into: &out)
+            out.append(constant: "\n\n")
+        }
+        return start..<out.count
+    }
+
+    /// Appends the field `cursor` of a message, with a leading comma.
+    static func append(cursorField cursor: [UInt8], into out: inout [UInt8]) {
+        out.append(constant: ",\"cursor\":\"")
+        out += cursor
+        out.append(UInt8(ascii: "\""))
     }
 
     /// Replaces U+0085, U+2028 and U+2029 with JSON escapes, from `start` to the end. Some parsers treat them as line

@@ -133,6 +133,32 @@ package struct Sessions: Sendable {
         precondition(resumes == resuming.count, "\(resumes) sessions resume, and \(resuming.count) are listed")
     }
 
+    // MARK: - Checking a subscription
+
+    /// Refuses a subscription to chat messages from a client that has not identified its agent.
+    static func checkChatSubscription(_ filters: [Filter], _ agent: Name?) throws(NodeError) {
+        guard agent == nil, filters.contains(where: { $0.kind == .chat }) else { return }
+        throw NodeError(
+            .forbidden,
+            "chat messages are delivered only to members; identify your agent first, with ?agent=NAME or "
+                + "{\"type\":\"identify\",\"agent_id\":\"NAME\"}")
+    }
+
+    /// Refuses a cursor from a session that already has subscriptions.
+    func checkMayResume(_ id: SessionID) throws(NodeError) {
+        guard sessions[id]?.filters?.isEmpty == false else { return }
+        throw NodeError(
+            .conflict,
+            "a cursor applies to the whole connection, which already has subscriptions; give all filters at once as "
+                + "\"filters\", unsubscribe first, or use another connection")
+    }
+
+    /// The cost of `subscribe` in `Meter` steps. It includes the session's existing filters, which are indexed again.
+    func steps(toSubscribe id: SessionID, to wanted: [Filter]) -> Int {
+        let filters = (sessions[id]?.filters ?? []).union(wanted)
+        return filters.reduce(0) { $0 + 4 * ($1.types?.count ?? 1) * ($1.agents?.count ?? 1) }
+    }
+
     // MARK: - Changing
 
     /// Adds a session. On `/ws` it receives every SEMP event until it first subscribes.
@@ -207,6 +233,21 @@ package struct Sessions: Sendable {
         sessions[id]?.resume = resume
         if resume == nil { resuming.remove(id) } else { resuming.insert(id) }
         if resume?.isWaiting == false { readyToResume.append(id) }
+    }
+
+    /// Continues the replay of a session, if it has one, because its earlier output has left this process.
+    mutating func drained(_ id: SessionID) {
+        guard var resume = sessions[id]?.resume else { return }
+        (resume.isWaiting, resume.sentBytes, resume.steps) = (false, 0, 0)
+        setResume(id, resume)
+    }
+
+    /// Takes all sessions off their channels, and lets them continue with a replay (`FanOut`).
+    mutating func leaveChannels(resuming resume: Resume, into effects: inout [Effect]) {
+        for id in ids where sessions[id]?.channel != nil {
+            setResume(id, resume)
+            setChannel(id, into: &effects)
+        }
     }
 
     /// Ends all subscriptions of a client that read too slowly.

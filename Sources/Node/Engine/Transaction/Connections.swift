@@ -71,7 +71,7 @@ package struct Connections: ~Copyable, EngineView {
         _ request: RequestID, of filter: Filter, cursor: String?, agent: Name?
     ) throws(NodeError) {
         try checkOpen()
-        try engine.checkChatSubscription([filter], agent)
+        try Sessions.checkChatSubscription([filter], agent)
         var resume: Resume?
         if let cursor, case .seen(let seen) = try CursorRequest(cursor) {
             resume = try engine.begin(seen, now: reaction.now)
