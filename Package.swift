@@ -61,6 +61,7 @@ func adapter(_ name: String, _ path: String? = nil, uses others: [Target.Depende
 }
 
 let features: [Target] = [
+    service("Signals", in: "Swarm"),
     service("Agents", in: "Swarm", uses: ["Chats", "Tasks", "Mailboxes"]),
     service("Chats", in: "Swarm"),
     service("Votes", in: "Swarm", uses: ["Chats"]),

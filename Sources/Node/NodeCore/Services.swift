@@ -10,6 +10,7 @@ enum Services {
         Quarantine.self,
         Imports.self,
         Events.self,
+        Signals.self,
         SoormaEvents.self,
         Queues.self,
         SoormaIdentity.self,
