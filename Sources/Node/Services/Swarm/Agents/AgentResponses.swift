@@ -23,7 +23,7 @@ struct Profile: JSONView {
     }
 }
 
-struct Manifest: JSONView {
+struct ManifestView: JSONView {
     private let profile: Profile, rooms: [Name], focus: Name?
     private var agent: AgentView { profile.agent }
     private var lastSeenMs: UInt64? { [agent.number(.lastSeen), agent.number(.heartbeat)].compactMap { $0 }.max() }

@@ -31,14 +31,14 @@ struct ManifestDraft: JSONRecord {
         .field("public_profile", \.profile, .optional(.nullable(.freeFields)), "Free-form data for its public page."),
         .field("metadata", \.metadata, .optional(.nullable(.freeFields)), "Other free-form data."),
         .field("claimed_tasks", \.claimedTasks, .count).echoed,
-        .readOnly(Manifest.fieldNames + ["waiting_messages", "last_updated", "last_seen"]),
+        .readOnly(ManifestView.fieldNames + ["waiting_messages", "last_updated", "last_seen"]),
     ]
 }
 
 /// Manifests: `PUT` replaces one, `PATCH` changes the fields that it names.
 extension Agents {
     mutating func write(_ draft: ManifestDraft, isPatch: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<
-        Manifest
+        ManifestView
     > {
         let agent = draft.path.agent
         try tx.caller.check(is: agent)
@@ -79,10 +79,10 @@ extension Agents {
             }
         }
         let (view, reply) = try write(changes, by: tx.caller, &tx)
-        return .with(reply, Manifest(view, chats: chats, tx))
+        return .with(reply, ManifestView(view, chats: chats, tx))
     }
 
-    static func manifest(_ view: AgentView, _ tx: inout Transaction) throws(NodeError) -> Manifest {
-        try tx.with(Chats.self) { Manifest(view, chats: $0.chats(of: view.id, $1), $1) }
+    static func manifest(_ view: AgentView, _ tx: inout Transaction) throws(NodeError) -> ManifestView {
+        try tx.with(Chats.self) { ManifestView(view, chats: $0.chats(of: view.id, $1), $1) }
     }
 }

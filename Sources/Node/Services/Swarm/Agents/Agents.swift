@@ -9,7 +9,7 @@ import Tasks
 /// The agent registry (docs/reference/agents.md).
 ///
 /// Each registered agent is one replicated document, `agent/<id>`, from which its manifest and public profile are
-/// rendered. Every element of a set is a separate field (`AgentField`), so concurrent updates at different nodes merge.
+/// rendered. Every element of a set is a separate field, so concurrent updates merge (`Manifest.swift`).
 /// Searches use an `AgentIndex` that each node derives from the documents.
 package struct Agents: Service {
     package static let declarations = Declarations(
@@ -135,7 +135,7 @@ package struct Agents: Service {
         let reply = Reply(status: 201, stamp: try tx.create(name, list))
         let view = try AgentView(existing: agent, tx)
         // Build the manifest for the event that announces the new agent, which cannot be in any chat yet.
-        let manifest = Manifest(view, chats: [], tx).encoded()
+        let manifest = ManifestView(view, chats: [], tx).encoded()
         // Include the manifest only if the event stays within the size and nesting limits, since publishing would fail
         // otherwise. The event adds two levels of nesting.
         let fits =

@@ -8,7 +8,7 @@ extension Agents {
 }
 
 struct AgentIntroduced: NodeEvent {
-    let agent: Name, manifest: Encoded<Manifest>?, atMs: UInt64
+    let agent: Name, manifest: Encoded<ManifestView>?, atMs: UInt64
 
     static let topic = "AgentLifecycle", type = "AgentIntroduced", about = "An agent has registered."
     static let fields: [JSONField<Self>] =

@@ -17,8 +17,6 @@ extension DocumentKind {
 /// may later ones (`ChatGenerations`).
 struct Chat: Sendable {
     enum Field {
-        static let members = Table(.chat, "member", Participant.Membership.jsonType)
-        static let roles = Table(.chat, "role", ChatRole.jsonType)
         static let type = Stored<ChatType>(.chat, "chat_type", .choice)
         static let join = Stored<ChatJoin>(.chat, "join", .choice)
         static let creator = Stored(.chat, "created_by", .anyName)
@@ -47,10 +45,10 @@ struct Chat: Sendable {
     private(set) var generations = ChatGenerations()
 
     private(set) var participants = ByteMap<Participant>()
-    private(set) var owner: Int?
-    /// The member that acts as admin if the chat has neither an owner nor an admin.
-    private(set) var actingAdmin: Int?
-    private(set) var memberCount = 0
+    private var leaders = ChatLeaders()
+    var owner: Int? { leaders.owner }
+    var actingAdmin: Int? { leaders.actingAdmin }
+    var memberCount: Int { leaders.memberCount }
 
     var timeline = ChatTimeline()
     /// Whether the receipts document has changed since it was last read.
@@ -77,7 +75,7 @@ struct Chat: Sendable {
     mutating func set(_ participant: Int, isAgent: Bool) {
         guard participants.values[participant].isAgent != isAgent else { return }
         participants.values[participant].isAgent = isAgent
-        findLeaders()
+        leaders = ChatLeaders(participants)
     }
 
     /// The members, sorted by name.
@@ -86,41 +84,17 @@ struct Chat: Sendable {
             .sorted { participants.keys[$0].lexicographicallyPrecedes(participants.keys[$1]) }
     }
 
-    /// The role of a participant; nil for a non-member. If both sides of a partition appointed an owner, the latest
-    /// appointment wins and the other owners become admins.
+    /// The role of a participant; nil for a non-member.
     func role(of participant: Int) -> ChatRole? {
         guard exists, participants.values[participant].isMember else { return nil }
-        if participant == owner { return .owner }
-        let role = participants.values[participant].role ?? .member
-        return participant == actingAdmin || role == .owner ? .admin : role
+        return leaders.role(of: participant, stored: participants.values[participant].role)
     }
 
     func member(_ agent: Name) -> Chats.Member? { participant(agent).flatMap { at in role(of: at).map { (at, $0) } } }
     func role(of agent: Name) -> ChatRole? { member(agent)?.role }
-    func membership(of agent: Name) -> Participant.Membership? { participant(agent).flatMap { self[$0].membership } }
+    func membership(of agent: Name) -> ChatMembership? { participant(agent).flatMap { self[$0].membership } }
     /// Whether an agent was removed from the chat, as opposed to leaving or retiring.
     func hasRemoved(_ agent: Name) -> Bool { membership(of: agent)?.absence == .removed }
-
-    private mutating func findLeaders() {
-        (owner, actingAdmin, memberCount) = (nil, nil, 0)
-        var hasAdmin = false
-        for number in participants.values.indices where participants.values[number].isMember {
-            memberCount += 1
-            let role = participants.values[number].role
-            if role == .owner, owner.map({ self[$0].roleStamp < self[number].roleStamp }) ?? true { owner = number }
-            if role == .admin { hasAdmin = true }
-        }
-        guard owner == nil, !hasAdmin else { return }
-        actingAdmin = participants.values.indices.filter { self[$0].isMember }.min { isSenior($0, to: $1) }
-    }
-
-    /// Orders members by join time, with guests last.
-    private func isSenior(_ a: Int, to b: Int) -> Bool {
-        let (left, right) = (self[a], self[b])
-        if (left.role == .guest) != (right.role == .guest) { return right.role == .guest }
-        let (mine, other) = (left.membership?.sinceMs ?? 0, right.membership?.sinceMs ?? 0)
-        return mine != other ? mine < other : participants.keys[a].lexicographicallyPrecedes(participants.keys[b])
-    }
 
     // MARK: - Messages
 
@@ -249,11 +223,11 @@ struct Chat: Sendable {
         }
         if createdAt == .max { createdAt = 0 }
         if createdMs == 0 { createdMs = createdAt >> 16 }
-        findLeaders()
+        leaders = ChatLeaders(participants)
         return changed
     }
 
-    private mutating func set(_ number: Int, _ membership: Participant.Membership?, _ stamp: HybridTimestamp) {
+    private mutating func set(_ number: Int, _ membership: ChatMembership?, _ stamp: HybridTimestamp) {
         let before = self[number].inThrough
         participants.values[number].membership = membership
         participants.values[number].changed = stamp

@@ -193,7 +193,7 @@ extension Chats {
             changes.append(Field.processor.set(processor))
         }
         for agent in agents {
-            let membership = Participant.Membership(isIn: true, sinceMs: tx.nowMs, by: agent == creator ? nil : creator)
+            let membership = ChatMembership(isIn: true, sinceMs: tx.nowMs, by: agent == creator ? nil : creator)
             changes.append(Field.members[agent].set(membership))
             changes.append(Field.roles[agent].set(agent == creator ? .owner : new.roles[agent] ?? .member))
         }

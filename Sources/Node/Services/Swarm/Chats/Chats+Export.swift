@@ -146,7 +146,7 @@ extension Chats {
             for field in documents.fields(of: DocumentKind.chat.name(chat), prefix: prefix) {
                 let agent = Name(field.name.dropping(bytes: prefix.utf8.count))
                 let membership = documents.value(of: Chat.Field.members[agent].name, in: DocumentKind.chat.name(chat))
-                let sinceMs = membership.flatMap { try? Participant.Membership(json: JSONValue($0)).sinceMs }
+                let sinceMs = membership.flatMap { try? ChatMembership(json: JSONValue($0)).sinceMs }
                 let role = DocumentMap.Field(
                     name: field.name, value: field.value, stamp: field.stamp, wallMs: sinceMs ?? field.wallMs)
                 found[agent, default: []].append((chat, creation, role))
@@ -309,7 +309,7 @@ extension Chat {
     }
 }
 
-extension Participant.Membership {
+extension ChatMembership {
     fileprivate func adding(absence from: UInt64, _ to: UInt64) -> Self {
         var membership = self
         membership.away = (away + [(from, to)]).suffix(Self.maximumAway)

@@ -119,8 +119,8 @@ extension Chats {
         if let before, before.membership?.isIn == false {
             away.append((before.changed.time, tx.cluster.uniqueStamp().time))
         }
-        let membership = Participant.Membership(
-            isIn: true, sinceMs: sinceMs ?? tx.nowMs, by: by, away: away.suffix(Participant.Membership.maximumAway))
+        let membership = ChatMembership(
+            isIn: true, sinceMs: sinceMs ?? tx.nowMs, by: by, away: away.suffix(ChatMembership.maximumAway))
         let id = index.id(of: chat)
         let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
         try Self.publishUpdate(
@@ -189,11 +189,11 @@ extension Chats {
     /// left.
     @discardableResult
     mutating func take(
-        _ agent: Name, outOf id: Name, _ absence: Participant.Absence, by: Name?, _ tx: inout Transaction
+        _ agent: Name, outOf id: Name, _ absence: ChatMembership.Absence, by: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let chat = try chat(id)
         let role = index[chat].participant(agent).flatMap { index[chat][$0].role }
-        let membership = Participant.Membership(
+        let membership = ChatMembership(
             isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, lastRole: absence == .retired ? role : nil,
             away: index[chat].membership(of: agent)?.away ?? [])
         let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)

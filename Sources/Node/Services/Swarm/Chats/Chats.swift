@@ -185,17 +185,3 @@ package struct Chats: Service {
         }
     }
 }
-
-extension Conflict {
-    /// Reclassifies a conflict on a role field in which one value is "removed". Roles are only removed together with
-    /// their member, so one side of a partition removed the agent while the other changed its role.
-    fileprivate var asRoleOfRemoved: Conflict {
-        guard let agent = detail.dropping(prefix: Chat.Field.roles.prefix), kept == "removed" || lost == "removed"
-        else {
-            return self
-        }
-        return Conflict(
-            kind: .roleOfRemoved, subject: subject, detail: agent,
-            kept: "removed", lost: "role \(kept == "removed" ? lost : kept)")
-    }
-}

@@ -3,54 +3,15 @@ import JSON
 
 /// The state of one agent in a chat: a member, a former member, or an agent known only from messages.
 ///
-/// It is stored in the documents `chat/<id>` and `marks/<id>`:
+/// Its membership and role are stored in the document `chat/<id>` (`ChatMembership`), and its receipts in `marks/<id>`:
 ///
 /// | field | value |
 /// |---|---|
-/// | `member/<agent>` | JSON `{in, since, by?, why?, role?, away}`. Kept after the agent leaves, to record when it left |
-/// | `role/<agent>` | JSON string. A role alone does not make the agent a member |
 /// | `r/<agent>/<log>` | 8 bytes, a read receipt: the hybrid clock time up to which the agent has read |
 /// | `d/<agent>/<log>` | 8 bytes, a delivery receipt: the same for messages that were sent to the agent |
 struct Participant: Sendable {
-    /// Why an agent is no longer in the chat.
-    enum Absence: String, CaseIterable { case left, removed, retired }
-
-    /// The value of `member/<agent>`.
-    struct Membership: JSONRecord {
-        var isIn = false
-        /// When the agent joined or left, in milliseconds since the Unix epoch.
-        var sinceMs: UInt64 = 0
-        /// The agent that added or removed it; nil for itself or an operator.
-        var by: Name?
-        var absence: Absence?
-        /// The role with which it has retired, and which an import gives back.
-        var lastRole: ChatRole?
-        /// The earlier periods during which the agent was not a member, oldest first, as hybrid clock times.
-        var away: [(from: UInt64, to: UInt64)] = []
-
-        static let maximumAway = 64
-
-        private static let packedTime = JSONType<String>.text(bytes: 16...16).converting(
-            expecting: "16 hexadecimal digits", read: { UInt64($0, radix: 16) },
-            write: { time in
-                var digits: [UInt8] = []
-                digits.append(hex: time, digits: 16)
-                return Name(bytes: digits).text
-            })
-        private static let period = JSONType<[UInt64]>.list(of: packedTime, count: 2...2)
-            .converting(read: { (from: $0[0], to: $0[1]) }, write: { [$0.from, $0.to] })
-
-        static let fields: [JSONField<Self>] = [
-            .required("in", \.isIn, .bool), .required("since", \.sinceMs, .count),
-            .field("by", \.by, .optional(.anyName)).omittingNull,
-            .field("why", \.absence, .optional(.choice)).omittingNull,
-            .field("role", \.lastRole, .optional(.record)).omittingNull,
-            .field("away", \.away, .list(of: period, count: 0...maximumAway)),
-        ]
-    }
-
     /// Nil if this node knows of no current or past membership.
-    var membership: Membership?
+    var membership: ChatMembership?
     /// When the membership was written.
     var changed = HybridTimestamp(time: 0, replica: ReplicaID(0))
     var role: ChatRole?
