@@ -41,9 +41,8 @@ extension Cluster {
         let at = wallMs + 24 * 3_600_000
         let before = try readings(at: at)
         let windowMs = max(removals ? options.tombstonesMs : 0, operations ? options.operationsMs : 0)
-        // Extend the deadline by the retention window and by the time for which peers wait for a node that has left. A
-        // cluster without a full mesh needs that time even if no window is checked.
-        let until = now + (bound + (windowMs > 0 || hasSurveys ? windowMs + Cluster.partingMs : 0)) * 1_000
+        // Extend the deadline by the retention window and by the time for which peers wait for a node that has left.
+        let until = now + (bound + (windowMs > 0 ? windowMs + Cluster.partingMs : 0)) * 1_000
         while let left = try left(removals, operations) {
             guard now < until else {
                 throw Violation("garbage is collected in time", left)

@@ -32,15 +32,13 @@ extension Cluster {
         }
         try FinalStateInvariants.checkNoLoss(all, writeHistory: writeHistory) { _ in false }
         let archives = running.filter { hasArchive($0) }
-        // A node copies history only from its neighbours, which may all lack an archive.
-        let canCopy = options.meshLimit >= nodes.count || archives.count == nodes.count
         var lack: Violation?
         // An archive lists its own copy of an event until it has got an older one, which a node without an archive cannot give it.
         for state in states where !hadHoles && !forgetsIDs && options.archiveBytes > 0 {
             let isArchive = hasArchive(nodes[state.node])
             guard let first = states.first(where: { hasArchive(nodes[$0.node]) == isArchive }),
                 first.node != state.node,
-                !isArchive || canCopy && archiveFullAt == nil
+                !isArchive || archiveFullAt == nil
             else { continue }
             do throws(Violation) { try FinalStateInvariants.sameCopies(first, state) } catch { lack = error }
         }
@@ -54,7 +52,7 @@ extension Cluster {
                 throw Violation("no acknowledged event is lost", detail)
             }
             // A node that has given up on lost entries does not list them, even if a peer does.
-            guard lack == nil, canCopy, !hadHoles,
+            guard lack == nil, !hadHoles,
                 let node = archives.first(where: { listed[$0.index]?.contains(posting.key) == false })
             else { continue }
             lack = Violation("every archive is a full copy", "node \(node.index) lacks \(detail)")

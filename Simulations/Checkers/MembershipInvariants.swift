@@ -180,10 +180,6 @@ extension Cluster {
         }
     }
 
-    /// Whether some node is not linked to all others. It then learns how far its peers have applied each log from
-    /// cluster-wide polls (`Survey`) instead of from direct reports.
-    var hasSurveys: Bool { running.contains { $0.core?.engine.cluster.mesh.isFull == false } }
-
     /// The time that one link needs to carry all posted events twice.
     var carryingMs: UInt64 {
         2 * writeHistory.postings.reduce(0) { $0 + UInt64($1.body.count) + 200 } / network.bytesPerMs

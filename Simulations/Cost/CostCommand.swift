@@ -1,7 +1,7 @@
 /// `simulate cost`: measures traffic and failure detection for several cluster sizes, and prints the tables.
 struct CostCommand: Sendable {
     enum Part: String, CaseIterable, Sendable {
-        case idle, deaths, loss, heal, repair, spread
+        case idle, deaths, loss, heal, repair
     }
 
     enum Row: Sendable {
@@ -10,7 +10,6 @@ struct CostCommand: Sendable {
         case loss(CostMeasure.Loss)
         case heal(CostMeasure.Heal)
         case repair(CostMeasure.Repair)
-        case spread(CostMeasure.Spread)
     }
 
     static let lossRates = [0.0, 0.01, 0.05, 0.1]
@@ -18,12 +17,12 @@ struct CostCommand: Sendable {
     static let repairs = [
         (1, 10_000), (100, 10_000), (1, 1_000_000), (100, 1_000_000), (10_000, 1_000_000),
     ]
+    static let maximumPeers = 128
+    static let cuts = 5
     static let idleSeconds = 600
     static let factsPerSide = 10_000
 
-    var peers = [3, 10, 30, 100, 300]
-    /// The cluster sizes for the table of large clusters.
-    var manyPeers = [100, 300, 1_000]
+    var peers = [3, 10, 30, 100]
     var parts = Set(Part.allCases)
     var seed: UInt64 = 1
     var kills = 200
@@ -38,12 +37,11 @@ struct CostCommand: Sendable {
         if let list = try arguments.text("--peers") {
             peers = []
             for word in list.split(separator: ",") {
-                guard let count = Int(word), (2...10_000).contains(count) else {
-                    throw UsageError("--peers needs numbers from 2 to 10000 with commas between them")
+                guard let count = Int(word), (2...Self.maximumPeers).contains(count) else {
+                    throw UsageError("--peers needs numbers from 2 to \(Self.maximumPeers) with commas between them")
                 }
                 peers.append(count)
             }
-            manyPeers = peers.filter { $0 >= 10 }
         }
         if let list = try arguments.text("--parts") {
             parts = []
@@ -66,12 +64,6 @@ struct CostCommand: Sendable {
 
     /// The simulated hours for a cluster size. All sizes get the same peer-hours, limited to between 1 and 24 hours.
     func hours(for size: Int) -> Double { min(24, max(1, Double(hours) * 100 / Double(size))) }
-
-    /// The number of partitions to measure: five, or fewer for large clusters, where each takes minutes.
-    static func cuts(for size: Int) -> Int { max(1, min(5, 500 / size)) }
-
-    /// The number of kills to measure: `kills`, or a quarter of that above 100 peers.
-    func kills(for size: Int) -> Int { size > 100 ? max(1, kills / 4) : kills }
 
     /// Measures, and prints or writes the page. Returns false if the write fails or the soak test has a false death.
     func run() async -> Bool {
@@ -122,7 +114,7 @@ struct CostCommand: Sendable {
     }
 
     private func plan() -> [@Sendable () -> Row] {
-        let seed = seed
+        let (seed, kills) = (seed, kills)
         var plan: [@Sendable () -> Row] = []
         for part in Part.allCases where parts.contains(part) {
             switch part {
@@ -132,7 +124,6 @@ struct CostCommand: Sendable {
                 }
             case .deaths:
                 for size in peers {
-                    let kills = kills(for: size)
                     plan.append { .deaths(CostMeasure.deaths(size, kills: kills, seed: seed)) }
                 }
             case .loss:
@@ -144,12 +135,7 @@ struct CostCommand: Sendable {
                 }
             case .heal:
                 for size in peers {
-                    let cuts = Self.cuts(for: size)
-                    plan.append { .heal(CostMeasure.heal(size, entries: Self.factsPerSide, cuts: cuts, seed: seed)) }
-                }
-            case .spread:
-                for size in manyPeers {
-                    plan.append { .spread(CostMeasure.spread(size, seed: seed)) }
+                    plan.append { .heal(CostMeasure.heal(size, entries: Self.factsPerSide, cuts: Self.cuts, seed: seed)) }
                 }
             case .repair:
                 for (missing, entries) in Self.repairs {

@@ -66,32 +66,12 @@ enum CostMeasure {
         var frameBytes = 0
     }
 
-    /// The dissemination of entries in a large cluster, and its recovery when many peers die at once.
-    struct Spread: Sendable {
-        var peers = 0
-        var links = 0.0
-        /// The bytes per second that an idle peer sends in datagrams and frames.
-        var idleBytes = 0.0
-        /// The sorted hop counts and delays, with one value for each entry and receiver.
-        var hops: [UInt64] = []
-        var delaysMs: [UInt64] = []
-        /// The mean number of times that a peer received each entry.
-        var copies = 0.0
-        /// The number of entry deliveries that never happened.
-        var missing = 0
-        /// The time from the death of 30 % of the peers until every new entry again reaches all survivors within two
-        /// seconds. That limit allows for three losses of a packet.
-        var healedMs: UInt64?
-    }
-
     // MARK: Worlds
 
     /// Creates a cluster in which all peers see each other as alive and all links are up, and lets it idle for
     /// `restMs`.
-    static func settled(
-        _ size: Int, seed: UInt64, settings: CostPeer.Settings = .init(), restMs: UInt64 = 60_000
-    ) -> CostWorld {
-        let world = CostWorld(size: size, seed: seed, settings: settings)
+    static func settled(_ size: Int, seed: UInt64, restMs: UInt64 = 60_000) -> CostWorld {
+        let world = CostWorld(size: size, seed: seed)
         for index in 0..<size {
             world.start(index)
             world.run(milliseconds: 10)
@@ -227,92 +207,6 @@ enum CostMeasure {
         row.factFrameBytes = world.meter.factFrameBytes
         row.frameBytes = world.meter.frameBytes
         return row
-    }
-
-    /// The largest cluster whose peers join one by one. Each then has its own member directory, so memory grows
-    /// quadratically.
-    static let maxJoining = 1_000
-
-    /// Chooses one of ten writers that survive `loseMany`. Their broadcast trees exist before the deaths and must be
-    /// repaired.
-    private static func writer(of number: Int, among size: Int) -> Int {
-        number % 10 * (size / 100) * 10 + 3 + number % 10 % 7
-    }
-
-    /// Measures idle traffic without loss, and then dissemination and recovery with 1 % packet loss.
-    static func spread(_ size: Int, seed: UInt64) -> Spread {
-        var settings = CostPeer.Settings()
-        settings.logBytes = 1 << 20
-        let world = CostWorld(size: size, seed: seed, settings: settings, hasBeliefs: false)
-        if size > maxJoining {
-            world.startAcquainted()
-        } else {
-            for index in 0..<size {
-                world.start(index)
-                world.run(milliseconds: 10)
-            }
-        }
-        let isSettled = world.run(limitMs: 1_800_000, stepMs: 1_000) { $0.isAcquainted }
-        precondition(isSettled, "\(size) peers did not find each other within half an hour")
-        world.run(milliseconds: 60_000)
-        var row = Spread(peers: size)
-        row.links = Double(world.peers.reduce(0) { $0 + $1.links }) / Double(size)
-        world.meter = CostMeter()
-        let idleSeconds = 60
-        world.run(milliseconds: UInt64(idleSeconds) * 1_000)
-        row.idleBytes = Double(world.meter.datagramBytes + world.meter.frameBytes) / Double(idleSeconds * size)
-
-        world.network.lossRate = 0.01
-        world.ways = CostPaths()
-        let before = world.peers.map(\.received)
-        for number in 0..<200 {
-            follow(world, writer: writer(of: number, among: size), number)
-            world.run(milliseconds: 100)
-        }
-        world.run(milliseconds: 30_000)
-        let received = zip(world.peers, before).reduce(into: (all: 0, again: 0)) { sum, peer in
-            sum.all += peer.0.received.all - peer.1.all
-            sum.again += peer.0.received.again - peer.1.again
-        }
-        row.copies = Double(received.all) / Double(max(1, received.all - received.again))
-        for way in world.ways!.ways.values {
-            row.missing += way.hops.count { $0 == nil }
-            row.hops += way.hops.compactMap { $0.map(UInt64.init) }.filter { $0 > 0 }
-            row.delaysMs += zip(way.hops, way.delays).filter { $0.0 ?? 0 > 0 }.map { $0.1 / 1_000 }
-        }
-        row.hops.sort()
-        row.delaysMs.sort()
-        row.healedMs = loseMany(world)
-        return row
-    }
-
-    /// Kills 30 % of the peers while the writers continue. Returns the time of the last late entry after the deaths, or
-    /// nil if some entry never reached all survivors.
-    private static func loseMany(_ world: CostWorld) -> UInt64? {
-        let size = world.peers.count
-        let deathAt = world.now
-        for index in 0..<size where index % 10 < 3 { world.kill(index) }
-        world.ways = CostPaths()
-        for number in 0..<600 {
-            follow(world, writer: writer(of: number, among: size), number)
-            world.run(milliseconds: 100)
-        }
-        world.run(milliseconds: 60_000)
-        let late = world.ways!.ways.values.filter { way in
-            world.peers.contains { peer in
-                peer.isRunning && (way.hops[peer.index] == nil || way.delays[peer.index] > 2_000_000)
-            }
-        }
-        let isComplete = world.ways!.ways.values.allSatisfy { way in
-            world.peers.allSatisfy { !$0.isRunning || way.hops[$0.index] != nil }
-        }
-        return isComplete ? ((late.map(\.written).max() ?? deathAt) - deathAt) / 1_000 : nil
-    }
-
-    private static func follow(_ world: CostWorld, writer: Int, _ number: Int) {
-        world.write(at: writer, body(number))
-        let peer = world.peers[writer]
-        world.ways?.follow(peer.name(peer.entries - 1), at: writer, of: world.peers.count, now: world.now)
     }
 
     /// A 100-byte body that contains `number`.

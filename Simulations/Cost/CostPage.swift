@@ -21,8 +21,6 @@ struct CostPage {
         if !loss.isEmpty { parts.append(section(loss)) }
         if !heal.isEmpty { parts.append(section(heal)) }
         if !repair.isEmpty { parts.append(section(repair)) }
-        let spread = rows.compactMap { if case .spread(let row) = $0 { row } else { nil } }
-        if !spread.isEmpty { parts.append(section(spread)) }
         return parts.joined(separator: "\n")
     }
 
@@ -32,7 +30,7 @@ struct CostPage {
 
         These tables show how much a cluster sends, how fast it detects a failure, and how fast it recovers. The command
         `swift run -c release simulate cost\(command.hours == 24 ? "" : " --hours \(command.hours)") --write docs/internals/cost.md`
-        generates this page, in half an hour on two cores.
+        generates this page.
 
         Every simulated node runs the production gossip layer (`Gossip.Cluster`) with the LAN profile. The virtual network has
         a latency of 0.3 to 0.4 ms and one 1 Gbit/s interface per machine, and the seed is \(command.seed). Links deliver whole
@@ -72,31 +70,6 @@ struct CostPage {
               any recent membership changes.
             - **Links are silent** until a node writes an entry.
             - **TCP keep-alive grows with the number of links**, but 99 links cost less than a twentieth of the probe traffic.
-
-            """
-    }
-
-    // MARK: Large clusters
-
-    private func section(_ rows: [CostMeasure.Spread]) -> String {
-        let lines = rows.map { row in
-            line([
-                "\(row.peers)", fixed(row.links, 1), fixed(row.idleBytes, 0), "\(share(0.5, row.hops))",
-                "\(share(0.99, row.hops))", "\(row.hops.last ?? 0)", "\(share(0.5, row.delaysMs))",
-                "\(share(0.99, row.delaysMs))", fixed(row.copies, 2), "\(row.missing)",
-                row.healedMs.map { seconds($0) } ?? "not in 120 s",
-            ])
-        }
-        return """
-            ## Large clusters
-
-            Ten nodes write 200 entries of 100 bytes in 20 s, with 1 % packet loss. Then 30 % of all nodes die at once, while
-            the writers continue at ten entries a second. The last column is the time until new entries again reach all nodes
-            within 2 s. Up to 1,000 peers join one by one; larger clusters start with all members known and no links.
-
-            \(line(["peers", "links per node", "idle bytes/s", "hops, median", "hops, p99", "most hops", "ms, median", "ms, p99", "copies per node", "missing", "recovery, s"]))
-            \(rule(11))
-            \(lines.joined(separator: "\n"))
 
             """
     }

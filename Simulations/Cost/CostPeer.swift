@@ -68,14 +68,6 @@ final class CostPeer {
             wallMs: wallMs, now: Self.instant(now), rng: SeededRandom(seed: rng.next()))
     }
 
-    /// Adds this peer to a directory.
-    func list(in directory: inout MemberDirectory) {
-        directory.add(cluster!.membership.me, cookie: cluster!.membership.cookie)
-    }
-
-    /// Makes this peer consider all members of a directory alive.
-    func assume(_ directory: MemberDirectory, now: UInt64) { cluster!.assume(directory, now: Self.instant(now)) }
-
     /// Ends the process and discards its state.
     func kill() {
         life += 1
@@ -108,21 +100,7 @@ final class CostPeer {
     }
 
     var entries: Int { isRunning ? absorbed : 0 }
-    /// The log and the sequence number of the entry at a position.
-    func name(_ position: Int) -> VersionVector.Entry {
-        with { cluster in
-            let record = cluster.log.record(at: position)
-            return VersionVector.Entry(replica: cluster.log.replica(in: Int(record.slot)), sequence: record.sequence)
-        }
-    }
 
-    /// The number of members that this peer considers present, including itself.
-    var knownCount: Int { cluster!.membership.presentCount }
-    /// The number of entries received, and the number of duplicates among them.
-    var received: (all: Int, again: Int) {
-        let counters = cluster!.replication.counters
-        return (counters.applied + counters.duplicates, counters.duplicates)
-    }
     /// A hash that is equal at two peers that have applied the same log entries.
     var digest: UInt64 { cluster!.log.digest }
     /// All known members, including this peer.
@@ -135,10 +113,6 @@ final class CostPeer {
     var counts: (probes: Int, failed: Int, suspicions: Int, refutations: Int) {
         let counters = cluster!.membership.counters
         return (counters.probes, counters.probesFailed, counters.suspicions, counters.refutations)
-    }
-    /// Whether the peer has all links of a full mesh of `size` peers, or at least two neighbours in a partial mesh.
-    func isLinked(among size: Int) -> Bool {
-        cluster!.mesh.isFull ? links == size - 1 : cluster!.neighbourCount > 1
     }
     /// The number of open links.
     var links: Int { cluster!.mesh.linkedPeers.count }

@@ -167,9 +167,7 @@ extension CostWorld {
         }
         let frame = pool.take(bytes)
         let receiver = peers[Int(ends[other].peer)]
-        let known = receiver.entries
         feed(receiver, .linkFrame(LinkID(UInt64(other))), frame)
-        ways?.note(receiver, from: known, over: Int(ends[Int(end)].peer), at: now)
         pool.release(bytes, frame)
     }
 

@@ -1,8 +1,7 @@
 import CRDT
 import Gossip
 
-/// A lightweight deterministic simulation of the gossip layer alone, fast enough for thousands of peers or for days of
-/// simulated time.
+/// A lightweight deterministic simulation of the gossip layer alone, fast enough for days of simulated time.
 ///
 /// It models a LAN with latency, packet loss, partitions and machines that fail silently. It checks no invariants and
 /// only counts. `Cluster` is the thorough counterpart, which runs up to 64 complete nodes.
@@ -17,7 +16,7 @@ final class CostWorld {
         var bytesPerMs: UInt64 = 125_000
     }
 
-    let settings: CostPeer.Settings
+    let settings = CostPeer.Settings()
     var network: Network {
         didSet { lossLimit = UInt64(network.lossRate * 0x1p53) }
     }
@@ -25,10 +24,6 @@ final class CostWorld {
     private(set) var now: UInt64 = 0
     let peers: [CostPeer]
     var meter = CostMeter()
-    /// Traces selected entries; nil if tracing is off.
-    var ways: CostPaths?
-    /// Whether to track the peers' membership views, which is slow in large clusters.
-    private let hasBeliefs: Bool
     /// A hash of the time, receiver and size of every input, for tests of determinism.
     private(set) var hash: UInt64 = 0
     /// The partition side of each peer. Peers on different sides cannot communicate.
@@ -54,18 +49,13 @@ final class CostWorld {
 
     private static let unknown: UInt8 = 255
 
-    init(
-        size: Int, seed: UInt64, settings: CostPeer.Settings = .init(), network: Network = .init(),
-        hasBeliefs: Bool = true
-    ) {
-        self.settings = settings
-        self.hasBeliefs = hasBeliefs
+    init(size: Int, seed: UInt64, network: Network = .init()) {
         self.network = network
         lossLimit = UInt64(network.lossRate * 0x1p53)
         peers = (0..<size).map { CostPeer(index: $0) }
         side = [UInt8](repeating: 0, count: size)
         cardFreeAt = [UInt64](repeating: 0, count: size)
-        observedStates = [UInt8](repeating: Self.unknown, count: hasBeliefs ? size * size : 0)
+        observedStates = [UInt8](repeating: Self.unknown, count: size * size)
         rng = SeededRandom(seed: (seed, 0x636f_7374, 1, 0))
         starts = SeededRandom(seed: (seed, 0x636f_7374, 2, 0))
         startMs = 1_767_225_600_000 + starts.below(600_000)
@@ -170,14 +160,14 @@ final class CostWorld {
             peer.wakeAt = max(now + 1, CostPeer.world(instant))
             schedule(peer)
         // No effect reports membership changes, but each one is logged. So a log line triggers a rescan.
-        case .log: viewMayHaveChanged = hasBeliefs
+        case .log: viewMayHaveChanged = true
         case .forked, .cloned, .replaced:
             preconditionFailure("peer \(peer.index) reports a clone, which the cost simulation never creates")
         case .clusterFound: preconditionFailure("peer \(peer.index) meets another cluster, which the run does not have")
         // Documents and snapshots belong to the node core, which does not run here.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
             .resumed,
-            .linked, .unlinked, .notice, .frame, .keys, .version, .resolveSeeds, .left:
+            .linked, .unlinked, .frame, .keys, .version, .resolveSeeds, .left:
             break
         }
     }
@@ -209,24 +199,10 @@ final class CostWorld {
         precondition(!peer.isRunning, "peer \(index) runs already")
         peer.start(settings, wallMs: startMs + now / 1_000, now: now, rng: &starts)
         indices[peer.replica] = index
-        defer { feed(peer, .tick, []) }
-        guard hasBeliefs else { return }
         for believer in peers.indices { observedStates[believer * peers.count + index] = Self.unknown }
         for subject in peers.indices { observedStates[index * peers.count + subject] = Self.unknown }
         observedStates[index * peers.count + index] = MemberState.alive.rawValue
-    }
-
-    /// Starts all peers as an existing cluster: they share one member directory, and have no links yet.
-    func startAcquainted() {
-        var directory = MemberDirectory()
-        for peer in peers {
-            peer.start(settings, wallMs: startMs + now / 1_000, now: now, rng: &starts)
-            peer.list(in: &directory)
-        }
-        for peer in peers {
-            peer.assume(directory, now: now)
-            feed(peer, .tick, [])
-        }
+        feed(peer, .tick, [])
     }
 
     /// Stops a machine silently, without resetting its connections.
@@ -309,15 +285,9 @@ final class CostWorld {
         return true
     }
 
-    /// Whether every running peer counts as many present members as there are running peers.
-    var isAcquainted: Bool {
-        let running = peers.filter(\.isRunning)
-        return running.allSatisfy { $0.knownCount == running.count }
-    }
-
-    /// Whether every running peer has its links: to all others, or to its neighbours.
+    /// Whether every running peer has a link to all others.
     var isMeshed: Bool {
         let running = peers.filter(\.isRunning)
-        return running.allSatisfy { $0.isLinked(among: running.count) }
+        return running.allSatisfy { $0.links == running.count - 1 }
     }
 }

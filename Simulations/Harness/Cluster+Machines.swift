@@ -120,7 +120,6 @@ extension Cluster {
         if let bytes = options.documentsBytes { settings.documentsBytes = bytes }
         settings.limits.forgetVolatileAfterMs = options.forgetMs
         if options.forgetMs < Options().forgetMs { settings.limits.forgetAfterMs = options.forgetMs }
-        settings.meshLimit = Int(options.meshLimit)
         settings.clockWaitMs = Cluster.clockWaitMs
         settings.segmentBytes = options.segmentBytes
         if hasArchive(node) { settings.archiveBytes = options.archiveBytes }

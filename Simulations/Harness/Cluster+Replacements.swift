@@ -117,7 +117,7 @@ extension Cluster {
     /// every other machine has a healthy node that it can reach, and no fault interferes until it is healthy itself.
     func beginRepair(by node: Node) {
         guard node.newcomer != nil, losses.last?.node == node.index, !isInterrupted,
-            options.meshLimit > 2 * nodes.count, nodes.allSatisfy({ $0.unmounted == nil })
+            nodes.allSatisfy({ $0.unmounted == nil })
         else { return }
         let others = inService.filter { $0 !== node }
         // After a heal, the operator waits until `hypha members` shows the nodes as alive.

@@ -68,8 +68,6 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var hasOnlyBlobs = false
     /// Whether agents also use manifests, chats, turns, tasks, accounts, mailboxes and queue groups.
     var usesServices = true
-    /// Above this cluster size, nodes link to a few neighbours instead of forming a full mesh.
-    var meshLimit: UInt64 = 128
     /// Whether the cluster has a key. An attacker then replays datagrams.
     var isSealed = false
     /// Whether every node has all others as seeds. Otherwise node 0 is the only seed.
@@ -86,7 +84,6 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
             + "filler \(filler) B, keeps \(keptEntries == 0 ? "all" : "\(keptEntries)") entries, remembers the others for "
             + "\(memoryMs) ms, compacts after "
             + "\(operationsMs) ms, collects tombstones after \(tombstonesMs) ms and forgets dead members after \(forgetMs) ms, \(knowsAll ? "every node is a seed" : "the first node is the seed"), \(diskSummary)"
-            + (meshLimit < size ? ", neighbours above \(meshLimit) nodes" : "")
             + (usesServices ? ", with manifests, chats and tasks" : "")
             + (isSealed ? ", sealed" : "") + (statesSize ? "" : ", no --cluster-size")
             + WorkloadKind.allCases.filter(workloads.contains).map { ", \($0.rawValue)" }.joined()

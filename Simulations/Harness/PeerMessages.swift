@@ -11,7 +11,7 @@ import ServiceKit
 enum PeerMessages {
     /// Together with `causeRareFrames`, these send every type of message.
     private static let scenarios: [any Scenario.Type] = [
-        UpgradeRace.self, EvictedNode.self, WithheldDatagrams.self, PartialSurvey.self, IDsInPartialMesh.self,
+        UpgradeRace.self, EvictedNode.self, WithheldDatagrams.self, IDsThroughRestarts.self,
         ReplacedInTurn.self, MergedDocuments.self, HoleInRetiredLog.self, GroupRetries.self, GroupTakeover.self,
         BacklogWithoutArchive.self, WaitWithoutArchive.self, CreditShares.self, BudgetChanges.self,
         JournalFailover.self, BlobOfWipedNode.self, LapsedStrictLease.self, LateGroupTakeover.self,
@@ -71,7 +71,8 @@ enum PeerMessages {
         let sample = Sample(bytes: bytes, isDatagram: words[0] == "datagram")
         if sample.isOutdated { return nil }
         guard sample.isAccepted else { return "refused: \(line)" }
-        return words[2] == "whole" && !sample.isReadWhole ? "no longer read to its end: \(line)" : nil
+        return words[2] == "whole" && !sample.isReserved && !sample.isReadWhole
+            ? "no longer read to its end: \(line)" : nil
     }
 }
 
@@ -81,12 +82,11 @@ private struct Sample {
 
     /// The type, followed by the subtype if the frame has one.
     var kind: String {
-        // The type of a datagram or notice follows the sender's epoch, which has one byte in these runs.
+        // The type of a datagram follows the sender's epoch, which has one byte in these runs.
         if isDatagram { return "datagram \(bytes[42])" }
         switch bytes[4] {
         case 11, 12, 19, 21, 22, 24, 25, 26, 30, 40, 41, 43: return "frame \(bytes[4]).\(bytes[5])"
         case 17: return "frame 17.\(bytes[6 + Int(bytes[5])])"
-        case 67: return "frame 67.\(bytes[22])"
         default: return "frame \(bytes[4])"
         }
     }
@@ -96,6 +96,9 @@ private struct Sample {
         guard bytes.count > 10, isDatagram || bytes[4] == Frame.FrameType.hello.rawValue else { return false }
         return bytes[isDatagram ? 8 : 10] < Frame.protocols.lowerBound
     }
+
+    /// Whether this is a frame that nodes skip without reading it.
+    var isReserved: Bool { !isDatagram && Frame.FrameType.reserved.contains(bytes[4]) }
 
     var line: String {
         let digits = bytes.map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }

@@ -81,8 +81,6 @@ extension Plan {
         options.usesServices = social.below(2) == 0
         var keys = SeededRandom(seed: (seed, 0x6b_6579_73, 0, 0))
         options.isSealed = keys.below(2) == 0
-        var mesh = SeededRandom(seed: (seed, 0x6d_6573_68, 0, 0))
-        if mesh.below(3) == 0 { options.meshLimit = 1 + mesh.below(4) }
         var load = SeededRandom(seed: (seed, 0x6c_6f61_64, 0, 0))
         options.workloads = Set(
             [.tokens, .budgets, .votes, .strict, .workflows, .progress].filter { _ in load.oneIn(2) })

@@ -43,7 +43,6 @@ struct PlanSetting {
             .init("keeps", \.options.keptEntries, 0...1_000_000, "the log entries that a node retains; 0 for all"),
             .init("folds", \.options.operationsMs, 1...dayMs, "the age at which signals are compacted, in ms"),
             .init("tombstones", \.options.tombstonesMs, 1...dayMs, "the age at which tombstones are collected, in ms"),
-            .init("mesh", \.options.meshLimit, 1...10_000, "above this many nodes, each links to a few neighbours"),
             .init("forgets", \.options.forgetMs, 1...dayMs, "the time after which a dead node is forgotten, in ms"),
             .init("disks", \.options.disks, 0...UInt64.max, "the nodes with a disk, as a bit mask: 7 is 0, 1 and 2"),
             .init("segments", \.options.segmentBytes, 1_024...(1 << 30), "the size of a file of the log, in bytes"),

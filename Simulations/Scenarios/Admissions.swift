@@ -8,13 +8,9 @@ import Tasks
 /// Eleven voters are split six to five. Two nodes join the five before those suspect any peer.
 struct JoinAtTheCut: Scenario {
     static let name = "join-at-the-cut"
-    static let invariant = "Nodes that join a minority of a large cluster right after the cut do not vote."
+    static let invariant = "Nodes that join a minority right after the cut do not vote."
 
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options.scripted(size: 13, hasDisks: true, &rng)
-        options.meshLimit = 4
-        return options
-    }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 13, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         for node in 0..<11 { cluster.start(node) }
@@ -44,11 +40,7 @@ struct CopiesAtTheCut: Scenario {
     static let name = "copies-at-the-cut"
     static let invariant = "Copies at pending nodes do not make a minority acknowledge `ack=majority`."
 
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options.scripted(size: 7, hasDisks: true, &rng)
-        options.meshLimit = rng.oneIn(2) ? 128 : 2
-        return options
-    }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 7, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         for node in 0..<5 { cluster.start(node) }
@@ -67,32 +59,6 @@ struct CopiesAtTheCut: Scenario {
             try cluster.run(milliseconds: 500)
         }
         guard acknowledged == [0] else { throw Violation("only the majority acknowledges", "nodes \(acknowledged)") }
-    }
-}
-
-/// Fifty nodes start together in a large cluster, and ten follow one by one.
-struct ManyAdmissions: Scenario {
-    static let name = "many-admissions"
-    static let invariant = "New nodes of a large cluster vote within seconds, without a link to each voter."
-
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options.scripted(size: 60, hasDisks: rng.oneIn(2), &rng)
-        (options.meshLimit, options.knowsAll, options.subscribersPerNode, options.usesServices) = (8, false, 0, false)
-        options.isSealed = rng.oneIn(2)
-        return options
-    }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        for node in 0..<50 { cluster.start(node) }
-        try cluster.expectVoters(withinMs: 20_000)
-        for node in 50..<60 {
-            cluster.start(node)
-            try cluster.eventually("a new node votes soon", withinMs: 3_000) { (cluster) throws(Violation) in
-                guard let layer = cluster.nodes[node].core?.engine.cluster else { return "node \(node) is down" }
-                guard layer.mesh.linkIDs.count < 20 else { throw Violation("a new node has few links", "\(node)") }
-                return layer.membership.me.isPending ? "node \(node) is pending" : nil
-            }
-        }
     }
 }
 

@@ -66,20 +66,6 @@ struct IDsThroughRestarts: Scenario {
     }
 }
 
-/// `IDsThroughRestarts` in a cluster whose nodes link only to their neighbours.
-struct IDsInPartialMesh: Scenario {
-    static let name = "ids-in-partial-mesh"
-    static let invariant = "An id is also created once during the rolling restart of a partial mesh."
-
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = IDsThroughRestarts().options(&rng)
-        (options.size, options.disks, options.meshLimit) = (6, Options.allDisks(6), 2)
-        return options
-    }
-
-    func run(_ cluster: Cluster) throws(Violation) { try IDsThroughRestarts().run(cluster) }
-}
-
 /// A strict `KeyWorkload` runs while each node in turn is cut off or killed.
 struct StrictKeys: Scenario {
     static let name = "strict-keys"

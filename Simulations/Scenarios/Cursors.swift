@@ -163,42 +163,6 @@ struct FirstLogLost: Scenario {
     }
 }
 
-/// In a cluster without a full mesh, one node polls all members for their replication progress (`Survey`). Here that
-/// node is new, so it does not wait for a member that is cut off, while an older node still does. A client then moves
-/// from the older node to that member.
-struct PartialSurvey: Scenario {
-    static let name = "partial-survey"
-    static let invariant = "A cursor names a retired log until every member of the roster has read the retirement."
-
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options.scripted(size: 4, &rng)
-        (options.meshLimit, options.keptEntries, options.disks) = (2, 60, 1)
-        return options
-    }
-
-    func run(_ cluster: Cluster) throws(Violation) {
-        try cluster.startTogether()
-        let log = cluster.nodes[0].replica
-        try cluster.overflowLog(at: 0)
-        try cluster.isolate([3])
-        // The first write after a restart retires the node's previous log, which marks that log as complete.
-        try cluster.restartNow(0)
-        try cluster.writeKey("key", 1, at: 0)
-        // Restart nodes 1 and 2 until one has a lower id than node 0, because the member with the lowest id runs the
-        // progress polls. A node without a disk gets a new id at each start.
-        for _ in 0..<50 {
-            for node in 1...2 { try cluster.restartNow(node) }
-            if cluster.nodes[1...2].contains(where: { $0.replica < log }) { break }
-        }
-        try cluster.run(milliseconds: 90_000)
-        let client = cluster.openSubscriber(at: 3, cursor: try cluster.latestCursor(at: 0))
-        try cluster.run(milliseconds: 100)
-        try check(cluster, "a gap contains no delivered event") { _ in
-            !client.gaps.contains { $0["replica"]?.text == log.description }
-        }
-    }
-}
-
 /// A lone node is restored from a backup, so it has a new id. A client resumes with a cursor from after the backup.
 struct CursorAfterRestore: Scenario {
     static let name = "cursor-after-restore"

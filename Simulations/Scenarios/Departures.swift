@@ -92,14 +92,14 @@ struct RetiredWhileAway: Scenario {
     }
 }
 
-/// A large cluster retires the log of a member that is only cut off. The member returns, and its snapshot is slow.
+/// A cluster retires the log of a member that is only cut off. The member returns, and its snapshot is slow.
 struct DistantReturn: Scenario {
     static let name = "distant-return"
-    static let invariant = "A node in a large cluster reports no write as lost that a returning member holds."
+    static let invariant = "A node reports no write as lost that a returning member holds."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 7, &rng)
-        (options.forgetMs, options.bytesPerMs, options.keptEntries, options.meshLimit) = (20_000, 40, 60, 1)
+        (options.forgetMs, options.bytesPerMs, options.keptEntries) = (20_000, 40, 60)
         return options
     }
 
@@ -125,24 +125,21 @@ struct DistantReturn: Scenario {
     }
 }
 
-/// A disk in a large cluster loses a write. The only other copy is at a member that has just been cut off.
+/// A disk loses a write. The only other copy is at a member that has just been cut off.
 struct DistantCopy: Scenario {
     static let name = "distant-copy"
-    static let invariant = "A damaged node in a large cluster queries every member before it gives up an entry."
+    static let invariant = "A damaged node queries every member before it gives up an entry."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 4, hasDisks: true, &rng)
-        (options.segmentBytes, options.meshLimit) = (1 << 20, 1)
+        options.segmentBytes = 1 << 20
         return options
     }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
         try cluster.run(milliseconds: 5_000)
-        let holder = cluster.nodes[1...].first {
-            cluster.nodes[0].core?.engine.cluster.replication.vector(of: $0.replica) != nil
-        }!.index
-        let others = (1..<4).filter { $0 != holder }
+        let (holder, others) = (1, [2, 3])
         cluster.cut(Cut.between([0, holder], others))
         cluster.statistics.add(.partitions)
         for key in ["first", "damaged-key", "third", "fourth"] { try cluster.writeKey(key, 1, at: 0) }

@@ -54,14 +54,14 @@ struct EvictedNode: Scenario {
     }
 }
 
-/// The key of a large cluster is rotated.
-struct KeyAmongNeighbours: Scenario {
-    static let name = "key-among-neighbours"
-    static let invariant = "A large cluster drops an old key although no node is linked to all members."
+/// The cluster key is rotated, and nobody drops the old one.
+struct OldKeyDropped: Scenario {
+    static let name = "old-key-dropped"
+    static let invariant = "A cluster drops an old key by itself once all members have the new one."
 
     func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options.scripted(size: 12, &rng)
-        (options.meshLimit, options.isSealed, options.forgetMs, options.knowsAll) = (4, true, 20_000, false)
+        var options = Options.scripted(size: 4, &rng)
+        (options.isSealed, options.forgetMs, options.knowsAll) = (true, 20_000, false)
         return options
     }
 

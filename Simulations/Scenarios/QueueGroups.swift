@@ -159,18 +159,13 @@ struct GroupCatchUp: Scenario {
     }
 }
 
-/// In a cluster without a full mesh, a node starts from an old disk image and gets a queue consumer. It then learns
-/// from its peers that it has been started more often than the image records, and moves to a later epoch (its count of
-/// starts).
+/// A node starts from an old disk image and gets a queue consumer. It then learns from its peers that it has been
+/// started more often than the image records, and moves to a later epoch (its count of starts).
 struct ConsumerInOldEpoch: Scenario {
     static let name = "consumer-in-old-epoch"
     static let invariant = "Peers know the consumers of a node that has moved to a later epoch."
 
-    func options(_ rng: inout SeededRandom) -> Options {
-        var options = Options.scripted(size: 3, hasDisks: true, &rng)
-        options.meshLimit = 1
-        return options
-    }
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, hasDisks: true, &rng) }
 
     func run(_ cluster: Cluster) throws(Violation) {
         try cluster.startTogether()
@@ -220,8 +215,8 @@ struct SoormaCopies: Scenario {
     }
 }
 
-/// In a cluster without a full mesh, a node restarts from a disk image taken before its last start. It therefore reuses
-/// the epoch (its count of starts) that its peers have already seen.
+/// A node restarts from a disk image taken before its last start. It therefore reuses the epoch (its count of starts)
+/// that its peers have already seen.
 struct ConsumerInSameEpoch: Scenario {
     static let name = "consumer-in-same-epoch"
     static let invariant = "Peers know the consumers of a node that repeats an epoch."

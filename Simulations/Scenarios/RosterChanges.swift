@@ -84,15 +84,15 @@ struct FullCoordinator: Scenario {
     }
 }
 
-/// In a large cluster, the only seed and two other nodes restart without their data. Then they meet a node that
-/// remembers a member which is down.
+/// The only seed and two other nodes restart without their data. Then they meet a node that remembers a member which is
+/// down.
 struct RosterOfNewcomers: Scenario {
     static let name = "roster-of-newcomers"
-    static let invariant = "Nodes that join a large cluster learn of the members that are away."
+    static let invariant = "Nodes that join a cluster learn of the members that are away."
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 5, &rng)
-        (options.disks, options.meshLimit, options.knowsAll) = (0b11000, 2, false)
+        (options.disks, options.knowsAll) = (0b11000, false)
         return options
     }
 

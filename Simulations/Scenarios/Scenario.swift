@@ -50,7 +50,7 @@ enum Scenarios {
         Group(
             "Random fault schedules",
             [
-                RandomRun.self, RandomPartialMesh.self, RandomWorkflows.self, RandomBlobs.self, RandomKeys.self,
+                RandomRun.self, RandomWorkflows.self, RandomBlobs.self, RandomKeys.self,
                 RandomJournal.self,
                 SagasOnBothSides.self,
             ]),
@@ -59,7 +59,7 @@ enum Scenarios {
             [
                 TwoPeers.self, LonePeer.self, ManyPeers.self, LossyLAN.self, LostSeed.self, LateJoiner.self,
                 QuietNewcomer.self, GracefulLeave.self, LeaveWithBacklog.self, BackloggedPeer.self, RosterChanges.self,
-                RosterOfNewcomers.self, JoinAtTheCut.self, CopiesAtTheCut.self, ManyAdmissions.self,
+                RosterOfNewcomers.self, JoinAtTheCut.self, CopiesAtTheCut.self,
                 RemovedByMinority.self, RemovedByBothHalves.self, ReturnAfterForce.self,
             ]),
         Group(
@@ -101,7 +101,7 @@ enum Scenarios {
         Group(
             "Subscriptions and cursors",
             [
-                HoppingClients.self, ResumeAtNewcomer.self, ForgottenHolder.self, StaleReports.self, PartialSurvey.self,
+                HoppingClients.self, ResumeAtNewcomer.self, ForgottenHolder.self, StaleReports.self,
                 CursorAfterRestore.self, CursorThroughAbsence.self, CursorOfAbsentMember.self, FirstLogLost.self,
             ]),
         Group(
@@ -129,7 +129,7 @@ enum Scenarios {
         Group(
             "Tasks, leases and coordinators",
             [
-                KeysThroughRestarts.self, IDsThroughRestarts.self, IDsInPartialMesh.self, StrictKeys.self,
+                KeysThroughRestarts.self, IDsThroughRestarts.self, StrictKeys.self,
                 TaskOnBothSides.self, RenewedLeases.self, LapsedStrictLease.self, StrandedProposal.self,
                 RenewedAndClaimed.self, IdleAuction.self, RestartedCoordinator.self, StuckCoordinator.self,
                 CutOffCoordinator.self, FullCoordinator.self, StrictAtTheCut.self, ClonedResults.self,
@@ -160,7 +160,7 @@ enum Scenarios {
         Group(
             "Keys and tokens",
             [
-                EvictedNode.self, KeyAmongNeighbours.self, WithheldDatagrams.self, RevokedOnOneSide.self,
+                EvictedNode.self, OldKeyDropped.self, WithheldDatagrams.self, RevokedOnOneSide.self,
                 RevokedDuringAbsence.self, RevokedWhileOff.self,
             ]),
     ]

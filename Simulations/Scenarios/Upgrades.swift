@@ -21,7 +21,6 @@ struct UpgradeUnderFaults: Scenario {
         var options = Options.durable(3 + Int(rng.below(3)), &rng)
         (options.agents, options.knowsAll, options.isSealed) = (options.size, true, true)
         if rng.oneIn(3) { options.disks = Options.allDisks(options.size - 1) }
-        if rng.oneIn(4) { options.meshLimit = 2 }
         return options
     }
 

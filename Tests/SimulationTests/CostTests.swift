@@ -26,18 +26,6 @@ struct CostTests {
         #expect(row.frames == 0 && row.falseDeaths == 0)
     }
 
-    @Test("Peers that begin with one directory find neighbours, and an entry reaches all of them")
-    func acquainted() {
-        let world = CostWorld(size: 130, seed: 5, hasBeliefs: false)
-        world.startAcquainted()
-        world.run(milliseconds: 1_000)
-        #expect(world.isAcquainted && world.isMeshed)
-        // Every peer has just dialled the three seeds.
-        #expect(world.peers.dropFirst(3).allSatisfy { $0.links < 20 })
-        world.write(at: 7, [1, 2, 3])
-        #expect(world.run(limitMs: 3_000) { $0.isConverged })
-    }
-
     @Test("All peers detect a silent death, and no other peer is declared dead")
     func death() {
         let world = CostMeasure.settled(6, seed: 4, restMs: 1_000)

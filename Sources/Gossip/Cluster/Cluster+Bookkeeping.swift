@@ -1,6 +1,6 @@
 import CRDT
 
-/// The entries that a node writes without a request: retirements, surveys, and its lead.
+/// The entries that a node writes without a request: retirements and its lead.
 extension Cluster {
     mutating func retire(
         _ replica: ReplicaID, last: UInt64, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
@@ -8,19 +8,6 @@ extension Cluster {
         guard keepsBooks else { return }
         let time = nextStamp(now: now).time
         replication.write(own: .retirement, time: time, body: Retirement.body(replica, last: last))
-        push(now: now, into: &effects, &out)
-    }
-
-    mutating func writeSurvey(
-        _ result: Survey.Result, of known: [ReplicaID], now: Instant, into effects: inout [Effect],
-        _ out: inout [UInt8]
-    ) {
-        guard keepsBooks else { return }
-        var body: [UInt8] = []
-        result.encode(into: &body)
-        let time = nextStamp(now: now).time
-        replication.write(own: .survey, time: time, body: body)
-        replication.survey.didWrite(log.head(of: log.mine), time: time, known, log: log)
         push(now: now, into: &effects, &out)
     }
 

@@ -17,12 +17,13 @@ extension Cluster {
     /// skip traffic that may be lost.
     package func unsentBytes(to peer: ReplicaID) -> Int { mesh.link(to: peer).flatMap { sentBytes[$0] } ?? 0 }
 
-    /// Sends a frame of the engine to a peer. Returns false if there is no link to it. In a large cluster, the frame
-    /// waits for a link, and is dropped if none opens before `deadline`. It is lost if the link closes.
+    /// Sends a frame of the engine to a peer. Returns false if there is no link to it, or the frame is too large. The
+    /// frame is lost if the link closes.
     package mutating func send(
-        _ type: Frame.FrameType, to peer: ReplicaID, until deadline: Instant? = nil, now: Instant,
-        into effects: inout [Effect], _ out: inout [UInt8], _ body: (inout [UInt8]) -> Void
+        _ type: Frame.FrameType, to peer: ReplicaID, into effects: inout [Effect], _ out: inout [UInt8],
+        _ body: (inout [UInt8]) -> Void
     ) -> Bool {
+        guard let link = mesh.link(to: peer) else { return false }
         let start = Frame.begin(type, into: &out)
         body(&out)
         guard out.count - start <= Frame.maximumBytes else {
@@ -30,17 +31,19 @@ extension Cluster {
             return false
         }
         let range = Frame.end(start, into: &out)
-        guard let link = mesh.link(to: peer), !outbox.holds(peer) else {
-            return keep(Array(out[range]), for: peer, until: deadline, now: now)
-        }
-        if !mesh.isFull, !mesh.isNeeded(peer), let member = membership.member(peer),
-            mesh.connect(member, for: .frames, now: now) != nil
-        {
-            sendPurpose(link, into: &effects, &out)
-        }
         sentBytes[link, default: 0] += range.count
         effects.append(.write(link, range))
         return true
+    }
+
+    /// Sends a frame of the engine to all linked peers.
+    package func broadcast(
+        _ type: Frame.FrameType, _ body: [UInt8], into effects: inout [Effect], _ out: inout [UInt8]
+    ) {
+        let start = Frame.begin(type, into: &out)
+        out += body
+        let range = Frame.end(start, into: &out)
+        for link in replication.links { effects.append(.write(link.id, range)) }
     }
 
     /// The version vector of the peer that is receiving a snapshot over this link, including retired logs.
@@ -86,13 +89,10 @@ extension Cluster {
     }
 
     /// Asks linked peers to report as soon as they have applied the entries in `wanted`. The results appear in
-    /// `replication.readers` and `replication.heads`, and `replication.reportCount` signals changes. `copies` is the
-    /// number of nodes to wait for, including this one. In a large cluster, enough links are opened to reach it.
+    /// `replication.readers` and `replication.heads`, and `replication.reportCount` signals changes.
     package mutating func requestConfirmation(
-        for wanted: VersionVector, durableOnly: Bool, copies: Int, now: Instant, into effects: inout [Effect],
-        _ out: inout [UInt8]
+        for wanted: VersionVector, durableOnly: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
-        if !mesh.isFull { linkReaders(copies - 1, durableOnly: durableOnly, now: now, into: &effects, &out) }
         replication.requestConfirmation(for: wanted, durableOnly: durableOnly, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
     }
@@ -105,16 +105,6 @@ extension Cluster {
             since: since, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
         return isCurrent
-    }
-
-    /// Notes that a request waits for entries that a linked peer has. In a large cluster, they are fetched from that
-    /// peer unless they arrive soon.
-    package mutating func hurry(
-        _ wanted: VersionVector, from peer: ReplicaID, now: Instant, into effects: inout [Effect]
-    ) {
-        guard !mesh.isFull, let i = replication.links.firstIndex(where: { $0.peer == peer }) else { return }
-        replication.hurry(wanted, over: i, now: now)
-        schedule(into: &effects)
     }
 
     /// Declares that this node has an archive, and which entries are neither there nor in the log.
@@ -134,13 +124,12 @@ extension Cluster {
     package var awaitsAbsent: Bool { replication.stability.hasAbsent }
 
     /// The time on the hybrid logical clock, in milliseconds, up to which history is causally stable: every cluster
-    /// member has applied all earlier entries, and this node has applied all writes that were concurrent with them. In
-    /// a large cluster, it advances only after writes.
-    package var settledMs: UInt64 { max(replication.stability.settledTime, replication.survey.settledForRoster) >> 16 }
+    /// member has applied all earlier entries, and this node has applied all writes that were concurrent with them.
+    package var settledMs: UInt64 { replication.stability.settledTime >> 16 }
 
     /// The hybrid timestamp up to which this node has applied the writes of all members. Unlike `settledMs`, it does not
-    /// wait for the peers to apply them too, except in a large cluster.
-    package var completeTime: UInt64 { max(replication.stability.completeTime, replication.survey.settledForRoster) }
+    /// wait for the peers to apply them too.
+    package var completeTime: UInt64 { replication.stability.completeTime }
 
     /// Returns the latest hybrid timestamp up to which every known member has applied everything; nil if it has not
     /// changed. The caller may then collect tombstones and operations up to that time.

@@ -14,7 +14,6 @@ extension Cluster {
         precondition(
             mesh.me == me && replication.node == me,
             "this node is \(me) in membership, \(mesh.me) in the mesh and \(replication.node) in replication")
-        precondition(mesh.isFull != replication.isRelaying, "isFull and isRelaying are both \(mesh.isFull)")
         // Membership and the mesh leave together, and only if the cluster is leaving. The converse does not hold,
         // because a change of identity (`assume`) re-creates both, even during a leave.
         precondition(

@@ -8,7 +8,7 @@ extension Cluster {
     /// Nil until this node has founded or found its cluster.
     package var id: ClusterID? { mesh.clusterID }
 
-    /// Whether this node may write bookkeeping entries, such as `survey` and `retirement`, without a request.
+    /// Whether this node may write bookkeeping entries, such as `retirement`, without a request.
     var keepsBooks: Bool { phase == .running && membership.me.admission.hasState }
 
     /// Handles a peer's hello. A restored node waits for the members that it was told to join, because any other one with
@@ -96,10 +96,9 @@ extension Cluster {
         }?.id
     }
 
-    /// Whether every alive member has recorded this node over a link. Always true in a partial mesh.
+    /// Whether every alive member has recorded this node over a link.
     package var hasMetAlive: Bool {
-        !mesh.isFull
-            || membership.members.allSatisfy {
+        membership.members.allSatisfy {
                 $0.state != .alive || $0.replica == membership.me.replica || tableSenders.contains($0.replica)
             }
     }
@@ -114,7 +113,7 @@ extension Cluster {
             && roster.members.allSatisfy { other in
                 guard other.replica != me.replica else { return true }
                 return rank(me) < rank(other)
-                    && (!other.isPresent || other.admission == .founding && hasRecordedMe(other))
+                    && (!other.isPresent || other.admission == .founding && tableSenders.contains(other.replica))
             }
     }
 }

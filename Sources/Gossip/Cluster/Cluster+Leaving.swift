@@ -5,8 +5,7 @@ extension Cluster {
     ///     running ── Input.leave ──► announcingLeave ── messages sent ──► draining ── Effect.left ──► left
     enum Phase: Equatable, Sendable {
         case running
-        /// Membership is sending its leave messages. From here on, the node adds no bookkeeping entries of the kinds
-        /// `survey` and `retirement` to its log.
+        /// Membership is sending its leave messages. From here on, the node adds no bookkeeping entries to its log.
         case announcingLeave(since: Instant)
         /// The node waits for its peers to apply its last entries.
         case draining(until: Instant)

@@ -99,17 +99,6 @@ extension Cluster {
         membership.others.known.allSatisfy { peer in replication.links.contains { $0.peer == peer } }
     }
 
-    /// In a large cluster, opens links to all present members. Does nothing until this node is linked to its
-    /// neighbours, since those links usually make the others unnecessary.
-    package mutating func linkToAll(now: Instant) {
-        let count = membership.presentCount
-        guard !mesh.isFull, replication.links.count >= min(count - 1, Mesh.choices(members: count)) else { return }
-        let sought = mesh.sought
-        for member in membership.members where !sought.contains(member.replica) {
-            _ = mesh.connect(member, for: .frames, now: now)
-        }
-    }
-
     /// Whether this node has learned the cluster's members from a peer, and has a link to every one of them (`Roster`).
     package var reachesRoster: Bool {
         guard !replication.links.isEmpty, !membership.me.isPending || !tableSenders.isEmpty else { return false }
@@ -134,18 +123,15 @@ extension Cluster {
             var effects: [Replication.Effect] = []
             replication.linkDown(link, into: &effects)
         }
-        let old = membership.me.replica
         var kept = replaced
         // Vacant seats belong to the roster, so they must not reach a new generation of the cluster.
         if settings.remembered.isEmpty { kept.forgetVacancies() }
         (membership, mesh) = Self.membershipAndMesh(of: settings, now: now, rng: rng)
         replaced = kept
-        replication.setRelaying(false)
         replication.node = settings.me.replica
         replication.log.expiresByAge = false
         setLead(leadMs)
-        (outbox, tableSenders, cofounders, rollCall, hashedRoster) = (Outbox(), [], [], RollCall(), nil)
-        notices.begin(as: membership.me, inPlaceOf: old)
+        (tableSenders, cofounders) = ([], [])
         membershipWake = now
         memberChanges += 1
         return links

@@ -65,13 +65,11 @@ package struct Cluster: Sendable {
         case gaveUp(LinkID)
         /// An established link has closed.
         case linkLost(LinkID)
-        /// Frames can now be sent to this peer; `nonce` identifies its process. In a small cluster, this means that a
-        /// link is open. It repeats for every new link, and frames sent earlier may have been lost.
+        /// A link to this peer has opened; `nonce` identifies its process. It repeats for every new link, and frames
+        /// sent earlier may have been lost.
         case linked(ReplicaID, nonce: UInt64)
-        /// Frames can no longer be sent to this peer.
+        /// The last link to this peer has closed.
         case unlinked(ReplicaID)
-        /// A notice that a peer has broadcast about itself (`announce`).
-        case notice(ReplicaID, Frame.FrameType, [UInt8])
         /// A frame for the engine has arrived from this peer. The range is its body in the input's bytes.
         case frame(ReplicaID, Frame.FrameType, Range<Int>)
         /// This peer has the same logs as this node, so its state should be equal too. The caller should verify that by
@@ -121,8 +119,6 @@ package struct Cluster: Sendable {
         package var secrets: Secrets?
         /// Whether to look for peers by multicast while this node is alone.
         package var searchesNetwork = false
-        /// The largest cluster that uses a full mesh. In larger ones, each node has a few neighbours (`Mesh.Purpose`).
-        package var meshLimit = 128
         /// Whether the seat of a replaced voter counts until its successor votes (`Roster.successors`).
         package var keepsSeats = true
 
@@ -162,13 +158,8 @@ package struct Cluster: Sendable {
     /// The digest of the logs on disk; nil for an in-memory node. Datagrams carry this instead of the current digest,
     /// because they are sent without waiting for a sync.
     package var syncedDigest: UInt64?
-    /// The hash of the member list (`rosterHash`) as it is stored on disk; nil for an in-memory node.
-    package var syncedRoster: UInt64?
     /// Rises whenever the table of members changes, so that the caller knows when to store it.
     package internal(set) var memberChanges = 0
-    /// Caches `rosterHash` for one value of `memberChanges`.
-    var hashedRoster: (changes: Int, hash: UInt64)?
-    var rollCall = RollCall()
     /// While this node waits to be admitted as a voter: the peers that have sent it their member tables, which shows
     /// that they have recorded it as a member.
     var tableSenders: Set<ReplicaID> = []
@@ -191,16 +182,10 @@ package struct Cluster: Sendable {
     /// separately.
     package private(set) var badFrames = 0
 
-    let meshLimit: Int
     let joins: Bool
     let keepsSeats: Bool
-    /// Until this time, the node keeps a partial mesh even if it knows few members, because a peer has reported a large
-    /// cluster.
-    var expectsManyUntil = Instant(microseconds: 0)
     /// False after `suspendExpiry`.
     var mayExpire = true
-    var outbox = Outbox()
-    var notices = Notices()
 
     /// The bytes that `send` has written to each link since it last drained.
     var sentBytes: [LinkID: Int] = [:]
@@ -236,7 +221,7 @@ package struct Cluster: Sendable {
                 secrets.cipher, secrets.ring.ordered, sealing: secrets.sealing, profile: settings.profile)
         }
         maxSkewMs = settings.replication.maxSkewMs
-        (meshLimit, joins, keepsSeats) = (settings.meshLimit, settings.joins, settings.keepsSeats)
+        (joins, keepsSeats) = (settings.joins, settings.keepsSeats)
         clock = DisciplinedClock(wallMs: wallMs, monotonicMs: now.milliseconds, maxSkewMs: maxSkewMs)
         startedMs = clock.milliseconds(monotonicMs: now.milliseconds)
         membershipWake = now
@@ -331,15 +316,9 @@ package struct Cluster: Sendable {
             lastWake = nil
             if let until = outdatedUntil, now >= until { outdatedUntil = nil }
             forwardToMembership(.tick, bytes, now: now, into: &effects, &out)
-            keepNeighbours(now: now, into: &effects, &out)
-            callRoll(now: now, into: &effects, &out)
             mesh.tick(now: now, into: &meshEffects)
             let others = replication.isMaintenanceDue(now) ? self.others : nil
-            if others != nil {
-                (replication.needsSurveys, replication.log.expiresByAge) = (
-                    mesh.isPartialSomewhere, mayExpire && trustsClock
-                )
-            }
+            if others != nil { replication.log.expiresByAge = mayExpire && trustsClock }
             replication.tick(clock: stampFloor(now), others, now: now, into: &replicationEffects, &out)
             if isLeadCheckDue { shareLead(now: now, into: &effects, &out) }
             reportSkew(now: now, into: &effects)
@@ -373,7 +352,7 @@ package struct Cluster: Sendable {
         case .remove(let replica):
             forwardToMembership(.remove(replica), bytes, now: now, into: &effects, &out)
         case .declare(let admission, let isImpaired):
-            if admission == .voter, membership.me.isPending { endRollCall(now: now, into: &effects, &out) }
+            if admission == .voter { (tableSenders, cofounders) = ([], []) }
             forwardToMembership(
                 .declare(admission, isImpaired: isImpaired), bytes, now: now, into: &effects, &out)
         case .leave: beginLeaving(now: now, into: &effects, &out)
@@ -391,12 +370,10 @@ package struct Cluster: Sendable {
     }
 
     private func greeting(_ now: Instant) -> Mesh.Greeting {
-        // `members` is the size of this node's side of a partition. In a full mesh, count links and not members: after
-        // a partition heals, membership lists the other side's members before any link to them exists.
         Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
             clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
-            members: mesh.isFull ? replication.links.count + 1 : membership.presentCount, isRecovering: isRecovering)
+            isRecovering: isRecovering)
     }
 
     // MARK: - Frames
@@ -417,16 +394,8 @@ package struct Cluster: Sendable {
             switch type {
             case .hello: throw .badValue(field: "second hello")
             case .table:
-                let away = membership.awayCount
                 forwardToMembership(
                     .table, bytes.extracting(cursor.offset..<cursor.end), now: now, into: &effects, &out)
-                // The table named members that are down and that this node did not know. Members that have been down
-                // for long are no longer gossiped, so forward them over the other links.
-                if !mesh.isFull, membership.awayCount > away {
-                    for other in mesh.linkIDs where other != link && mesh.peer(on: other) != nil {
-                        sendTable(other, onlyAway: true, now: now, into: &effects, &out)
-                    }
-                }
                 if membership.me.isPending {
                     noteTable(from: peer)
                     memberChanges += 1
@@ -434,12 +403,13 @@ package struct Cluster: Sendable {
             case .version: receiveVersion(try cursor.u8(bytes), from: peer, on: link, now: now, into: &effects, &out)
             case .replaced: try receiveReplaced(cursor, bytes, into: &effects, &out)
             case .keys: try receiveKeys(cursor, bytes, from: peer, on: link, now: now, into: &effects, &out)
-            case .purpose: try receivePurpose(cursor, bytes, on: link)
-            case .notice: try receiveNotice(cursor, bytes, on: link, into: &effects, &out)
-            case .noticeCounts: try receiveNoticeCounts(cursor, bytes, on: link, into: &effects, &out)
+            case .notice:
+                let notice = try Notice(&cursor, bytes)
+                guard notice.origin == peer else { break }
+                for body in notice.bodies { effects.append(.frame(peer, notice.type, body)) }
             case .ping: effects.append(.write(link, Self.emptyFrame(.pong, into: &out)))
             case .pong: break
-            case .entries, .have, .want, .done, .heads, .confirm, .skipped, .prune, .answers:
+            case .entries, .have, .want, .done, .heads, .confirm, .skipped:
                 replication.receive(
                     type, cursor, bytes, on: link, clock: stampFloor(now), now: now, into: &replicationEffects, &out)
             case .snapshot, .stateHashes:
@@ -447,6 +417,7 @@ package struct Cluster: Sendable {
                 effects.append(.state(link, type, cursor.offset..<cursor.end))
             case _ where Frame.FrameType.ofNode.contains(type.rawValue):
                 effects.append(.frame(peer, type, cursor.offset..<cursor.end))
+            case _ where Frame.FrameType.reserved.contains(type.rawValue): break
             default: unknownFrames += 1
             }
         } catch {
@@ -471,7 +442,6 @@ package struct Cluster: Sendable {
         membership.handle(input, bytes, summary: summary, now: now, into: &memberEffects)
         guard !memberEffects.list.isEmpty else { return }
         var hasNewMembers = false
-        var roll: (peer: ReplicaID, roster: UInt64, isResponse: Bool)?
         for effect in memberEffects.list {
             switch effect {
             case .datagram(let to, let range):
@@ -480,15 +450,11 @@ package struct Cluster: Sendable {
             case .pingOverLink(let peer):
                 guard let link = mesh.link(to: peer) else { break }
                 effects.append(.write(link, Self.emptyFrame(.ping, into: &out)))
-            case .changed(let member, let was):
+            case .changed(let member, _):
                 memberChanges += 1
                 hasNewMembers = true
-                if member.replica == membership.me.replica { renewNotices(into: &effects, &out) }
-                followMember(member, was: was, into: &effects)
-                if member.isPresent { recoverNotices(of: member.replica, into: &effects, &out) }
                 mesh.changed(member, isVerified: membership.isVerified(member.replica), now: now, into: &meshEffects)
                 if !member.isPresent { clock.forget(member.replica) }
-            case .roll(let peer, let roster, let isResponse): roll = (peer, roster, isResponse)
             case .verified(let peer): mesh.verify(peer, now: now)
             case .resolveSeeds: effects.append(.resolveSeeds)
             case .visit(let address): mesh.visit(address, isSeed: true, now: now, into: &meshEffects)
@@ -496,7 +462,6 @@ package struct Cluster: Sendable {
             case .rosterChanged: memberChanges += 1
             case .forgotten(let member):
                 memberChanges += 1
-                expireNotices(of: member.replica)
                 effects.append(.log(.debug, "member \(member.name) (\(member.replica)) is forgotten"))
             case .summary(let peer, let summary, let ageMs):
                 receiveSummary(summary, of: peer, ageMs: ageMs, now: now, into: &effects, &out)
@@ -514,12 +479,7 @@ package struct Cluster: Sendable {
             }
         }
         memberEffects.removeAll()
-        if hasNewMembers {
-            fillSeats()
-            followSize(now: now, into: &effects, &out)
-        }
-        guard let roll else { return }
-        receiveRoll(from: roll.peer, roster: roll.roster, isResponse: roll.isResponse, now: now, into: &effects, &out)
+        if hasNewMembers { fillSeats() }
     }
 
     /// Opens a link to the sender of a datagram. Expected addresses are retried sooner, so that a dial that failed
@@ -588,22 +548,9 @@ package struct Cluster: Sendable {
                     link, hello: hello, sent: sent, clockMs: stampFloor(now).clockMs, now: now,
                     into: &replicationEffects,
                     &out)
-                if hello.members > meshLimit {
-                    expectsManyUntil = now.advanced(milliseconds: membership.profile.dialIntervalMs * 5)
-                    followSize(now: now, into: &effects, &out)
-                }
-                // If the member table lists another process under the peer's id, send the table so that the peer
-                // detects the clone.
-                let isMistaken = membership.member(hello.member.replica)?.nonce != hello.member.nonce
-                if mesh.isFull || isMistaken || hello.member.isPending
-                    || hello.members < membership.presentCount - membership.presentCount / 16
-                {
-                    sendTable(link, onlyAway: false, now: now, into: &effects, &out)
-                } else if membership.awayCount > 0 {
-                    sendTable(link, onlyAway: true, now: now, into: &effects, &out)
-                }
+                sendTable(link, now: now, into: &effects, &out)
                 sendKeys(to: hello.member.replica, on: link, now: now, into: &effects, &out)
-                linkUp(link, to: hello.member, into: &effects, &out)
+                effects.append(.linked(hello.member.replica, nonce: hello.member.nonce))
                 effects.append(.log(.info, "linked to \(hello.member.name) (\(hello.member.replica))"))
             case .clone(let other): resolveClone(other, now: now, into: &effects, &out)
             case .foreign(let hello, let dialled): meetForeign(hello, dialled: dialled, now: now, into: &effects)
@@ -618,7 +565,7 @@ package struct Cluster: Sendable {
                 // Choose the encryption key again: the peer that disconnected may have been the last one without the
                 // newest key.
                 chooseKey(into: &effects)
-                unlinked(peer, into: &effects)
+                effects.append(.unlinked(peer))
                 effects.append(.log(.info, "link to \(membership.member(peer)?.name ?? "\(peer)") was closed"))
             case .log(let severity, let text): effects.append(.log(severity, text))
             }
@@ -639,13 +586,11 @@ package struct Cluster: Sendable {
         effects.append(.cloned(other.member.gossip))
     }
 
-    private func sendTable(
-        _ link: LinkID, onlyAway: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
-    ) {
+    private func sendTable(_ link: LinkID, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         var after: ReplicaID?
         repeat {
             let start = Frame.begin(.table, into: &out)
-            after = membership.encodeTable(after: after, onlyAway: onlyAway, now: now, into: &out)
+            after = membership.encodeTable(after: after, now: now, into: &out)
             effects.append(.write(link, Frame.end(start, into: &out)))
         } while after != nil
     }
@@ -668,7 +613,6 @@ package struct Cluster: Sendable {
             case .snapshotArrived(let link, let heads): effects.append(.snapshotArrived(link, heads))
             case .gaveUp(let link): effects.append(.gaveUp(link))
             case .compare(let link): effects.append(.compare(link))
-            case .survey(let result, let known): writeSurvey(result, of: known, now: now, into: &effects, &out)
             case .retire(let replica, let last): retire(replica, last: last, now: now, into: &effects, &out)
             case .forked(let replica): effects.append(.forked(replica))
             case .log(let severity, let text): effects.append(.log(severity, text))
@@ -690,7 +634,6 @@ package struct Cluster: Sendable {
         consider(mesh.wake)
         consider(replication.wake)
         if case .draining(let until) = phase { consider(until) }
-        consider(rollCall.nextRound)
         guard let due, due != lastWake else { return }
         lastWake = due
         effects.append(.wake(at: due))

@@ -232,12 +232,11 @@ extension Cluster {
     }
 
     /// Whether a majority of the voters has recorded this new node, so that it can become a voter itself. Only members
-    /// that have sent their table or confirmed a `RollCall` count, because a member that is listed as alive may have
-    /// just been partitioned away.
+    /// that have sent their table count, because a member that is listed as alive may have just been partitioned away.
     package func isAdmitted(mayFound: Bool) -> Bool {
         guard !tableSenders.isEmpty else { return false }
         return roster.admits(mayFound: mayFound, cofounders: cofounders) { member in
-            member.replica == membership.me.replica || member.state == .alive && hasRecordedMe(member)
+            member.replica == membership.me.replica || member.state == .alive && tableSenders.contains(member.replica)
         }
     }
 }

@@ -35,9 +35,6 @@ extension Cluster {
         var nextCheck = Instant(microseconds: 0)
         /// The number of consecutive checks at which every member had the current key.
         var passedChecks = 0
-        /// The members that have confirmed that they have `key`. It accumulates over several checks, because a large
-        /// cluster is checked a few links at a time.
-        var seen: (key: ClusterKey.ID, at: Set<ReplicaID>)?
     }
 
     /// The live keys, newest first, each with the linked peers that have it. Empty for an unencrypted cluster.
@@ -238,35 +235,19 @@ extension Cluster {
     /// runs once a minute.
     private static let checksBeforeDropping = 10
 
-    /// In a large cluster, the number of temporary links that one check opens.
-    private static let linksPerCheck = 64
-
     /// Drops keys that were replaced long ago, once every cluster member has the newer key.
     ///
     /// This locks out any member that lacks it, so one check is not enough: a node that has just started may not know
-    /// the roster. A member counts only if it has listed the key over a link. In a large cluster, the member with the
-    /// lowest id connects to the others in turn, and its neighbours propagate the drop.
+    /// the roster. A member counts only if it has listed the key over a link.
     mutating func dropOldKeys(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         guard let secrets, !secrets.isDerived, now >= holders.nextCheck else { return }
         holders.nextCheck = now.advanced(milliseconds: 60_000)
         let (live, others) = (secrets.ring.live, roster.members.filter { $0.replica != membership.me.replica })
         guard !membership.me.isPending else { return }
         guard let sealing = secrets.ring[secrets.sealing], live.count > 1, !others.isEmpty,
-            sealing.createdMs + membership.limits.forgetAfterMs < clock.milliseconds(monotonicMs: now.milliseconds)
-        else {
-            (holders.passedChecks, holders.seen) = (0, nil)
-            return borrowLinks(to: [], now: now, into: &effects, &out)
-        }
-        var seen = holders.seen.flatMap { $0.key == sealing.id && !mesh.isFull ? $0.at : nil } ?? []
-        for (peer, keys) in holders.keys {
-            if keys.contains(sealing.id) { seen.insert(peer) } else { seen.remove(peer) }
-        }
-        holders.seen = (sealing.id, seen)
-        let unseen = others.filter { !seen.contains($0.replica) }
-        let isFirst = others.allSatisfy { !$0.isPresent || membership.me.replica < $0.replica }
-        let next = isFirst ? Array(unseen.filter(\.isPresent).prefix(Self.linksPerCheck)) : []
-        borrowLinks(to: next, now: now, into: &effects, &out)
-        guard unseen.isEmpty, mesh.isFull || others.allSatisfy(\.isPresent) else { return holders.passedChecks = 0 }
+            sealing.createdMs + membership.limits.forgetAfterMs < clock.milliseconds(monotonicMs: now.milliseconds),
+            others.allSatisfy({ holders.keys[$0.replica]?.contains(sealing.id) == true })
+        else { return holders.passedChecks = 0 }
         holders.passedChecks += 1
         guard holders.passedChecks >= Self.checksBeforeDropping else { return }
         holders.passedChecks = 0
@@ -300,7 +281,7 @@ extension Cluster {
             // The peer sent an authentication challenge, so it has a cluster key but discarded this node's last
             // datagram. Open a link in case the nodes have not met, and repeat any pending ping.
             guard provesKey else { break }
-            if mesh.isFull || !membership.isPresent(at: from) { meet(from, now: now) }
+            meet(from, now: now)
             forwardToMembership(.unread(at: from), RawSpan(), now: now, into: &effects, &out)
         // The datagram came from this node, so a seed may be its own address. Dial it to confirm that with a handshake.
         case .own: mesh.visit(from, isSeed: false, now: now, into: &meshEffects)

@@ -4,7 +4,8 @@ import CRDT
 ///
 /// | numbers | belong to |
 /// |---|---|
-/// | 7, 9, 10, 11, 13 | this module: `retirement`, `survey`, `writer`, `lost`, `redacted` |
+/// | 7, 10, 11, 13 | this module: `retirement`, `writer`, `lost`, `redacted` |
+/// | 9 | reserved: release 0.3.0 may have written it, and it has no effect |
 /// | all others | the engine, which declares its own in an extension |
 ///
 /// Entries of kinds that this build does not know are stored and forwarded like all others.
@@ -14,9 +15,6 @@ package struct EntryKind: RawRepresentable, Hashable, Sendable {
 
     /// Declares that another log has ended, so that version vectors can omit it (`Retirement`). Not visible to clients.
     package static let retirement = EntryKind(rawValue: 7)
-    /// Asks every member of a large cluster to report how far it has written, to find out which data can be
-    /// garbage-collected (`Survey`). Not visible to clients.
-    package static let survey = EntryKind(rawValue: 9)
     /// Records which node writes a log, and how far that node's timestamps run ahead of its wall clock from this entry
     /// on. The body is the node's id (8 bytes) and the offset in milliseconds (varint). A log without such an entry has
     /// the same id as its node, and no offset. Not visible to clients.

@@ -140,13 +140,9 @@ extension Replication {
     /// longer stores. `unserved` names the logs of which the snapshot has entries below the floor. Throws if the snapshot
     /// lists too many logs.
     mutating func cover(_ heads: Heads, unserved: Set<ReplicaID> = []) throws(DecodeError) {
-        let knownCount = log.retirements.all.count
         for retirement in heads.retirements { log.retire(retirement) }
-        let announcers = Set(log.retirements.all[knownCount...].map(\.by.replica))
         for other in heads.logs where other.replica != log.me {
             let (replica, tip) = (other.replica, other.tip)
-            // A snapshot lacks the time of a retirement, which is at most that of the log that announced it.
-            if announcers.contains(replica) { survey.lastRetirement = max(survey.lastRetirement, tip.time) }
             if other.node != replica { log.nodes[replica] = other.node }
             for change in heads.leads.changes[replica] ?? [] {
                 log.leads.set(change.leadMs, of: replica, from: change.from)

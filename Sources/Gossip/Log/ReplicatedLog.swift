@@ -262,12 +262,6 @@ import CRDT
         return rememberedTime(slot, sequence) ?? logs[slot].timeline.time(at: sequence)
     }
 
-    /// An upper bound for the hybrid timestamp of an applied entry. It is exact if the entry's record is still kept.
-    func latestTime(of replica: ReplicaID, at sequence: UInt64) -> UInt64 {
-        guard let slot = slots[replica] else { return ended[replica]?.time ?? 0 }
-        return rememberedTime(slot, sequence) ?? logs[slot].time
-    }
-
     private func rememberedTime(_ slot: Int, _ sequence: UInt64) -> UInt64? {
         if let position = position(slot: slot, sequence: sequence) { return records[position].time }
         for position in records.start..<start {

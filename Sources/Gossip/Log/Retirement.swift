@@ -167,6 +167,14 @@ extension Replication {
         }
     }
 
+    /// Whether every cluster member has applied an entry, as far as this node can tell.
+    private func isReadByRoster(_ entry: VersionVector.Entry, _ others: Others) -> Bool {
+        guard !others.hasAbsent else { return false }
+        return others.known.allSatisfy { peer in
+            log.head(of: entry.replica, in: stability.vector(of: peer) ?? VersionVector()) >= entry.sequence
+        }
+    }
+
     /// Declares logs ended whose writers are permanently gone, once all running members have applied them up to the
     /// same entry. The member with the lowest id does this for other nodes' logs, and each node does it for its own
     /// earlier logs.
@@ -186,16 +194,11 @@ extension Replication {
             // Do not retire the log while further entries of it are waiting in the reorder buffer.
             guard let slot = log.knownSlot(of: replica), reorderBuffer.entry(slot: slot, sequence: head + 1) == nil
             else { continue }
-            // In a large cluster, only a `Survey` shows that all members have applied this log's last entry. If that
-            // entry is itself a survey, it triggers no further one, so count it as a write.
-            if isRelaying { survey.lastWrite = max(survey.lastWrite, log.latestTime(of: replica, at: head)) }
             let agree =
                 writer == node
-                || (isRelaying
-                    ? isReadByAllMembers(entry, others.known)
-                    : others.present.allSatisfy { peer in
-                        links.contains { $0.peer == peer && log.head(of: replica, in: $0.vector) == head }
-                    })
+                || others.present.allSatisfy { peer in
+                    links.contains { $0.peer == peer && log.head(of: replica, in: $0.vector) == head }
+                }
             if agree { effects.append(.retire(replica, last: head)) }
         }
         goneSince = gone

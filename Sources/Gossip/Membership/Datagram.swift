@@ -21,12 +21,6 @@ enum Message: Equatable, Sendable {
     case welcome(you: Address, Membership.Summary)
     /// Carries rumors only.
     case gossip
-    /// From a joining node: asks the receiver to confirm that it has stored the member list with this hash (see
-    /// `RollCall`).
-    case rollCall(roster: UInt64)
-    /// The response to `rollCall`: the sender has stored the same member list. A member with a different list does not
-    /// respond.
-    case recorded(roster: UInt64)
 }
 
 /// One datagram, at most 1,400 bytes so that it crosses an Ethernet without fragments. Little-endian:
@@ -58,8 +52,7 @@ enum Message: Equatable, Sendable {
 /// | 5    | announce | the receiver's address as the sender sees it (18), flags (1; bit 0: wants table), summary   |
 /// | 6    | welcome  | the receiver's address as the sender sees it (18), summary                               |
 /// | 7    | gossip   | none                                                                                     |
-/// | 8    | rollCall | roster hash (8)                                                                          |
-/// | 9    | recorded | roster hash (8)                                                                          |
+/// | 8, 9 | reserved | release 0.3.0 may send them; only their rumors are read                                  |
 ///
 /// A summary is the digest of the logs (8) and the wall clock in milliseconds (varint).
 struct Datagram: Equatable, Sendable {
@@ -169,8 +162,6 @@ extension Message {
         case .announce: 5
         case .welcome: 6
         case .gossip: 7
-        case .rollCall: 8
-        case .recorded: 9
         }
     }
 
@@ -195,8 +186,6 @@ extension Message {
         case .welcome(let you, let summary):
             you.encode(into: &out)
             summary.encode(into: &out)
-        case .rollCall(let roster), .recorded(let roster):
-            out.append(littleEndian: roster)
         case .gossip:
             break
         }
@@ -223,9 +212,7 @@ extension Message {
                 you: try Address(&fields, bytes), wantsTable: try fields.u8(bytes) & 1 != 0,
                 try .init(&fields, bytes))
         case 6: self = .welcome(you: try Address(&fields, bytes), try .init(&fields, bytes))
-        case 7: self = .gossip
-        case 8: self = .rollCall(roster: try fields.u64(bytes))
-        case 9: self = .recorded(roster: try fields.u64(bytes))
+        case 7, 8, 9: self = .gossip
         default: return nil
         }
     }

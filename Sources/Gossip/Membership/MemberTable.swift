@@ -66,17 +66,6 @@ struct MemberTable: RandomAccessCollection, Sendable {
     /// A table without other members.
     init(me: Member) { directory.add(me, cookie: 0) }
 
-    /// Creates a table in which all members of `directory` are alive, with the same incarnation as `me`. The directory
-    /// must include `me`.
-    init(me: Member, among directory: MemberDirectory, now: Instant) {
-        (self.directory, mine) = (directory, directory.position(of: me.replica))
-        precondition(directory.ids[mine] == me.replica, "\(me.replica) is not in the directory")
-        observedStates = Array(
-            repeating: ObservedState(Record(member: me, accuser: me.replica, forgetAt: now)),
-            count: directory.ids.count - 1)
-        for at in indices { tally(at, 1) }
-    }
-
     var startIndex: Int { 0 }
     var endIndex: Int { observedStates.count }
 

@@ -138,7 +138,7 @@ extension Membership {
             switch datagram.message {
             case .announce, .welcome:
                 handleUnauthenticated(datagram, from: from, isLinked: false, now: now, into: &effects)
-            case .ping, .ack, .pingRequest, .nack, .gossip, .rollCall, .recorded: break
+            case .ping, .ack, .pingRequest, .nack, .gossip: break
             }
         case .datagram(let datagram):
             let sender = index(of: datagram.sender).map { records[$0] }
@@ -190,7 +190,7 @@ extension Membership {
             for i in seeds.indices where seeds[i].address == from { seeds[i].claimedBy = datagram.sender }
             // Only the node with the lower id connects, to avoid duplicate links.
             if !isLinked, me.replica < datagram.sender { effects.list.append(.meet(from)) }
-        case .ping, .pingRequest, .nack, .gossip, .rollCall, .recorded: counters.stale += 1
+        case .ping, .pingRequest, .nack, .gossip: counters.stale += 1
         }
     }
 
@@ -256,10 +256,6 @@ extension Membership {
             if isTrusted(sender, at: from), adoptAddress(you, now: now, into: &effects) {
                 announce(to: from, now: now, into: &effects)
             }
-        case .rollCall(let roster), .recorded(let roster):
-            guard isSameStart, member(sender)?.gossip == from else { break }
-            effects.list.append(
-                .roll(sender, roster: roster, isResponse: datagram.message == .recorded(roster: roster)))
         case .gossip:
             break
         }
@@ -317,7 +313,7 @@ extension Membership {
     private mutating func query(_ message: Message, _ address: Address, now: Instant, into effects: inout Effects) {
         switch message {
         case .announce, .welcome: return  // the sender has introduced itself already
-        case .ping, .ack, .pingRequest, .nack, .gossip, .rollCall, .recorded: break
+        case .ping, .ack, .pingRequest, .nack, .gossip: break
         }
         introduce(to: address, now: now, into: &effects)
     }
@@ -355,7 +351,7 @@ extension Message {
         switch self {
         case .ping(_, _, _, let summary), .announce(_, _, let summary), .welcome(_, let summary): (sender, summary)
         case .ack(_, let of, _, let summary): (of, summary)
-        case .pingRequest, .nack, .gossip, .rollCall, .recorded: nil
+        case .pingRequest, .nack, .gossip: nil
         }
     }
 
@@ -363,7 +359,7 @@ extension Message {
     fileprivate var answers: UInt32? {
         switch self {
         case .ack(let sequence, _, _, _): sequence
-        case .ping, .announce, .welcome, .pingRequest, .nack, .gossip, .rollCall, .recorded: nil
+        case .ping, .announce, .welcome, .pingRequest, .nack, .gossip: nil
         }
     }
 
@@ -371,14 +367,14 @@ extension Message {
     fileprivate var expectsResponse: Bool {
         switch self {
         case .ping, .announce: true
-        case .ack, .welcome, .pingRequest, .nack, .gossip, .rollCall, .recorded: false
+        case .ack, .welcome, .pingRequest, .nack, .gossip: false
         }
     }
 
     fileprivate var table: UInt32? {
         switch self {
         case .ping(_, _, let table, _), .ack(_, _, let table, _): table
-        case .pingRequest, .nack, .announce, .welcome, .gossip, .rollCall, .recorded: nil
+        case .pingRequest, .nack, .announce, .welcome, .gossip: nil
         }
     }
 }

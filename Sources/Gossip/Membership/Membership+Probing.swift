@@ -220,7 +220,7 @@ extension Membership {
         switch message {
         case .announce(let address, let wants, _): (you, wantsTable) = (address, wants)
         case .welcome(let address, _): you = address
-        case .ping, .ack, .pingRequest, .nack, .gossip, .rollCall, .recorded:
+        case .ping, .ack, .pingRequest, .nack, .gossip:
             let there = records.all(at: records[at].member.gossip)
             guard there.contains(where: { $0.member.isPresent && $0.member.replica != sender }) else { return }
         }

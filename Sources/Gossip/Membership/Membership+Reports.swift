@@ -381,17 +381,14 @@ extension Membership {
     /// receiver passes the bytes with `Input.table`.
     ///
     /// If the table exceeds `maxBytes`, returns the last id written; pass it as `after` to continue. The absent members
-    /// do not count towards the limit. With `onlyAway`, other members are included only if they are on the roster but
-    /// not present.
+    /// do not count towards the limit.
     package func encodeTable(
-        after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, onlyAway: Bool = false, now: Instant,
-        into out: inout [UInt8]
+        after: ReplicaID? = nil, maxBytes: Int = 64 * 1_024, now: Instant, into out: inout [UInt8]
     ) -> ReplicaID? {
         let start = out.count
         if after == nil { for rumor in myRumor { rumor.encode(into: &out) } }
         var last = after
         for record in records[(after.map { index(of: $0).map { $0 + 1 } ?? records.position(of: $0) } ?? 0)...] {
-            if onlyAway, !record.member.isAway { continue }
             let before = out.count
             rumor(record, now: now).encode(into: &out)
             if out.count - start > maxBytes, last != after {

@@ -53,9 +53,6 @@ package struct Membership: Sendable {
         case remove(ReplicaID)
         /// This node's admission or health has changed.
         case declare(Admission, isImpaired: Bool)
-        /// Asks a member to confirm that it has stored the member list with this hash, or with `isResponse` sends that
-        /// confirmation (`RollCall`).
-        case roll(ReplicaID, roster: UInt64, isResponse: Bool)
         /// Starts a graceful leave, which ends with `Effect.left`.
         case leave
     }
@@ -67,9 +64,6 @@ package struct Membership: Sendable {
         /// A direct probe has timed out. Ping this peer over its link, if there is one, and report any frame from it
         /// with `Input.frame`.
         case pingOverLink(ReplicaID)
-        /// A joining node asks for confirmation of its member list, or with `isResponse` a member has confirmed this
-        /// node's (`RollCall`).
-        case roll(ReplicaID, roster: UInt64, isResponse: Bool)
         /// A member's state or attributes changed (`was` is nil for a new member), or this node's own incarnation or
         /// address did.
         case changed(Member, was: MemberState?)
@@ -350,10 +344,6 @@ package struct Membership: Sendable {
         case .remove(let replica): remove(replica, now: now, into: &effects)
         case .declare(let admission, let isImpaired):
             declare(admission, isImpaired: isImpaired, into: &effects)
-        case .roll(let replica, let roster, let isResponse):
-            guard phase == .present, let address = member(replica)?.gossip else { break }
-            let message: Message = isResponse ? .recorded(roster: roster) : .rollCall(roster: roster)
-            send(message, to: address, first: myRumor, now: now, into: &effects)
         case .leave:
             startLeaving(now: now, into: &effects)
         }
@@ -501,34 +491,6 @@ extension Membership {
             if mayWrite { writing.append(records.replica(at)) }
         }
         return Replication.Others(known: known, writing: writing, present: presentPeers)
-    }
-
-    /// Replaces the member table with the members of `directory`, all alive. For simulations of large clusters.
-    mutating func assume(_ directory: MemberDirectory, now: Instant) {
-        records = MemberTable(me: me, among: directory, now: now)
-        ring = ProbeRing(presentPeers.shuffled(using: &rng))
-    }
-
-    /// Returns a random present member that is not in `taken`; nil if there is none.
-    mutating func randomPresentMember(besides taken: Set<ReplicaID>) -> Member? {
-        guard !records.isEmpty else { return nil }
-        // Nearly all members are present, so the scan usually ends after a few steps.
-        let start = Int(rng.below(UInt64(records.count)))
-        for step in records.indices {
-            let member = records[(start + step) % records.count].member
-            if member.isPresent, !taken.contains(member.replica) { return member }
-        }
-        return nil
-    }
-
-    /// The present member with the next higher id, or else the lowest, among those that this node can link to.
-    var nextInRing: Member? {
-        let start = records.position(of: me.replica)
-        for step in records.indices {
-            let member = records[(start + step) % records.count].member
-            if member.isPresent, me.protocols.overlaps(member.protocols) { return member }
-        }
-        return nil
     }
 
     /// Scales a duration for `Profile.lan` to the current profile, in proportion to the probe interval.

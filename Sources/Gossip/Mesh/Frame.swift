@@ -21,6 +21,8 @@ package enum Frame {
 
         /// The range of types that belong to the engine.
         static let ofNode: ClosedRange<UInt8> = 16...63
+        /// Types that release 0.3.0 may send, and that are skipped. They must not be given another meaning.
+        package static let reserved: Set<UInt8> = [64, 65, 66, 68]
 
         /// The first frame of each side: its identity, its protocol versions, and its version vector (`Hello`).
         package static let hello = FrameType(rawValue: 1)
@@ -51,19 +53,8 @@ package enum Frame {
         /// The sender's cluster keys, and the salt and replay counter of its encrypted datagrams. Sent only on
         /// encrypted links.
         package static let keys = FrameType(rawValue: 13)
-        /// Lists logs whose new entries the receiver should stop pushing (Plumtree's PRUNE; `Replication.relay`).
-        package static let prune = FrameType(rawValue: 64)
-        /// Members' responses to a `Survey`, which determines what a large cluster can garbage-collect. They are
-        /// aggregated on their way back to its initiator.
-        package static let answers = FrameType(rawValue: 65)
-        /// Two bytes: the sender's `Mesh.Purpose` for the link, and whether it uses a partial mesh. Only in large
-        /// clusters.
-        package static let purpose = FrameType(rawValue: 66)
-        /// Ephemeral state that a node broadcasts about itself (`Notices`).
+        /// Frames for the engine in an envelope, in which release 0.3.0 sends its sessions and subjects (`Notice`).
         package static let notice = FrameType(rawValue: 67)
-        /// How much of each node's broadcast ephemeral state (`Notices`) the sender has, so that the receiver can send
-        /// the rest.
-        package static let noticeCounts = FrameType(rawValue: 68)
         /// The members that other nodes have replaced (`ReplacedMembers`).
         package static let replaced = FrameType(rawValue: 69)
         /// The sender's `SkippedEntries`. It precedes any report that covers them.
@@ -134,9 +125,6 @@ package struct Hello: Sendable {
     /// When the sender's process started, by its wall clock, in milliseconds. Of two processes under one id, the later
     /// one takes a new id.
     package var startedMs: UInt64 = 0
-    /// The number of members that exchange entries with the sender, itself included: the size of its side of a
-    /// partition.
-    package var members = 0
     /// The log that the sender writes. Version vectors list it only after its first entry.
     package var ownLog: ReplicaID?
     /// The last sequence number of the sender's own log.
@@ -180,7 +168,7 @@ package struct Hello: Sendable {
         out.append(littleEndian: lastTime)
         out.append(littleEndian: startedMs)
         out.append(varint: serial)
-        out.append(varint: UInt64(members))
+        out.append(varint: 0)  // Reserved.
         out.append(replica: ownLog ?? member.replica)
         out.append(varint: head)
         vector.encode(into: &out)
@@ -222,7 +210,7 @@ package struct Hello: Sendable {
         lastTime = try cursor.u64(bytes)
         startedMs = try cursor.u64(bytes)
         serial = try cursor.varint(bytes)
-        members = try cursor.count(bytes, limit: VersionVector.maximumEntries)
+        _ = try cursor.varint(bytes)  // Reserved.
         ownLog = try cursor.replica(bytes)
         head = try cursor.varint(bytes)
         guard head < VersionVector.sequences.upperBound else { throw .badValue(field: "head") }
@@ -241,7 +229,6 @@ package struct Hello: Sendable {
         clockMs = greeting.clockMs
         lastTime = greeting.lastTime
         startedMs = greeting.startedMs
-        members = greeting.members
         isRecovering = greeting.isRecovering
         head = log.head(of: log.mine)
         vector = log.vector

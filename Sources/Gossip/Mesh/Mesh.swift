@@ -1,7 +1,7 @@
 import CRDT
 
-/// Manages the TCP links to peers: a full mesh, or a partial one in a large cluster (`Mesh.Purpose`). It decides when
-/// to dial each peer, and which of two duplicate links to keep.
+/// Keeps a TCP link to every present member. It decides when to dial each peer, and which of two duplicate links to
+/// keep.
 ///
 /// The node with the lower id dials immediately, and the other one only after a dial interval without a link. If two
 /// links to one peer open at about the same time, the one that the lower id dialled is kept; if the same end dialled
@@ -40,8 +40,6 @@ package struct Mesh: Sendable {
         package var lastTime: UInt64
         /// When this process started, by its wall clock, in milliseconds.
         package var startedMs: UInt64
-        /// The number of members that exchange entries with this node, itself included.
-        package var members: Int
         /// See `Hello.isRecovering`.
         package var isRecovering = false
     }
@@ -79,10 +77,6 @@ package struct Mesh: Sendable {
         let openedAt: Instant
         let sent: Hello
         var handshake = Handshake.awaitingHello
-        /// The kind of traffic for which the peer needs the link; nil if it has declared none, as in a full mesh.
-        var theirs: Purpose?
-        /// Whether the peer uses a partial mesh.
-        var hasNeighbours = false
 
         var established: Peer? { if case .established(let peer) = handshake { peer } else { nil } }
         var peer: ReplicaID? { if case .established(let peer) = handshake { peer.replica } else { nil } }
@@ -97,16 +91,6 @@ package struct Mesh: Sendable {
         var dialled: Address?
         /// Whether the peer's address is verified. Unverified addresses may be forged, so they are dialled less often.
         var isVerified = false
-        /// Why a partial mesh links to this peer: this node chose it as a neighbour for relaying entries
-        /// (`isNeighbour`), or the engine has frames for it (`isNeeded`).
-        var isNeighbour = false
-        var isNeeded = false
-        /// Whether the link is temporary (`borrow`).
-        var isBorrowed = false
-        /// Whether the peer is the next member by id (`setNextInRing`).
-        var isNextInRing = false
-
-        var purpose: Purpose { isNeighbour || isNextInRing ? .entries : isNeeded || isBorrowed ? .frames : .nothing }
     }
 
     /// A *visit* is a single connection attempt to an address that is not a target, to find out which node is there.
@@ -130,10 +114,6 @@ package struct Mesh: Sendable {
     private var rng: SeededRandom
     var links: [Link] = [] { didSet { due = nil } }
     var targets: [Target] = [] { didSet { due = nil } }
-    /// Whether this is a full mesh, with a link to every present member.
-    package internal(set) var isFull = true
-    /// When the next neighbours may be chosen.
-    var nextChoice = Instant(microseconds: 0)
     /// Caches `wake`, which every input reads. Reset when links or targets change.
     private var due: Due?
 
@@ -217,7 +197,7 @@ package struct Mesh: Sendable {
         }
         if let at {
             targets[at].address = member.gossip
-        } else if isFull {
+        } else {
             // If a one-off connection to this address was tried recently, do not dial again immediately.
             let isVisited = visits.contains { $0.address == member.gossip }
             let delay = me < member.replica && !isVisited ? 0 : profile.dialIntervalMs
@@ -293,7 +273,6 @@ package struct Mesh: Sendable {
     package mutating func dialFailed(
         _ address: Address, isRefused: Bool = false, now: Instant, into effects: inout [Effect]
     ) {
-        giveUpNeighbours { $0.dialled == address }
         backOff(now: now) { $0.dialled == address }
         let why =
             isRefused
@@ -314,11 +293,7 @@ package struct Mesh: Sendable {
                 + "--key-file), or this is its client port, and --join needs the peer port (--gossip)"
             logJoinFailure(dialled, why, now: now, into: &effects)
         }
-        let isAffected = { (target: Target) in
-            target.replica == link.peer || (target.dialled != nil && target.dialled == link.dialled)
-        }
-        giveUpNeighbours(isAffected)
-        backOff(now: now, isAffected)
+        backOff(now: now) { $0.replica == link.peer || ($0.dialled != nil && $0.dialled == link.dialled) }
     }
 
     /// Schedules the next connection attempt to the matching peers. The delay avoids flooding a peer that refuses
@@ -463,9 +438,6 @@ extension Mesh {
         for target in targets {
             if let previous { precondition(previous < target.replica, "target \(target.replica) follows \(previous)") }
             previous = target.replica
-            precondition(
-                isFull == (target.purpose == .nothing),
-                "target \(target.replica) has the purpose \(target.purpose) in a \(isFull ? "full" : "partial") mesh")
         }
     }
 }

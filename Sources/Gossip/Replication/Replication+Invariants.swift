@@ -9,17 +9,15 @@ extension Replication {
             openRequests >= (hasWrittenInRequest ? 1 : 0),
             "\(openRequests) open requests, hasWrittenInRequest is \(hasWrittenInRequest)")
         precondition(received.isEmpty, "\(received.count) received entries are left from the last frame")
-        precondition(relayed <= log.end, "relayed up to position \(relayed) of \(log.end)")
         if case .entries(let id, _) = incoming {
             precondition(index(of: id) != nil, "a repair arrives over the closed link \(id.rawValue)")
         }
-        let (head, end, slotCount) = (log.head(of: log.mine), log.end, log.slotCount)
+        let (head, slotCount) = (log.head(of: log.mine), log.slotCount)
         var snapshots = 0
         for i in links.indices {
             let (id, asked) = (links[i].id.rawValue, links[i].toConfirm.entries.count)
             precondition(i == 0 || links[i - 1].id < links[i].id, "link \(id) follows link \(links[i - 1].id.rawValue)")
             precondition(links[i].pushed <= head, "link \(id) has pushed entry \(links[i].pushed), the head is \(head)")
-            precondition(links[i].relayed <= end, "link \(id) has relayed up to position \(links[i].relayed) of \(end)")
             precondition(
                 asked <= (hasConfirmRequests ? Self.maximumConfirmLogs : 0),
                 "link \(id) wants reports about \(asked) logs, hasConfirmRequests is \(hasConfirmRequests)")

@@ -32,19 +32,13 @@ extension Replication {
             while true {
                 if entry.sequence > head {
                     let header = try LogEntry(bytes.extracting(entry.range))
-                    if header.kind == .survey {
-                        let name = VersionVector.Entry(replica: entry.replica, sequence: entry.sequence)
-                        survey.arrived(name, over: links[i].id)
-                    }
                     request.append(ReceivedEntry(sequence: entry.sequence, range: entry.range, header: header))
                 } else {
                     counters.duplicates += 1
-                    if let slot = log.knownSlot(of: entry.replica) { noteDuplicate(slot, from: i) }
                 }
                 guard reader.isInRequest(cursor, bytes), let next = try reader.next(&cursor, bytes) else { break }
                 entry = next
             }
-            if isRelaying { links[i].vector.advance(entry.replica, to: entry.sequence) }
             // Ignore placeholders for lost entries here. The sender's state may include the effects of the lost entry,
             // so a placeholder is accepted only together with that state, in a snapshot.
             guard let first = request.first, first.header.kind != .lost else { continue }
@@ -63,9 +57,6 @@ extension Replication {
                 if !reorderBuffer.isEmpty { drainReorderBuffer() }
             } else {
                 counters.waited += request.count
-                if isRelaying, reorderBuffer.entry(slot: slot, sequence: first.sequence) != nil {
-                    noteDuplicate(slot, from: i)
-                }
                 reorderBuffer.keep(slot: slot, request, of: bytes)
             }
         }
@@ -86,7 +77,6 @@ extension Replication {
                 next[slot] = log.floor(of: slot)
                 links[i].phase = .repairing(next: next)
             }
-            links[i].lazy.remove(slot)
         }
         return slot
     }
@@ -101,17 +91,13 @@ extension Replication {
         return position
     }
 
-    /// Processes a newly appended entry if it is one of this module's bookkeeping kinds, such as `EntryKind.survey` or
-    /// `EntryKind.retirement`.
+    /// Processes a newly appended entry if it is one of this module's bookkeeping kinds, such as `EntryKind.retirement`.
     mutating func interpret(_ kind: EntryKind, _ body: RawSpan, at position: Int) {
+        guard kind == .retirement || kind == .writer || kind == .lost else { return }
         let record = log.record(at: position)
-        if kind != .survey { survey.lastWrite = max(survey.lastWrite, record.time) }
-        if kind == .retirement { survey.lastRetirement = max(survey.lastRetirement, record.time) }
-        guard kind == .survey || kind == .retirement || kind == .writer || kind == .lost else { return }
         let name = VersionVector.Entry(replica: log.replica(in: Int(record.slot)), sequence: record.sequence)
         do throws(DecodeError) {
             switch kind {
-            case .survey: noteSurvey(body, by: name)
             case .retirement:
                 log.retire(try Retirement(body, by: name))
                 counters.retirements += 1

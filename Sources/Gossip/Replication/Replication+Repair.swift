@@ -90,12 +90,6 @@ extension Replication {
         counters.repairs += 1
         incoming = .entries(links[i].id, progress: now)
         links[i].ahead = nil
-        // Plumtree's GRAFT: the link carries the missing logs again.
-        if isRelaying {
-            for entry in links[i].vector.entries where !log.hasRead(entry.replica, entry.sequence) {
-                if let slot = log.knownSlot(of: entry.replica) { links[i].lazy.remove(slot) }
-            }
-        }
         // List the buffered entries in a separate vector, so that the peer does not resend them. They cannot go in the
         // main vector: if one of them declares a log ended, the peer would conclude that this node has all of that log.
         var waiting = VersionVector()
@@ -125,7 +119,6 @@ extension Replication {
             log.ended.allSatisfy({ max(read[$0.key], waiting[$0.key]) >= $0.value.sequence })
         else { return beginSnapshot(i, for: read, now: now, into: &effects) }
         links[i].phase = .repairing(next: next)
-        for slot in next.indices where next[slot] <= log.head(of: slot) { links[i].lazy.remove(slot) }
         continueRepair(i, now: now, into: &effects, &out)
     }
 
@@ -160,7 +153,6 @@ extension Replication {
             if writer.isEmpty || !next.indices.contains(where: { next[$0] <= log.head(of: $0) }) {
                 links[i].phase = .streaming
                 links[i].pushed = log.head(of: log.mine)
-                links[i].relayed = log.end
                 let start = Frame.begin(.done, into: &out)
                 log.vector.encode(into: &out)
                 finish(start, i, into: &effects, &out)

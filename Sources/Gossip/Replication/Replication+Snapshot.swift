@@ -89,7 +89,6 @@ extension Replication {
     mutating func endMerge(_ clock: StampFloor, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         isMerging = false
         drainReorderBuffer()
-        relayNewEntries(into: &effects, &out)
         sendRequestedReports(clock, into: &effects, &out)
         startWaitingSnapshots(now: now, into: &effects)
         for i in links.indices {

@@ -8,7 +8,6 @@ extension Replication {
         _ out: inout [UInt8]
     ) -> Int {
         let position = log.write(kind, joinsPrevious: hasWrittenInRequest, time: time, body: body, by: by)
-        if kind != .survey { survey.lastWrite = time }
         isReportDue = true
         if openRequests > 0 {
             hasWrittenInRequest = true
@@ -18,8 +17,7 @@ extension Replication {
         return position
     }
 
-    /// Writes a bookkeeping entry, such as `EntryKind.survey` or `EntryKind.retirement`. It is sent with the next entry
-    /// or the next `push`.
+    /// Writes a bookkeeping entry, such as `EntryKind.retirement`. It is sent with the next entry or the next `push`.
     mutating func write(own kind: EntryKind, time: UInt64, body: [UInt8]) {
         let position = log.write(kind, time: time, body: body.span.bytes)
         isReportDue = true
@@ -30,8 +28,6 @@ extension Replication {
     mutating func beginLog(_ replica: ReplicaID) {
         log.beginLog(replica)
         for i in links.indices { links[i].pushed = 0 }
-        // Sequence numbers start again at 1, so a response to an old survey would count for the new ones.
-        survey.reset()
     }
 
     /// Begins an atomic request, whose entries peers apply all together or not at all. Requests can be nested.
@@ -76,7 +72,6 @@ extension Replication {
     }
 
     mutating func push(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
-        if isRelaying { return relay(i, into: &effects, &out) }
         let head = log.head(of: log.mine)
         guard openRequests == 0, !links[i].phase.isRepairing,
             links[i].pushed < head, links[i].unsentBytes < Self.unsentLimitBytes

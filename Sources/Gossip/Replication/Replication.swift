@@ -2,8 +2,7 @@ import CRDT
 
 /// Replicates the logs over the links, and tracks each peer's progress.
 ///
-/// - **Push.** Each local entry is sent to every linked peer immediately. In a large cluster, neighbours relay it
-///   (`relay`).
+/// - **Push.** Each local entry is sent to every linked peer immediately.
 /// - **Repair.** Two nodes compare version vectors when a link opens, when one reports entries that the other lacks,
 ///   and when probes carry different digests. A node requests missing entries from one peer at a time, and receives
 ///   them in the order in which that peer applied them.
@@ -36,9 +35,6 @@ package struct Replication: Sendable {
         /// This peer has the same logs as this node, so its state should be equal too. Compare the states to verify
         /// that.
         case compare(LinkID)
-        /// Write a `Survey` entry, which asks these members how far they have written and announces the result of
-        /// earlier surveys.
-        case survey(Survey.Result, [ReplicaID])
         /// Write an entry which declares that this log has ended at this sequence number (`Retirement`).
         case retire(ReplicaID, last: UInt64)
         /// Two processes have written different entries to this log under the same sequence numbers. If it is this
@@ -70,12 +66,10 @@ package struct Replication: Sendable {
         package var lost = 0
         /// Logs that were declared ended (`Retirement`).
         package var retirements = 0
-        /// Malformed bodies of retirement, writer and survey entries.
+        /// Malformed bodies of retirement and writer entries.
         package var malformed = 0
         /// Frames of entries that were ignored because the disk was not accepting writes.
         package var unread = 0
-        /// Requests to a neighbour to stop pushing a log (Plumtree's PRUNE), counted per log.
-        package var pruned = 0
     }
 
     /// A peer with an open link. Apart from `phase`, its flags and optionals are independent: each records a pending
@@ -90,11 +84,6 @@ package struct Replication: Sendable {
         /// The sequence number up to which this node's own log has been pushed to the peer, or was skipped and left to
         /// anti-entropy.
         var pushed: UInt64
-        /// The state for relaying: whether the peer is a neighbour, the log position relayed so far, and the logs that
-        /// are pruned from this link.
-        var isNeighbour = false
-        var relayed = 0
-        var lazy = SlotSet()
         /// The vector that this node last reported to the peer.
         var reported: VersionVector
         /// The skipped entries that this node last reported to the peer; nil if its hello has announced a report.
@@ -110,8 +99,6 @@ package struct Replication: Sendable {
         var compared: UInt64 = 0
         /// Entries that the peer wants acknowledged as soon as this node has applied them.
         var toConfirm = VersionVector()
-        /// Entries of the peer that a request waits for, in a partial mesh.
-        var urgent: Urgent?
         /// When this node sent its outstanding request for the peer's current version vector. `completedPoll` is when
         /// it sent the last such request that got a response.
         var openPoll: Instant?
@@ -124,9 +111,8 @@ package struct Replication: Sendable {
         var didRequestStateForHoles = false
         let hello: Hello
 
-        init(id: LinkID, peer: ReplicaID, hello: Hello, sent: Hello, relayed: Int) {
+        init(id: LinkID, peer: ReplicaID, hello: Hello, sent: Hello) {
             self.id = id
-            self.relayed = relayed
             self.peer = peer
             self.hello = hello
             vector = hello.vector
@@ -139,7 +125,7 @@ package struct Replication: Sendable {
         /// Whether nothing is pending for this link. Checked for every link at every input, so it must not copy large
         /// fields.
         var isQuiet: Bool {
-            guard case .none = ahead, case .none = urgent, !phase.needsSnapshot else { return false }
+            guard case .none = ahead, !phase.needsSnapshot else { return false }
             return stateDue == nil
         }
         var hasConfirmRequest: Bool { !toConfirm.entries.isEmpty }
@@ -149,8 +135,6 @@ package struct Replication: Sendable {
     static let unsentLimitBytes = 4 << 20
     /// The target size of a frame of entries. Small frames let other traffic through during a repair.
     static let repairFrameBytes = 128 << 10
-    /// The interval between garbage collection passes is one probe interval, plus one more for every this many members.
-    private static let membersPerPause = 256
     /// A transfer of missing entries is aborted, and another peer is tried, after no progress for this multiple of
     /// `Profile.repairDelayMs`.
     static let repairTimeoutDelays: UInt64 = 5
@@ -184,16 +168,6 @@ package struct Replication: Sendable {
     var incoming = IncomingRepair.idle
     /// The end of the `historyDelays` after the start.
     let historyExpectedUntil: Instant
-    /// Whether this node relays other nodes' entries. `relayed` is the log position reached.
-    package internal(set) var isRelaying = false
-    var relayed = 0
-    /// The logs of which the current frame contained duplicates. Its sender will be asked to stop pushing them.
-    var pruned: [ReplicaID] = []
-    /// In a large cluster, determines which entries all members have applied.
-    var survey = Survey()
-    /// Whether this node or a peer uses a partial mesh. It then has no direct reports from most members, and needs
-    /// `Survey` to learn which entries all of them have applied.
-    var needsSurveys = false
     private var nextReport: Instant
     private var nextMaintenance: Instant
     var isReportDue = false
@@ -305,7 +279,6 @@ package struct Replication: Sendable {
         if log.end > 0 { consider(nextMaintenance) }
         if let progress = incoming.progress { consider(progress.advanced(milliseconds: repairTimeoutMs)) }
         for i in links.indices where !links[i].isQuiet {
-            if canRequestRepair, let due = links[i].urgent?.due { consider(due) }
             if canRequestRepair, let since = links[i].ahead?.since {
                 consider(since.advanced(milliseconds: profile.repairDelayMs))
             }
@@ -326,9 +299,9 @@ package struct Replication: Sendable {
         _ id: LinkID, hello: Hello, sent: Hello, clockMs: UInt64, now: Instant, into effects: inout [Effect],
         _ out: inout [UInt8]
     ) {
-        links.append(Link(id: id, peer: hello.member.replica, hello: hello, sent: sent, relayed: log.end))
+        links.append(Link(id: id, peer: hello.member.replica, hello: hello, sent: sent))
         links.sort { $0.id < $1.id }
-        if !isRelaying { stability.meet(hello.member.replica) }
+        stability.meet(hello.member.replica)
         guard let i = index(of: id) else { return }
         // If this node has switched to a new log since it sent its handshake, push the new log from its start.
         if sent.ownLog != log.me { links[i].pushed = 0 }
@@ -342,7 +315,7 @@ package struct Replication: Sendable {
         evictedAtPeers[hello.member.replica] = hasMissed ? hello.evicted : nil
         reportCount &+= 1
         checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
-        claim(links[i].peer, hello.vector, time: clampedFloor(hello.lastTime, clockMs: clockMs))
+        stability.claim(links[i].peer, hello.vector, time: clampedFloor(hello.lastTime, clockMs: clockMs), log: log)
         reportSkipped(i, into: &effects, &out)
         push(i, into: &effects, &out)
         repeatConfirmRequests(i, into: &effects, &out)
@@ -401,7 +374,7 @@ package struct Replication: Sendable {
         guard digest != log.digest else {
             links[i].differsSince = nil
             let time = StampFloor(last: 0, clockMs: theirs, maxSkewMs: settings.maxSkewMs).time
-            claim(peer, log.vector, time: clampedFloor(time, clockMs: clock.clockMs))
+            stability.claim(peer, log.vector, time: clampedFloor(time, clockMs: clock.clockMs), log: log)
             links[i].vector.merge(log.vector)
             reportCount &+= 1
             if links[i].compared != digest && node < peer || links[i].mustCompare {
@@ -429,11 +402,7 @@ package struct Replication: Sendable {
             var cursor = cursor
             switch type {
             case .entries where !isReading: counters.unread += 1
-            case .entries:
-                try receiveEntries(&cursor, bytes, on: i, now: now, into: &effects)
-                sendPruned(i, into: &effects, &out)
-            case .prune: try receivePruned(&cursor, bytes, of: i)
-            case .answers: try receiveSurveyResponses(&cursor, bytes)
+            case .entries: try receiveEntries(&cursor, bytes, on: i, now: now, into: &effects)
             case .have:
                 let flags = ReportFlags(rawValue: try cursor.u8(bytes))
                 let time = try cursor.u64(bytes)
@@ -447,7 +416,7 @@ package struct Replication: Sendable {
                 links[i].vector.merge(news)
                 links[i].confirmed.vector.merge(news)
                 reportCount &+= 1
-                claim(links[i].peer, links[i].vector, time: clampedFloor(time, clockMs: clockMs))
+                stability.claim(links[i].peer, links[i].vector, time: clampedFloor(time, clockMs: clockMs), log: log)
                 if flags.contains(.answer), let sent = links[i].openPoll.take() { links[i].completedPoll = sent }
                 if flags.contains(.poll) { sendReport(i, whole: false, flags: .answer, clock, into: &effects, &out) }
                 if flags.contains(.whole) { sendReport(i, whole: false, clock, into: &effects, &out) }
@@ -460,9 +429,7 @@ package struct Replication: Sendable {
                 links[i].vector.merge(try VersionVector(&cursor, bytes))
                 reportCount &+= 1
                 if case .entries(id, _) = incoming { incoming = .idle }
-            case .confirm:
-                try receiveConfirm(&cursor, bytes, of: i)
-                hurry(links[i].toConfirm, over: i, now: now)
+            case .confirm: try receiveConfirm(&cursor, bytes, of: i)
             case .skipped:
                 links[i].confirmed.skipped = try SkippedEntries(&cursor, bytes)
                 reportCount &+= 1
@@ -479,7 +446,6 @@ package struct Replication: Sendable {
             return
         }
         drainReorderBuffer()
-        relayNewEntries(into: &effects, &out)
         sendRequestedReports(clock, into: &effects, &out)
         // Check whether the peer has entries that this node lacks. That is unnecessary if the frame carried entries
         // that could all be applied at once.
@@ -520,8 +486,7 @@ package struct Replication: Sendable {
     /// it needs `Others`.
     package func isMaintenanceDue(_ now: Instant) -> Bool { log.end > 0 && now >= nextMaintenance }
 
-    /// Runs the timers that are due. Pass `others` only if `isMaintenanceDue`, because building it is expensive in a
-    /// large cluster.
+    /// Runs the timers that are due. Pass `others` only if `isMaintenanceDue`, because building it scans all members.
     package mutating func tick(
         clock: StampFloor, _ others: Others?, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
@@ -538,7 +503,6 @@ package struct Replication: Sendable {
         for i in links.indices where !links[i].isQuiet {
             advanceSnapshot(i, now: now, into: &effects)
             if canRequestRepair, let due = links[i].stateDue, due <= now { want(i, now: now, into: &effects, &out) }
-            fetchUrgent(i, now: now, into: &effects, &out)
             guard let ahead = links[i].ahead else { continue }
             if !lacks(ahead.vector) {
                 links[i].ahead = nil
@@ -554,21 +518,12 @@ package struct Replication: Sendable {
             isReportDue = false
             nextReport = now.advanced(milliseconds: profile.probeIntervalMs)
             for i in links.indices { sendReport(i, whole: false, evenIfSame: reportsTime, clock, into: &effects, &out) }
-            forwardSurveyResponses(into: &effects, &out)
         }
         if let others, isMaintenanceDue(now) {
-            // Listing thousands of members is expensive, so run less often in large clusters.
-            let pause = profile.probeIntervalMs * UInt64(1 + others.known.count / Self.membersPerPause)
-            nextMaintenance = now.advanced(milliseconds: pause)
-            if stability.note(hasAbsent: others.hasAbsent) {
-                survey.reset()
-                survey.lastWrite = max(survey.lastWrite, clock.time)
-            }
+            nextMaintenance = now.advanced(milliseconds: profile.probeIntervalMs)
+            stability.note(hasAbsent: others.hasAbsent)
             if reportsTime { isReportDue = true }
-            if needsSurveys, !isMerging { advanceSurvey(others, now: now, into: &effects) }
-            if !isRelaying {
-                stability.advance(known: others.known, ownFloor: clock.time, clockMs: clock.clockMs, log: log)
-            }
+            stability.advance(known: others.known, ownFloor: clock.time, clockMs: clock.clockMs, log: log)
             log.stableTime = max(log.stableTime, stability.stableTime ?? 0)
             log.scheduleRetention(clockMs: clock.clockMs)
             advanceRetirements(others)
@@ -619,7 +574,7 @@ package struct Replication: Sendable {
     /// Whether to send reports to peers even when nothing has changed. Peers normally infer a lower bound for this
     /// node's future timestamps from the wall clock in its probes. If its timestamps run ahead of its wall clock, that
     /// bound is too low, and only reports carry the right one.
-    private var reportsTime: Bool { log.leadMs > 0 && !isRelaying }
+    private var reportsTime: Bool { log.leadMs > 0 }
 
     /// Sends this node's version vector to a peer: the changes since the last report, or with `whole` everything.
     /// The peer responds to a full report with its own, and compares the running hashes.

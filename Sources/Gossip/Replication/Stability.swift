@@ -108,14 +108,13 @@ struct Stability: Sendable {
     }
 
     /// Records whether some cluster member is absent and no longer waited for. When the last such member returns, all
-    /// recorded progress (`Cut`) is discarded, because the member may bring older entries. Returns true in that case.
-    mutating func note(hasAbsent: Bool) -> Bool {
-        guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return false }
+    /// recorded progress (`Cut`) is discarded, because the member may bring older entries.
+    mutating func note(hasAbsent: Bool) {
+        guard exchange(&self.hasAbsent, with: hasAbsent), !hasAbsent else { return }
         rings = rings.map { Ring(windowMs: $0.windowMs) }
         // The member may have been removed instead of returning, and others may still have unreported entries of it. So
         // also wait until every member has reported again.
         noteDeparture(stampFloor: 0)
-        return true
     }
 
     private mutating func noteDeparture(stampFloor: UInt64) {
@@ -183,20 +182,6 @@ struct Stability: Sendable {
         rings[i].stable = stable.count
     }
 
-    /// Records a point in history that, according to a `Survey`, all members have already reached.
-    mutating func settle(_ cut: Cut) {
-        for i in rings.indices {
-            rings[i].cuts.removeSubrange(rings[i].stable...)
-            thinCuts(i)
-            rings[i].cuts.append(cut)
-            // If the last cuts are too close together, drop the second newest. The newest must stay, because there may
-            // be no later one for a long time.
-            let last = rings[i].cuts.count - 1
-            if last >= 2, cut.time <= rings[i].cuts[last - 2].time + spacing(i) { rings[i].cuts.remove(at: last - 1) }
-            rings[i].stable = rings[i].cuts.count
-        }
-    }
-
     private func spacing(_ i: Int) -> UInt64 { (rings[i].windowMs / Self.cutsPerWindow) << 16 }
 
     /// Removes and returns the latest point in history that all members have reached and that is old enough for this
@@ -230,12 +215,6 @@ extension Replication {
         case operations
         /// Tombstones of removed documents and fields.
         case tombstones
-    }
-
-    /// Records a peer's version vector and the lower bound for its future timestamps, for garbage collection. Large
-    /// clusters use `Survey` instead.
-    mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64) {
-        if !isRelaying { stability.claim(peer, vector, time: time, log: log) }
     }
 
     /// Returns a hybrid timestamp up to which this kind of data can be collected; nil if it has not advanced since the

@@ -254,7 +254,6 @@ package struct Engine: ~Copyable, Sendable {
     /// `wake` is the deadline of the services.
     package mutating func finish(_ wake: Instant?, _ reaction: inout Reaction) {
         if presence.hasDelta { sendPresence(&reaction) }
-        cluster.sendWaiting(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         // Compute the minimum without allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster
@@ -348,8 +347,6 @@ package struct Engine: ~Copyable, Sendable {
                 case .linkLost(let link): lost(link, &reaction)
                 case .linked(let peer, let nonce): linked(peer, nonce: nonce, &reaction)
                 case .unlinked(let peer): unlinked(peer)
-                case .notice(let peer, let type, let body):
-                    receiveFrame(type, from: peer, body.span.bytes, &reaction)
                 case .frame(let peer, let type, let range):
                     receiveFrame(type, from: peer, bytes.extracting(range), &reaction)
                 case .compare(let link): compareState(with: link, &reaction)
@@ -473,7 +470,6 @@ package struct Engine: ~Copyable, Sendable {
         } catch {
             counters.malformedPuts += 1
         }
-        blobs.lastPutMs = max(blobs.lastPutMs, stamp.milliseconds)
         countDocumentReferences()
         if exchange(&hasNewRemovals, with: false) { readRemovals() }
         if history.hasNewRules { readRetentionRules() }

@@ -91,8 +91,6 @@ package struct NodeSettings: Sendable {
     package var seeds: [Address]
     /// The intervals and timeouts of the gossip layer.
     package var profile: Profile
-    /// The largest cluster that forms a full mesh (`Gossip.Cluster.Settings.meshLimit`).
-    package var meshLimit = 128
     /// The decay parameter λ of signals, per minute. It must be the same on all nodes.
     package var decay: Double
     /// Log retention, the maximum clock skew of peers, and garbage collection delays.

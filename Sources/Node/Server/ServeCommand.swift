@@ -44,7 +44,6 @@ struct ServeCommand: Command, Equatable {
     var acceptsLoss = false
     var cluster = "hypha"
     var clusterSize = 1
-    var meshLimit = 128
     var decay = 0.95
     var maxSkewMs: UInt64 = 2_000
     var logBytes = 1 << 30
@@ -155,7 +154,6 @@ struct ServeCommand: Command, Equatable {
                 Read.name),
             .count(
                 "cluster-size", \.clusterSize, "Minimum cluster size, for founding and majorities", 1...16_384),
-            .count("mesh-limit", \.meshLimit, "Largest cluster that is linked as a full mesh", 1...1_024),
             .value(
                 "decay", "FACTOR", \.decay, "Signal decay factor per minute; same on all nodes", default: "0.95",
                 Read.decimal("a number above 0 and at most 0.995") { $0 > 0 && $0 <= 0.995 }),

@@ -141,7 +141,6 @@ final class Shell {
         settings.limits.forgetAfterMs = options.forgetAfterMs
         (settings.keepFinishedMs, clients.keepFinishedMs) = (options.keepFinishedMs, options.keepFinishedMs)
         settings.clusterSize = options.clusterSize
-        settings.meshLimit = options.meshLimit
         (settings.mailboxSize, settings.mailboxHistory) = (options.mailboxSize, options.mailboxHistory)
         settings.ackTimeoutMs = options.ackTimeoutMs
         prepareBlobs(options)

@@ -102,7 +102,7 @@ struct RestartTests {
         if seed % 7 < 2 { limits.forgetAfterMs = 2_000 }
         let size = seed % 4 == 0 ? 6 : 4
         var world = LinkWorld(0, profile: .fast)
-        (world.hasNetwork, world.meshLimit) = (true, 4)
+        world.hasNetwork = true
         for id in 1...UInt64(size) {
             let aheadMs = seed % 5 == 0 ? rng.below(3) * 86_400_000 : 0
             world.add(ReplicaID(id), aheadMs: aheadMs, isDurable: true, replication: settings, limits: limits)

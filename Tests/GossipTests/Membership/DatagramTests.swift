@@ -15,7 +15,6 @@ struct DatagramTests {
             .ack(sequence: .max, of: ReplicaID(2), table: 4, summary),
             .pingRequest(sequence: 7, target: ReplicaID(.max), at: at), .nack(sequence: 9),
             .announce(you: at, wantsTable: true, summary), .welcome(you: at, summary), .gossip,
-            .rollCall(roster: .max), .recorded(roster: 5),
         ]
     }
 

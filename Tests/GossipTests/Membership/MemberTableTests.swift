@@ -35,9 +35,10 @@ struct MemberTableTests {
 
     @Test("samples distinct members that match a condition, even if only a few do", arguments: [1, 3, 90, 1_000])
     func drawing(oneIn: Int) {
-        var directory = MemberDirectory()
-        for number in 1...200 as ClosedRange<UInt64> { directory.add(peer(number), cookie: number) }
-        let table = MemberTable(me: peer(7), among: directory, now: Instant(microseconds: 0))
+        var table = MemberTable(me: peer(7))
+        for member in (1...200 as ClosedRange<UInt64>).map({ peer($0) }) where member.replica != ReplicaID(7) {
+            table.insert(.init(member: member, accuser: member.replica, forgetAt: member.since))
+        }
         #expect(table.census.alive == 199 && table.index(of: ReplicaID(7)) == nil)
         var rng = SeededRandom(seed: 1)
         let fitting = table.indices.filter { $0 % oneIn == 0 }

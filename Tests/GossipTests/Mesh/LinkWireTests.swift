@@ -13,7 +13,7 @@ private func sampleHello() -> Hello {
         replica: ReplicaID(3), name: "adä", gossip: Address(ipv4: 0x7f00_0001, port: 7946), http: "127.0.0.1:5000",
         incarnation: Incarnation(epoch: 300, counter: 2), isDurable: true, nonce: 0xabcd)
     let greeting = Mesh.Greeting(
-        member: member, clockMs: 1_740_000_000_000, lastTime: 77 << 16, startedMs: 1_739_999_000_000, members: 7)
+        member: member, clockMs: 1_740_000_000_000, lastTime: 77 << 16, startedMs: 1_739_999_000_000)
     return Hello(cluster: "garden", greeting: greeting, log: log)
 }
 
@@ -57,7 +57,6 @@ struct LinkWireTests {
             #expect(read.clockMs == hello.clockMs)
             #expect(read.lastTime == hello.lastTime)
             #expect(read.startedMs == 1_739_999_000_000)
-            #expect(read.members == 7)
             #expect(read.head == 2)
             #expect(read.vector == hello.vector)
             #expect(read.hashes == hello.hashes)

@@ -21,8 +21,7 @@ private struct Side {
     }
 
     private var greeting: Mesh.Greeting {
-        Mesh.Greeting(
-            member: member, clockMs: 1, lastTime: 0, startedMs: 1, members: 1)
+        Mesh.Greeting(member: member, clockMs: 1, lastTime: 0, startedMs: 1)
     }
     var hello: Hello { Hello(cluster: "test", greeting: greeting, log: log) }
 

@@ -37,8 +37,6 @@ struct LinkWorld {
     private(set) var lines: [[(severity: Severity, text: String)]] = []
     /// Whether dials succeed and datagrams are delivered.
     var hasNetwork = false
-    /// The `meshLimit` for nodes that are added later.
-    var meshLimit = 128
     /// The keys for nodes that are added later. All links use the sealing key.
     var secrets: Cluster.Secrets?
     /// One side of the current partition.
@@ -148,7 +146,7 @@ struct LinkWorld {
         var settings = Cluster.Settings(
             me: me, name: "test", seeds: hasNetwork ? [Self.address(0)] : [], profile: profile,
             replication: replication, limits: limits)
-        (settings.meshLimit, settings.secrets) = (meshLimit, secrets)
+        settings.secrets = secrets
         self.settings[i] = settings
         return Cluster(
             settings,
@@ -264,15 +262,6 @@ struct LinkWorld {
         endRequest(i)
     }
 
-    /// Broadcasts a change of a node's ephemeral state.
-    mutating func announce(_ i: Int, _ byte: UInt8) {
-        var (effects, out) = ([Cluster.Effect](), [UInt8]())
-        clusters[i].announce(Frame.FrameType(rawValue: 16), [[byte]], isComplete: false, into: &effects, &out)
-        perform(effects, out, from: i)
-    }
-
-    mutating func expireNotices(of member: ReplicaID, at i: Int) { clusters[i].expireNotices(of: member) }
-
     mutating func beginRequest(_ i: Int) { clusters[i].beginRequest() }
 
     mutating func endRequest(_ i: Int) {
@@ -301,7 +290,7 @@ struct LinkWorld {
     mutating func ask(_ i: Int, for wanted: VersionVector, durableOnly: Bool) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].requestConfirmation(
-            for: wanted, durableOnly: durableOnly, copies: 2, now: now, into: &effects, &out)
+            for: wanted, durableOnly: durableOnly, now: now, into: &effects, &out)
         perform(effects, out, from: i)
     }
 
@@ -379,7 +368,7 @@ struct LinkWorld {
                 forks[i].append(log)
                 if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
             case .cloned, .replaced: return rename(i)
-            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .notice, .frame, .left, .resumed:
+            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .frame, .left, .resumed:
                 break
             }
         }

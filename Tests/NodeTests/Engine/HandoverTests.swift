@@ -21,7 +21,6 @@ private struct Successor {
     var handover = Handover(relayMs: 300)
     var now = Instant(milliseconds: 0)
     var links = [bob: LinkID(1), cyd: LinkID(2)]
-    var expectsLinks = true
     var hasRead = true
 
     var awaited: [ReplicaID] { handover.waits.map(\.peer) }
@@ -44,7 +43,7 @@ private struct Successor {
     mutating func advance(ms: UInt64 = 0) -> [Handover.Effect] {
         now = now.advanced(milliseconds: ms)
         return handover.advance(
-            now: now, expectsLinks: expectsLinks, link: { [links] in links[$0] }, hasRead: { [hasRead] _ in hasRead })
+            now: now, link: { [links] in links[$0] }, hasRead: { [hasRead] _ in hasRead })
     }
 
     @discardableResult
@@ -128,25 +127,6 @@ struct HandoverTests {
         it.links[bob] = nil
         #expect(it.advance() == [.completed(bob)])
         #expect(it.advance(ms: 299).isEmpty && it.advance(ms: 1) == [.completed(cyd)])
-    }
-
-    @Test("In a partial mesh, a closed link to a leaving peer is no handover")
-    func closedInPartialMesh() {
-        var it = Successor.settled
-        it.expectsLinks = false
-        it.see(member(bob, .left), member(cyd))
-        it.links[bob] = nil
-        #expect(it.advance().isEmpty && it.advance(ms: Handover.responseLimitMs - 1).isEmpty)
-        #expect(it.advance(ms: 1) == [.completed(bob)])
-    }
-
-    @Test("In a partial mesh, an unlinked peer gets as much time as a response, unless a link opens")
-    func unlinkedInPartialMesh() {
-        var it = Successor(links: [:], expectsLinks: false)
-        #expect(it.see(member(bob), member(cyd)).isEmpty && it.advance(ms: Handover.responseLimitMs - 1).isEmpty)
-        it.links[bob] = LinkID(1)
-        let requests = it.advance()
-        #expect(it.respond(to: requests) == [.completed(bob)] && it.advance(ms: 1) == [.completed(cyd)])
     }
 
     @Test("A predecessor responds once it has seen the requester's incarnation")

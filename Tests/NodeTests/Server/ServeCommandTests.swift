@@ -78,7 +78,6 @@ struct ServeCommandTests {
         ("key-file", "cluster.key", { $0.keyFile = "cluster.key" }),
         ("profile", "fast", { $0.profile = .fast }),
         ("cluster", "blue", { $0.cluster = "blue" }), ("cluster-size", "5", { $0.clusterSize = 5 }),
-        ("mesh-limit", "50", { $0.meshLimit = 50 }),
         ("ack-timeout", "250ms", { $0.ackTimeoutMs = 250 }), ("ack-timeout", "0ms", { $0.ackTimeoutMs = 0 }),
         ("decay", "0.995", { $0.decay = 0.995 }),
         ("max-skew", "1500ms", { $0.maxSkewMs = 1_500 }), ("clock-wait", "250ms", { $0.clockWaitMs = 250 }),
@@ -202,7 +201,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --mesh-limit --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -269,7 +268,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, mesh-limit, decay, max-skew, log-bytes, history-bytes, blob-size, blob-bytes, blob-grace, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, decay, max-skew, log-bytes, history-bytes, blob-size, blob-bytes, blob-grace, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

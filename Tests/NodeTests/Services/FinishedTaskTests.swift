@@ -176,9 +176,9 @@ struct FinishedTaskTests {
         #expect(world.readTask().status == 404)
     }
 
-    @Test("A large cluster deletes a task only when every member has the writes of its move")
+    @Test("A task is deleted only when every member has the writes of its move")
     func retentionAfterMissedMove() {
-        var world = cluster(3) { ($0.meshLimit, $0.keepFinishedMs, $0.replication.operationsMs) = (2, 100_000, 4_000) }
+        var world = cluster(3) { ($0.keepFinishedMs, $0.replication.operationsMs) = (100_000, 4_000) }
         world.finishTask(result: "1")
         world.run(milliseconds: 25_000)
         world.cutOff = [2]

@@ -62,8 +62,6 @@ package struct BlobStore: Sendable {
     /// The hybrid time at which this node had the entries that it lacked when its latest link opened; nil until then.
     var caughtUpAtMs: UInt64?
     private var linkedAt: Instant?
-    /// The highest hybrid time of a put, which may have removed a reference.
-    var lastPutMs: UInt64 = 0
     private var removals = 0
     /// Whether the last attempt to store a file has found the disk full.
     private var isDiskFull = false

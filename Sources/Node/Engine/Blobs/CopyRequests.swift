@@ -14,8 +14,6 @@ struct CopyRequests: Sendable {
         let digests: [BlobDigest]
         let vector: VersionVector
         let deadline: Instant
-        /// Whether a large cluster also asks the members without a link.
-        let asksAll: Bool
         var nextAttempt: Instant
         /// Confirmations that count once this node has applied their version vectors.
         var unread: [ReplicaID: VersionVector] = [:]
@@ -87,12 +85,10 @@ enum CopyFrame: Equatable {
 
 extension Engine {
     /// Asks the peers to confirm these blobs, and all entries that this node has applied.
-    mutating func requestCopies(
-        of digests: [BlobDigest], fromAll asksAll: Bool = false, until deadline: Instant, now: Instant
-    ) -> BlobTicket {
+    mutating func requestCopies(of digests: [BlobDigest], until deadline: Instant, now: Instant) -> BlobTicket {
         let ticket = blobs.newTicket()
         blobs.copies.outgoing[ticket] = CopyRequests.Outgoing(
-            digests: digests, vector: cluster.log.vector, deadline: deadline, asksAll: asksAll, nextAttempt: now)
+            digests: digests, vector: cluster.log.vector, deadline: deadline, nextAttempt: now)
         blobs.schedule()
         return ticket
     }
@@ -149,9 +145,8 @@ extension Engine {
         request.nextAttempt = reaction.now.advanced(milliseconds: CopyRequests.repeatMs)
         let largest = request.digests.map { blobs.table[$0].size }.max() ?? 0
         let frame = CopyFrame.request(ticket, request.vector, request.digests, largestBytes: UInt64(clamping: largest))
-        for peer in request.asksAll ? blobSources.map(\.node) : cluster.mesh.linkedPeers
-        where !request.holders.contains(peer) && request.unread[peer] == nil {
-            send(CopyFrame.type, to: peer, until: request.nextAttempt, &reaction, frame.encode)
+        for peer in cluster.mesh.linkedPeers where !request.holders.contains(peer) && request.unread[peer] == nil {
+            send(CopyFrame.type, to: peer, &reaction, frame.encode)
         }
         return request
     }

@@ -7,24 +7,22 @@ extension Engine {
     /// Whether every reference that this node stores is counted. Until then, no file is deleted.
     var knowsAllBlobReferences: Bool { allows(.read) && !isIn(.stale) && knowsArchivedReferences }
 
-    /// The peers from which blobs are fetched. A large cluster has links to only a few of them.
-    var blobSources: [BlobFetches.Source] {
-        let (linked, isFull) = (cluster.mesh.linkedPeers, cluster.mesh.isFull)
+    /// The peers from which blobs are fetched.
+    private var blobSources: [BlobFetches.Source] {
+        let linked = cluster.mesh.linkedPeers
         return cluster.membership.members
-            .filter { $0.replica != replica && (linked.contains($0.replica) || !isFull && $0.isPresent) }
+            .filter { linked.contains($0.replica) }
             .map { BlobFetches.Source(node: $0.replica, address: $0.gossip) }
     }
 
     private func blobContext(now: Instant) -> BlobStore.Context {
         let (log, sources) = (cluster.log, blobSources)
-        // In a large cluster, stability advances only up to the last write.
-        let stampMs = cluster.replication.isRelaying ? max(blobs.lastPutMs, 1) - 1 : cluster.stampMs(now)
         let reached = Set(sources.map(\.node) + [replica])
         return BlobStore.Context(
             conditions: BlobCollector.Conditions(
                 now: now, lingerMs: settings.blobs.lingerMs, settledMs: cluster.settledMs,
                 awaitsAbsent: cluster.awaitsAbsent),
-            totalBytes: settings.blobs.totalBytes, stampMs: stampMs,
+            totalBytes: settings.blobs.totalBytes, stampMs: cluster.stampMs(now),
             mayDelete: knowsAllBlobReferences && allows(.delete), sources: sources,
             reachesAll: admission.hasState && awayMembers.isEmpty
                 && cluster.roster.members.allSatisfy { reached.contains($0.replica) },

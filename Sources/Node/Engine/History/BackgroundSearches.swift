@@ -45,12 +45,9 @@ struct BackgroundSearches: Sendable {
 }
 
 extension Engine {
-    /// The peers whose archives a node without one searches. In a large cluster, a link opens if none is durable.
+    /// The peers whose archives a node without one searches.
     private var archivePeers: [ReplicaID] {
-        let linked = cluster.mesh.linkedPeers.filter { cluster.membership.member($0)?.isDurable == true }
-        guard linked.isEmpty, !cluster.mesh.isFull else { return linked }
-        let durable = cluster.membership.members.filter { $0.isPresent && $0.isDurable && $0.replica != replica }
-        return durable.map(\.replica).min().map { [$0] } ?? []
+        cluster.mesh.linkedPeers.filter { cluster.membership.member($0)?.isDurable == true }
     }
 
     /// Whether a background search may find an event from a hybrid time on that is not in memory.
@@ -138,8 +135,7 @@ extension Engine {
         _ kind: BackgroundSearches.Kind, _ ticket: Int, to peer: ReplicaID, _ reaction: inout Reaction,
         _ body: (inout [UInt8]) -> Void = { _ in }
     ) -> Bool {
-        cluster.send(BackgroundSearches.frame, to: peer, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
-            out in
+        cluster.send(BackgroundSearches.frame, to: peer, into: &clusterEffects, &reaction.bytes) { out in
             out.append(kind.rawValue)
             out.append(varint: UInt64(ticket))
             body(&out)

@@ -25,16 +25,15 @@ extension Engine {
     /// be merging one or sending others. A linked peer counts even before it has refuted its death.
     private var awaitsSnapshot: Bool {
         cluster.replication.peersWithMissedHistory.contains { peer in
-            cluster.mesh.link(to: peer) != nil
-                || cluster.mesh.isFull && cluster.membership.member(peer)?.isPresent == true
+            cluster.mesh.link(to: peer) != nil || cluster.membership.member(peer)?.isPresent == true
         }
     }
 
     /// Whether a reachable member with a disk has not denied that it has some of these entries.
     private func hasSource(for entries: EntrySet, _ copying: HistoryCopying) -> Bool {
         guard !entries.isEmpty else { return false }
-        // In a full mesh, a link that has closed opens again while its peer is present.
-        let earlier: [ReplicaID] = cluster.mesh.isFull ? Array(copying.unavailable.keys) : []
+        // A link that has closed opens again while its peer is present.
+        let earlier: [ReplicaID] = Array(copying.unavailable.keys)
         return (cluster.mesh.linkedPeers + earlier).contains { peer in
             guard let member = cluster.membership.member(peer), member.isPresent, member.isDurable,
                 member.admission.hasState
@@ -43,12 +42,12 @@ extension Engine {
         }
     }
 
-    /// Begins a round for a new link. A new member, or a new neighbour in a large cluster, is presumed to lack the
-    /// entries that other peers lack, until it sends some. Otherwise it would make its peers unhealthy for a moment.
+    /// Begins a round for a new link. A new member is presumed to lack the entries that other peers lack, until it
+    /// sends some. Otherwise it would make its peers unhealthy for a moment.
     mutating func restartCopying(linkedTo peer: ReplicaID) {
         guard var copying = history.archive?.copying else { return }
         copying.restart()
-        let isNew = !cluster.mesh.isFull || cluster.membership.member(peer)?.admission.isComplete != true
+        let isNew = cluster.membership.member(peer)?.admission.isComplete != true
         if isNew, copying.unavailable[peer] == nil, !copying.unavailable.isEmpty {
             var denied = EntrySet()
             for entries in copying.unavailable.values { denied.formUnion(entries) }
@@ -95,8 +94,7 @@ extension Engine {
         dropped: EntrySet = EntrySet(), events: [UInt8] = [],
         to peer: ReplicaID, _ reaction: inout Reaction
     ) {
-        _ = cluster.send(HistoryCopying.frame, to: peer, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
-            out in
+        _ = cluster.send(HistoryCopying.frame, to: peer, into: &clusterEffects, &reaction.bytes) { out in
             out.append(kind.rawValue)
             out.append(varint: request)
             entries.encode(into: &out)

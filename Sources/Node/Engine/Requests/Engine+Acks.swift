@@ -225,24 +225,16 @@ extension Engine {
         let isReachable = cluster.membership.aliveCount >= goal.needed
         let transferMs = isReachable ? digests.reduce(0) { $0 + blobs.table[$1].size } / Self.blobBytesPerMs : 0
         let deadline = now.advanced(milliseconds: settings.ackTimeoutMs + UInt64(transferMs))
-        let linked = cluster.mesh.linkedPeers.count {
-            !goal.countsDisks || cluster.membership.member($0)?.isDurable == true
-        }
         // The request outlasts the write, whose 504 lists the copies.
         let end = deadline.advanced(milliseconds: 1_000)
-        return (deadline, requestCopies(of: digests, fromAll: linked < goal.needed, until: end, now: now))
+        return (deadline, requestCopies(of: digests, until: end, now: now))
     }
 
     private mutating func requestConfirmation(
         for entries: VersionVector, _ goal: AckWaits.Goal, _ reaction: inout Reaction
     ) {
-        // Without a full mesh, only some peers are asked to confirm. A new member that does not vote yet may not count
-        // towards a majority, so request one extra confirmation for each such member.
-        let spare =
-            goal.level == .majority && !cluster.mesh.isFull ? cluster.roster.electorate.count(where: \.isPending) : 0
         cluster.requestConfirmation(
-            for: entries, durableOnly: goal.countsDisks, copies: goal.needed + spare, now: reaction.now,
-            into: &clusterEffects, &reaction.bytes)
+            for: entries, durableOnly: goal.countsDisks, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 

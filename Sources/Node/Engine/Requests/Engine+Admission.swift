@@ -193,19 +193,11 @@ extension Engine {
             + "return, replace it or run `hypha members remove`"
     }
 
-    /// The time that a new member's entries need to reach all nodes, in multiples of `Profile.repairDelayMs`.
-    private static let settlingDelays: UInt64 = 10
-
     /// Summarizes the latest reports of the present peers.
     func peerKnowledge(now: Instant) -> PeerKnowledge {
         var read = VersionVector()
         let present = cluster.membership.members.filter(\.isPresent)
         var (others, linked) = (0, 0)
-        // Find how long ago the last member joined. In a cluster without a full mesh, the neighbours' reports cover a
-        // new member only after some time.
-        var youngestMs = now.milliseconds(since: awakeSince)
-        var isSettled = true
-        let settlingMs = settings.profile.repairDelayMs * Self.settlingDelays
         for member in present where member.replica != settings.replica {
             // A removed node that still runs is impaired for good, so it would never count as having reported.
             if cluster.removed.contains(member.replica) {
@@ -213,8 +205,6 @@ extension Engine {
                 continue
             }
             others += 1
-            if now.milliseconds(since: member.since) < settlingMs { isSettled = false }
-            youngestMs = min(youngestMs, now.milliseconds(since: member.since))
             // Merge the version vectors of all members, even unhealthy (impaired) ones: an entry that such a member has
             // is not lost. But it may be behind, so it does not count as having reported.
             let vector = cluster.replication.vector(of: member.replica)
@@ -225,14 +215,9 @@ extension Engine {
         for member in cluster.membership.members where member.state == .left {
             if let vector = cluster.replication.vector(of: member.replica) { read.merge(vector) }
         }
-        // Without a full mesh, the neighbours may be as far behind as this node. Only a completed survey of all members
-        // shows that this node knows every log.
-        let knowsAllMembers =
-            isSettled && now.milliseconds(since: awakeSince) >= 6 * settlingMs
-            && cluster.replication.isSurveyed(throughMs: cluster.stampMs(now) - min(youngestMs, cluster.stampMs(now)))
         return PeerKnowledge(
             present: cluster.replication.logs(of: present), read: read,
-            haveAllReported: others == linked || !cluster.mesh.isFull && linked > 0 && knowsAllMembers,
+            haveAllReported: others == linked,
             isRosterPresent: !isAwaitingJoin && awayMembers.isEmpty,
             isDraining: cluster.drainingUntil.map { now < $0 } ?? false,
             isBehind: !cluster.log.hasRead(read))

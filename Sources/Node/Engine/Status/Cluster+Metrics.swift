@@ -46,10 +46,6 @@ extension Cluster {
     /// Metrics of peer links and their frames, at the protocol level.
     func writeLinkMetrics(into out: inout MetricsWriter) {
         out.gauge("peers_linked", "Other members with a link.", mesh.linkedPeers.count)
-        out.gauge("neighbours", "Neighbours that relay the entries of all logs; 0 in a full mesh.", neighbourCount)
-        out.gauge("unlinked_bytes", "Bytes queued for members without a link.", unlinkedBytes)
-        out.gauge("notice_bytes", "Bytes of notices in which members describe their clients.", noticeCounts.bytes)
-        out.counter("notices_refused_total", "Notices dropped at the size limit.", noticeCounts.refused)
         out.counter("bad_frames_total", "Frames refused.", replication.counters.badFrames + badFrames)
         out.counter("unknown_frames_total", "Frames of a newer protocol, ignored.", unknownFrames)
         out.counter("links_refused_total", "Handshakes refused.", mesh.refused)
@@ -82,7 +78,6 @@ extension Replication {
     package func writeMetrics(into out: inout MetricsWriter) {
         out.counter("replicated_total", "Entries from peers that were applied.", counters.applied)
         out.counter("replicated_duplicates_total", "Entries received more than once.", counters.duplicates)
-        out.counter("replicated_pruned_total", "Times a neighbour was asked to stop relaying a log.", counters.pruned)
         out.counter(
             "replicated_waited_total", "Entries that arrived before their causal dependencies.", counters.waited)
         out.counter(

@@ -28,9 +28,6 @@ struct RemovalState: Sendable {
 extension Engine {
     private static let removalsDocument = DocumentKind.roster.name("removed")
 
-    /// The hybrid timestamp of the latest removal or veto; zero if there is none.
-    var lastRemovalTime: UInt64 { documents.fields(of: Self.removalsDocument).map(\.stamp.time).max() ?? 0 }
-
     /// Whether an operator has removed this node from the roster.
     var isRemoved: Bool {
         !cluster.removed.isEmpty && cluster.removed.contains(replica) || settings.hosts?.isRemoved == true

@@ -184,10 +184,6 @@ extension Cluster: ReplicatingNode {
         func isHealthyVoter(_ member: Member) -> Bool {
             member.replica != me.replica && member.isPresent && !member.isPending && !member.isImpaired
         }
-        // A linked peer usually decides this, which saves a large cluster the scan of its member table.
-        guard !mesh.linkedPeers.contains(where: { membership.member($0).map(isHealthyVoter) ?? false }) else {
-            return nil
-        }
         let members = membership.members
         guard !members.contains(where: isHealthyVoter) else { return nil }
         return members.count { $0.isPresent && ($0.isPending ? 1 : 0, $0.replica) < (me.isPending ? 1 : 0, me.replica) }

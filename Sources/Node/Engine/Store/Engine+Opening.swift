@@ -88,7 +88,6 @@ extension Engine {
         noteEverything()
         self.wal?.noted = cluster.log.end
         cluster.syncedDigest = cluster.log.digest
-        cluster.syncedRoster = cluster.rosterHash()
         retractCopies()
         beginSegment()
     }

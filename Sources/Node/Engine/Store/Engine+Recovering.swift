@@ -53,10 +53,8 @@ extension Engine {
     mutating func advanceRecovery(_ reaction: inout Reaction) {
         guard transfers.merge == nil, transfers.incoming == nil, !cluster.replication.isRepairing,
             !cluster.replication.isBehindPeer,
-            wal?.takesMore == true, let waiting = recovering
+            wal?.takesMore == true, let waiting = recovering, canStopWaitingForPeers(waiting, now: reaction.now)
         else { return }
-        // While still waiting, connect to all members, because a distant one may have entries that the neighbours lack.
-        guard canStopWaitingForPeers(waiting, now: reaction.now) else { return cluster.linkToAll(now: reaction.now) }
         cluster.beginMerge()
         let needed = waiting.postponed.filter { [log = cluster.log] in !log.hasRead($0.heads.included) }
         if let next = needed.first {

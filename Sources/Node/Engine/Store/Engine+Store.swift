@@ -100,9 +100,7 @@ extension Engine {
         }
         store.barrier.launch()
         store.launchedDigest = cluster.log.digest
-        if wal?.notedMembers == cluster.memberChanges {
-            store.launchedMembership = (cluster.rosterHash(), admission)
-        }
+        if wal?.notedMembers == cluster.memberChanges { store.launchedAdmission = admission }
     }
 
     mutating func beginSegment() {
@@ -116,7 +114,7 @@ extension Engine {
         case .committed(let hasCapacity):
             wal?.committed(hasCapacity: hasCapacity, now: reaction.now)
             cluster.syncedDigest = store.launchedDigest
-            if let launched = store.launchedMembership { (cluster.syncedRoster, store.syncedAdmission) = launched }
+            if let launched = store.launchedAdmission { store.syncedAdmission = launched }
             if wal?.isUnsynced ?? false {
                 store.barrier.release(&reaction)
             } else {

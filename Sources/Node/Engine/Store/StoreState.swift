@@ -8,8 +8,8 @@ struct StoreState: Sendable {
     var barrier = CommitBarrier()
     /// The digest of the logs at the time when the commit in flight was submitted.
     var launchedDigest: UInt64?
-    /// The hash of the roster and this node's admission, as the commit in flight records them.
-    var launchedMembership: (roster: UInt64, admission: Admission)?
+    /// This node's admission, as the commit in flight records it.
+    var launchedAdmission: Admission?
     /// The admission with which the node would restart. A node without a disk has nothing to wait for.
     var syncedAdmission = Admission.voter
     /// The snapshot that is being written.

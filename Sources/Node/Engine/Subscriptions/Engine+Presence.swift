@@ -19,8 +19,6 @@ extension Engine {
 
     /// Sends the peers the changes to this node's sessions.
     mutating func sendPresence(_ reaction: inout Reaction) {
-        let isComplete = cluster.isFullStateDue(.presence)
-        let changes = presence.takeDelta()
-        announce(.presence, isComplete ? presence.whole() : changes, isComplete: isComplete, &reaction)
+        for body in presence.takeDelta() { broadcast(.presence, body, &reaction) }
     }
 }

@@ -247,25 +247,7 @@ package struct Presence: Sendable {
             changes.append(.left(seat, group: group))
         }
         for (group, limit) in (session?.groups ?? [:]).sorted(by: { $0.key < $1.key }) {
-            if known?.groups[group] == nil { cancelLeaving(seat, group) }
             changes.append(.joined(seat, group: group, limit: limit))
-        }
-    }
-
-    /// Cancels a pending `left` change for a consumer that has reappeared.
-    ///
-    /// In a large cluster, a new link replays a peer's session lists, starting with the last complete one. A consumer
-    /// that appears only in a later list never left, and keeps its events. The search goes backwards and stops at the
-    /// peer's latest `.linked` change, because earlier changes concern an earlier run of the peer.
-    private mutating func cancelLeaving(_ seat: ConsumerID, _ group: String) {
-        for at in changes.indices.reversed() {
-            switch changes[at] {
-            case .linked(seat.node, _): return
-            case .left(seat, group):
-                changes.remove(at: at)
-                return
-            case .linked, .left, .joined: continue
-            }
         }
     }
 

@@ -39,13 +39,6 @@ extension Engine {
         return best.replica
     }
 
-    /// The present, healthy members, in the order in which they would coordinate a key without a preferred node.
-    func candidates(for key: [UInt8]) -> [ReplicaID] {
-        let hash = XXH64.hash(key.span.bytes)
-        let healthy = cluster.membership.members.filter { $0.isPresent && !$0.isImpaired }
-        return healthy.map { (Self.weight(of: $0.replica, for: hash), $0.replica) }.sorted(by: >).map(\.1)
-    }
-
     private static func weight(of node: ReplicaID, for keyHash: UInt64) -> UInt64 {
         XXH64.avalanche(keyHash ^ node.rawValue)
     }

@@ -16,8 +16,7 @@ extension Engine {
 
     mutating func advanceHandover(_ reaction: inout Reaction) {
         let effects = handover.advance(
-            now: reaction.now, expectsLinks: cluster.mesh.isFull, link: { cluster.mesh.link(to: $0) },
-            hasRead: { cluster.log.hasRead($0) })
+            now: reaction.now, link: { cluster.mesh.link(to: $0) }, hasRead: { cluster.log.hasRead($0) })
         var hasNewKeys = false
         for effect in effects {
             switch effect {

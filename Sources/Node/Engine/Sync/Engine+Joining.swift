@@ -108,15 +108,13 @@ extension Engine {
         if member.isDurable, member.admission.hasState { joining.sources.insert(peer) }
     }
 
-    /// Whether a member that is not among `exhausted` may still have history for this node. In a full mesh, that includes
-    /// one that is alive and has no link yet. A large cluster copies from neighbours only.
+    /// Whether a member that is not among `exhausted` may still have history for this node. That includes one that is
+    /// alive and has no link yet.
     func awaitsHistory(besides exhausted: Set<ReplicaID>) -> Bool {
         guard admission != .voter else { return false }
         return cluster.roster.members.contains { member in
             guard member.replica != replica, !exhausted.contains(member.replica) else { return false }
-            let isSource = joining.sources.contains(member.replica)
-            guard member.isPresent else { return isSource }
-            guard cluster.mesh.isFull else { return isSource && cluster.mesh.link(to: member.replica) != nil }
+            guard member.isPresent else { return joining.sources.contains(member.replica) }
             return member.isDurable && member.admission.hasState
         }
     }

@@ -33,10 +33,9 @@ extension Engine {
             throw .conflict("the limit of \(KeyRing.limit) keys is reached; drop one first: hypha key drop ID")
         }
         let evicted = try name.map { (name) throws(NodeError) in try self.member(named: name) }
-        // In a full mesh, a member without a link would miss the new key and be locked out along with the evicted one.
-        // In a larger cluster, neighbours relay the key.
+        // A member without a link would miss the new key and be locked out along with the evicted one.
         let unlinked = cluster.membership.members.first { member in
-            cluster.mesh.isFull && member.isPresent && ![replica, evicted].contains(member.replica)
+            member.isPresent && ![replica, evicted].contains(member.replica)
                 && cluster.mesh.link(to: member.replica) == nil && !isEvicted(member)
         }
         if revokes, let unlinked {
@@ -66,12 +65,12 @@ extension Engine {
     }
 
     /// Confirms the dropped keys once this node reaches a majority without them. A link is better evidence than the
-    /// failure detector, which lags behind a partition, but only a full mesh has a link to every member.
+    /// failure detector, which lags behind a partition.
     mutating func confirmDroppedKeys() {
         guard cluster.hasUnconfirmedDrops else { return }
         let supporters: Majority = majority(of: { member in
             if member.replica == replica { return true }
-            return member.state == .alive && (!cluster.mesh.isFull || cluster.mesh.link(to: member.replica) != nil)
+            return member.state == .alive && cluster.mesh.link(to: member.replica) != nil
         })
         if supporters.isHere { cluster.confirmDrops() }
     }

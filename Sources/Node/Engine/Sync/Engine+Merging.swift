@@ -211,7 +211,6 @@ extension Cluster.Settings {
             replication: settings.replication, limits: settings.limits)
         (id, joins, self.remembered) = (affiliation.id, settings.joins, remembered)
         (secrets, searchesNetwork) = (settings.secrets, settings.searchesNetwork)
-        meshLimit = settings.meshLimit
         // A tenant's majorities must also hold for its hosts, so the operator decides only once, for the cluster.
         keepsSeats = settings.tenant == nil
     }

@@ -128,7 +128,7 @@ extension Engine {
             partitions.follow(
                 listedMembers, me: settings.replica, nowMs: cluster.nowMs(reaction.now), now: reaction.now,
                 known: log.vector,
-                read: { replication.lastRead(by: $0) ?? (replication.isRelaying ? log.vector : VersionVector()) })
+                read: { replication.lastRead(by: $0) ?? VersionVector() })
         }
         guard partitions.isWatching, !partitions.returned.isEmpty else { return }
         guard allows(.write) else {
@@ -138,7 +138,7 @@ extension Engine {
         let rank = present.firstIndex(of: settings.replica) ?? present.count
         let (log, replication) = (cluster.log, cluster.replication)
         partitions.schedule(now: reaction.now, pauseMs: settings.profile.probeIntervalMs, rank: rank) { peer in
-            replication.vector(of: peer).map { log.hasRead($0) } ?? replication.isRelaying
+            replication.vector(of: peer).map { log.hasRead($0) } ?? false
         }
         guard let due = partitions.due, due <= reaction.now else { return }
         // Mark the report as incomplete if this node was removed from the cluster. Its services then make no decisions,

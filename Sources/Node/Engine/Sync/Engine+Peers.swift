@@ -10,8 +10,7 @@ extension Engine {
     mutating func linked(_ peer: ReplicaID, nonce: UInt64, _ reaction: inout Reaction) {
         noteLinkWhileJoining(to: peer, &reaction)
         presence.linked(peer, nonce: nonce, now: reaction.now)
-        let presence = presence
-        introduce(.presence, to: peer, &reaction) { presence.whole() }
+        for body in presence.whole() { send(.presence, to: peer, &reaction) { $0 += body } }
         requestLease(from: peer, &reaction)
         restartCopying(linkedTo: peer)
         noteArchive(of: peer)
@@ -57,32 +56,18 @@ extension Engine {
         }
     }
 
-    /// Broadcasts soft state, such as the list of sessions, to all members: either a delta or, with `isComplete`, all of
-    /// it.
-    mutating func announce(
-        _ type: Frame.FrameType, _ bodies: [[UInt8]], isComplete: Bool, _ reaction: inout Reaction
-    ) {
-        cluster.announce(type, bodies, isComplete: isComplete, into: &clusterEffects, &reaction.bytes)
+    /// Sends a frame to all linked peers.
+    mutating func broadcast(_ type: Frame.FrameType, _ body: [UInt8], _ reaction: inout Reaction) {
+        cluster.broadcast(type, body, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Sends the complete soft state of this frame type to a newly linked peer.
-    mutating func introduce(
-        _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ state: () -> [[UInt8]]
-    ) {
-        cluster.introduce(type, to: peer, into: &clusterEffects, &reaction.bytes, state)
-        flushCluster(RawSpan(), &reaction)
-    }
-
-    /// Sends a frame to a peer. Returns false if the peer is unreachable. A frame that has to wait for a link is
-    /// dropped if none opens before `deadline`.
+    /// Sends a frame to a peer. Returns false if there is no link to it.
     @discardableResult
     package mutating func send(
-        _ type: Frame.FrameType, to peer: ReplicaID, until deadline: Instant? = nil, _ reaction: inout Reaction,
-        _ body: (inout [UInt8]) -> Void
+        _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ body: (inout [UInt8]) -> Void
     ) -> Bool {
-        let isSent = cluster.send(
-            type, to: peer, until: deadline, now: reaction.now, into: &clusterEffects, &reaction.bytes, body)
+        let isSent = cluster.send(type, to: peer, into: &clusterEffects, &reaction.bytes, body)
         flushCluster(RawSpan(), &reaction)
         return isSent
     }

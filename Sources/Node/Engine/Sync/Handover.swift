@@ -16,11 +16,9 @@ import Gossip
 ///
 ///     unsent ── link ──► sent ── response ──► applying ── applied ──► (over)
 ///        │  ◄── link lost ──┘
-///        └── left a full mesh ──► relayed
+///        └── peer has left ──► relayed
 ///
-/// Availability comes first, so every wait also ends when the peer is declared dead, or at a time limit. A large cluster
-/// opens no link for a request. The wait for an unlinked peer therefore lasts for the whole `responseLimitMs`: a slow disk
-/// holds its last writes back for as long as it would hold back a response.
+/// Availability comes first, so every wait also ends when the peer is declared dead, or at a time limit.
 struct Handover: Sendable {
     /// How long a predecessor may take to respond. A leaving node waits up to four seconds for its slowest link.
     static let responseLimitMs: UInt64 = 5_000
@@ -42,8 +40,8 @@ struct Handover: Sendable {
             case unsent
             case sent(number: UInt64, link: LinkID)
             case applying(VersionVector)
-            /// The peer has left a full mesh, and its link has closed before the news arrived. Other nodes relay any
-            /// entries that this node lacks.
+            /// The peer has left, and its link has closed before the news arrived. Other nodes supply any entries
+            /// that this node lacks.
             case relayed
         }
 
@@ -135,30 +133,24 @@ struct Handover: Sendable {
     }
 
     /// Sends requests over new links, and ends the waits that are over. Call it after every input while `wake` is set.
-    ///
-    /// - Parameter expectsLinks: Whether this node links to every present member.
-    mutating func advance(
-        now: Instant, expectsLinks: Bool, link: (ReplicaID) -> LinkID?, hasRead: (VersionVector) -> Bool
-    ) -> [Effect] {
+    mutating func advance(now: Instant, link: (ReplicaID) -> LinkID?, hasRead: (VersionVector) -> Bool) -> [Effect] {
         var effects: [Effect] = []
         waits = exchange(&waits, with: []).compactMap { wait in
             var wait = wait
             var isComplete = false
             switch wait.phase {
             case .sent(_, let old) where link(wait.peer) == old: break
-            // A leaving node closes its links once its peers have applied its entries. In a partial mesh, links also close
-            // because neither end needs them.
-            case .sent where wait.hasLeft && expectsLinks: isComplete = true
+            // A leaving node closes its links once its peers have applied its entries.
+            case .sent where wait.hasLeft: isComplete = true
             case .unsent, .sent:
                 if let link = link(wait.peer) {
                     lastNumber += 1
                     wait.phase = .sent(number: lastNumber, link: link)
                     effects.append(.request(wait.peer, number: lastNumber))
-                } else if wait.hasLeft, expectsLinks {
+                } else if wait.hasLeft {
                     (wait.phase, wait.deadline) = (.relayed, now.advanced(milliseconds: relayMs))
                 } else {
                     wait.phase = .unsent
-                    isComplete = !expectsLinks && now >= wait.deadline
                 }
             case .applying(let vector): isComplete = hasRead(vector)
             case .relayed: isComplete = now >= wait.deadline
@@ -169,7 +161,6 @@ struct Handover: Sendable {
         }
         wake = waits.lazy.map(\.deadline).min()
         // Each response came after the peer's member table, so this node knows all members that could have had its keys.
-        // A large cluster may skip the table, but there the waits for unlinked members last as long as the meeting.
         if waits.isEmpty, case .meeting = ownReturn { ownReturn = .over }
         return effects
     }

@@ -37,8 +37,7 @@ extension Engine {
         if isStoredByMajority(entries) { return true }
         lease.copies.awaited[stamp] = MajorityCopies.Wait(kind: kind, key: key, entries: entries)
         cluster.requestConfirmation(
-            for: entries, durableOnly: false, copies: cluster.roster.members.count, now: reaction.now,
-            into: &clusterEffects, &reaction.bytes)
+            for: entries, durableOnly: false, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
         return false
     }
@@ -63,13 +62,6 @@ extension Engine {
             notifications.occurrences.append(.stored(wait.kind, wait.key))
         }
         stopRequestingIfIdle()
-    }
-
-    /// Notes that a request waits for entries that a peer has (`Cluster.hurry`).
-    package mutating func hurry(_ entries: VersionVector, from peer: ReplicaID, _ reaction: inout Reaction) {
-        guard !cluster.mesh.isFull else { return }
-        cluster.hurry(entries, from: peer, now: reaction.now, into: &clusterEffects)
-        flushCluster(RawSpan(), &reaction)
     }
 
     /// Ends the requests for immediate reports once no write waits for them.

@@ -138,7 +138,7 @@ extension Engine {
 
     /// Requests the lease from a newly linked peer, so that strict decisions resume right after a partition.
     mutating func requestLease(from peer: ReplicaID, _ reaction: inout Reaction) {
-        guard lease.lastUse != nil, cluster.mesh.link(to: peer) != nil else { return }
+        guard lease.lastUse != nil else { return }
         if lease.awaitedSince != nil { lease.awaitedSince = reaction.now }
         sendLease(isGrant: false, requestedAt: reaction.now, to: peer, &reaction)
     }
@@ -150,7 +150,7 @@ extension Engine {
             guard allows(.vote), cluster.membership.member(peer)?.state == .alive else { return }
             return sendLease(isGrant: true, requestedAt: requestedAt, to: peer, &reaction)
         }
-        // Ignore a grant for an earlier run of this node. In a large cluster, frames can be queued until a link opens.
+        // Ignore a grant that this run of the node cannot have requested.
         guard lease.lastUse != nil, (startedAt...reaction.now).contains(requestedAt) else { return }
         guard requestedAt >= lease.grants[peer]?.requestedAt ?? requestedAt else { return }
         let now = reaction.now

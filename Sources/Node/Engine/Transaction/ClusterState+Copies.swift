@@ -19,17 +19,12 @@ extension ClusterState {
         2 * engine.cluster.awayMembers.count < engine.cluster.roster.members.count
     }
 
-    /// `holders` have confirmed the write with this stamp. A large cluster asks only the linked peers for copies, and
-    /// learns from `stability` that the other members have the write.
-    package func coverage(by holders: Set<ReplicaID>, ofWriteAt stamp: HybridTimestamp) -> Coverage {
-        let stability = stability
-        let peers =
-            stability.isLargeCluster ? linkedPeers : engine.cluster.roster.members.filter(\.isPresent).map(\.replica)
+    /// `holders` are the nodes that have confirmed the write.
+    package func coverage(by holders: Set<ReplicaID>) -> Coverage {
+        let peers = engine.cluster.roster.members.filter(\.isPresent).map(\.replica)
         guard !isWaitingForMember || areMostMembersPresent, !peers.isEmpty, holders.isSuperset(of: peers + [me]) else {
             return .incomplete
         }
-        guard !stability.awaitsAbsent, engine.awayMembers.isEmpty else { return .exceptAbsent }
-        return !stability.isLargeCluster || stamp.milliseconds <= stability.settledMs && hasAllWrites(through: stamp)
-            ? .complete : .incomplete
+        return !stability.awaitsAbsent && engine.awayMembers.isEmpty ? .complete : .exceptAbsent
     }
 }

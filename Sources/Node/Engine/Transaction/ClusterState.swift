@@ -131,7 +131,9 @@ package struct ClusterState: ~Copyable, EngineView {
         // how much of the shares was spent since the backup.
         guard !gone.isEmpty, !engine.isAwaitingJoin else { return nil }
         let (roster, needsRemoval) = (engine.cluster.roster, needsRemoval())
-        gone.removeAll { roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAll(of: $0, roster) }
+        gone.removeAll {
+            roster.contains($0) || needsRemoval && !removed.contains($0) || !knowsAllWrites(outside: roster)
+        }
         // Choose the heir by rendezvous hashing over the roster. The coordinator would be unsafe: it depends on the
         // health of members, on which two nodes may briefly disagree.
         let hash = XXH64.hash(Array(document.utf8).span.bytes)
@@ -139,19 +141,15 @@ package struct ClusterState: ~Copyable, EngineView {
         return heirs.max(by: <).map { (gone, $0.1) }
     }
 
-    /// Whether this node has every write of a node that has left the roster: all members are present, and none has
+    /// Whether this node has every write of the nodes that have left the roster: all members are present, and none has
     /// applied more of them.
     ///
     /// The members' version vectors omit logs that have ended, so comparing vectors could miss the last entries of such
     /// a log. This node must therefore also have applied everything that its peers had when their links opened.
-    private func knowsAll(of node: ReplicaID, _ roster: Roster) -> Bool {
+    private func knowsAllWrites(outside roster: Roster) -> Bool {
         guard engine.cluster.replication.hasReadHandshakes != false else { return false }
-        let isSettled =
-            engine.cluster.replication.isRelaying
-            && engine.cluster.replication.isSurveyed(afterEndOf: node, removedAt: engine.lastRemovalTime)
         return roster.members.allSatisfy { member in
             guard member.replica != me else { return true }
-            if isSettled { return member.isPresent }
             guard member.isPresent, let vector = engine.cluster.replication.vector(of: member.replica) else {
                 return false
             }
@@ -187,9 +185,6 @@ package struct ClusterState: ~Copyable, EngineView {
     package func coordinator(of key: String, preferred: ReplicaID?) -> ReplicaID {
         engine.coordinator(of: Array(key.utf8), preferred: preferred)
     }
-
-    /// The healthy members in their rank for a key. Any two of them have the same order at all nodes.
-    package func candidates(for key: String) -> [ReplicaID] { engine.candidates(for: Array(key.utf8)) }
 
     /// The names of the documents that services must not process because they have crashed nodes, sorted. The
     /// `Quarantine` service sets them.
@@ -250,15 +245,12 @@ package struct ClusterState: ~Copyable, EngineView {
         package let awaitsAbsent: Bool
         /// How many bytes of data may be retained only for the sake of absent members.
         package let bytesForAbsent: Int
-        /// Whether the cluster relays entries instead of forming a full mesh. `settledMs` then advances only up to the
-        /// last write.
-        package let isLargeCluster: Bool
     }
 
     package var stability: Stability {
         Stability(
             settledMs: engine.cluster.settledMs, awaitsAbsent: engine.cluster.awaitsAbsent,
-            bytesForAbsent: engine.bytesForAbsent, isLargeCluster: engine.cluster.replication.isRelaying)
+            bytesForAbsent: engine.bytesForAbsent)
     }
 
     /// Whether the roster has no other node.
@@ -318,17 +310,10 @@ package struct ClusterState: ~Copyable, EngineView {
         engine.send(type, to: peer, &reaction, body)
     }
 
-    /// Broadcasts a service's soft state to all members: either a delta or, with `isComplete`, all of it.
-    package mutating func announce(_ type: Frame.FrameType, _ bodies: [[UInt8]], isComplete: Bool) {
-        engine.announce(type, bodies, isComplete: isComplete, &reaction)
-    }
-
-    /// Whether the next `announce` of this type has to carry the whole state.
-    package func isFullStateDue(_ type: Frame.FrameType) -> Bool { engine.cluster.isFullStateDue(type) }
-
-    /// Sends a service's complete soft state to one peer. Call it on `Occurrence.linked`.
-    package mutating func introduce(_ type: Frame.FrameType, to peer: ReplicaID, _ state: () -> [[UInt8]]) {
-        engine.introduce(type, to: peer, &reaction, state)
+    /// Sends a frame to the same service at all linked peers. A service that broadcasts changes of its soft state
+    /// sends the whole state to a peer on `Occurrence.linked`.
+    package mutating func broadcast(_ type: Frame.FrameType, _ body: [UInt8]) {
+        engine.broadcast(type, body, &reaction)
     }
 
     /// The bytes that wait to be sent to a peer.

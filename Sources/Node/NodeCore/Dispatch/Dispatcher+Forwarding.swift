@@ -51,8 +51,7 @@ extension Dispatcher {
             let request = ForwardFrame.Forwarded(
                 key: key, parameters: parameters, caller: engine.currentRequest.caller, body: entry.body,
                 attachment: entry.attachment, read: entry.read)
-            // A link may open long after the client has got its 503. The coordinator must not run the request then.
-            if send(.request(number, request), to: entry.coordinator.node, until: entry.deadline, &engine, &reaction) {
+            if send(.request(number, request), to: entry.coordinator.node, &engine, &reaction) {
                 entry.unanswered += 1
                 entry.awaitedUntil = reaction.now.advanced(milliseconds: engine.settings.ackTimeoutMs / 5)
             }
@@ -156,11 +155,6 @@ extension Dispatcher {
     private mutating func conclude(_ number: UInt64, _ engine: inout Engine, _ reaction: inout Reaction) {
         guard let entry = forwarded[number], let (decision, head) = entry.answer else { return }
         let hasRead = head.map { engine.cluster.log.hasRead($0.log, $0.sequence) } ?? true
-        if !hasRead, let head {
-            var written = VersionVector()
-            written.advance(head.log, to: head.sequence)
-            engine.hurry(written, from: entry.coordinator.node, &reaction)
-        }
         guard decision.isProposal else {
             // Wait until this node has applied the coordinator's writes, but at the deadline respond anyway, because
             // the decision is final. The response's `Hypha-Clock` covers those writes, so the client can still wait for
@@ -237,10 +231,9 @@ extension Dispatcher {
     /// Returns false if the peer is unreachable.
     @discardableResult
     private func send(
-        _ frame: ForwardFrame, to peer: ReplicaID, until deadline: Instant? = nil, _ engine: inout Engine,
-        _ reaction: inout Reaction
+        _ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction
     ) -> Bool {
-        engine.send(ForwardFrame.type, to: peer, until: deadline, &reaction) { frame.encode(into: &$0) }
+        engine.send(ForwardFrame.type, to: peer, &reaction) { frame.encode(into: &$0) }
     }
 
     mutating func receive(_ bytes: [UInt8], from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {
@@ -286,7 +279,6 @@ extension Dispatcher {
             }
         }
         guard let decision else {
-            engine.hurry(request.read, from: peer, &reaction)
             counters.turnedAway += 1
             return .notNow(number)
         }

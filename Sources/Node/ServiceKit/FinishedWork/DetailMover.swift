@@ -156,7 +156,7 @@ package struct DetailMover: Sendable {
     }
 
     private mutating func schedule(_ tx: borrowing Transaction) {
-        // Neither the timeout of a request for copies nor the progress of a large cluster causes an occurrence.
+        // The timeout of a request for copies causes no occurrence.
         let poll = copying.isEmpty ? nil : tx.now.advanced(milliseconds: Self.pollMs)
         let soonest = tx.now.advanced(milliseconds: 1)
         wake = Instant.earliest(nextBatch(tx), poll).map { max($0, soonest) }
@@ -272,7 +272,7 @@ package struct DetailMover: Sendable {
             for move in batch.moves { enqueue(move.key, afterMs: 0, from: tx.now) }
             return backOff("not all members have copied them; check their disks with `hypha health`", tx)
         }
-        let coverage = tx.cluster.coverage(by: holders, ofWriteAt: batch.stamp)
+        let coverage = tx.cluster.coverage(by: holders)
         guard coverage != .incomplete else { return copying.append(batch) }
         tx.blobs.endCopies(batch.ticket)
         backoffMs = Self.pollMs

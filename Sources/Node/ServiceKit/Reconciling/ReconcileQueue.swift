@@ -235,9 +235,8 @@ package struct ReconcileQueue: Sendable {
         guard ageMs >= keptMs else { return nowMs + keptMs - ageMs }
         if let doubtMs = tx.cluster.clockDoubtMs { return doubtMs }
         // Keep the document until all members have passed the end of its retention period. Otherwise a partitioned node
-        // could still write to it during that period, and the write would be lost. A large cluster waits only for
-        // the last write, because its `settledMs` advances only with new writes.
-        let retainedMs = lastMs + (tx.cluster.stability.isLargeCluster ? 0 : keptMs)
+        // could still write to it during that period, and the write would be lost.
+        let retainedMs = lastMs + keptMs
         // A move to a blob does not extend the retention, but `forgetFinished` needs its writes to be settled too.
         let moves = tx.documents.fields(of: kind.name(key), prefix: MovedDetails.prefix)
         let untilMs = max(retainedMs, moves.map(\.stamp.milliseconds).max() ?? 0)

@@ -79,8 +79,6 @@ package struct Subjects: Service {
     /// The entries of `subscriptions`, of `interests`, and of `interests` that have a queue group, by owner.
     private var held = (subscriptions: SharedPool(), interests: SharedPool(), queues: SharedPool())
     private var changes: [SubjectFrame.Change] = []
-    /// Whether this node's client address has been announced to peers.
-    private var isKnown = false
     /// Whether this node is about to leave. It still serves its clients, but peers no longer advertise its address.
     private(set) var isLameDuck = false
     /// The address for NATS clients that each peer has announced; empty if it has none or is about to leave.
@@ -328,10 +326,9 @@ package struct Subjects: Service {
     }
 
     private mutating func announce(_ tx: inout Transaction) {
-        let address = advertisedAddress(tx)
-        let isComplete = tx.cluster.isFullStateDue(SubjectFrame.type)
-        let frames = isComplete ? everything(address) : Self.frames(changes, isComplete: false, address)
-        tx.cluster.announce(SubjectFrame.type, frames, isComplete: isComplete)
+        for frame in Self.frames(changes, isComplete: false, advertisedAddress(tx)) {
+            tx.cluster.broadcast(SubjectFrame.type, frame)
+        }
         changes.removeAll(keepingCapacity: true)
     }
 
@@ -357,12 +354,9 @@ package struct Subjects: Service {
         switch occurrence {
         case .linked(let peer, _):
             addresses[peer] = addresses[peer] ?? ""
-            let address = advertisedAddress(tx)
-            if !isKnown, !address.isEmpty {
-                isKnown = true
-                tx.cluster.announce(SubjectFrame.type, everything(address), isComplete: true)
+            for frame in everything(advertisedAddress(tx)) {
+                tx.cluster.send(SubjectFrame.type, to: peer) { $0 += frame }
             }
-            tx.cluster.introduce(SubjectFrame.type, to: peer) { everything(address) }
         case .unlinked(let peer):
             addresses[peer] = nil
             forget(peer)

@@ -9,7 +9,7 @@ extension Console {
             .get, "/api/cluster/views", "Show how each node sees the others",
             about: """
                 The node queries its peers, and waits for them at most 0.7 s. `sees` is null for a node that did not respond.
-                Of more than 64 members, it shows some neighbours and those that are not alive.
+                Of more than 64 members, it shows some linked peers and those that are not alive.
                 """, tag: Tag("Cluster and node", label: "cluster", readsAgent: false),
             needs: [.read(.cluster, "status")],
             traits: RequestTraits(.read, needsState: false)

@@ -14,10 +14,6 @@ import ServiceKit
 /// and that one *claims* the id from all its peers instead (Ricart, Agrawala, 1981). A peer that grants a claim does not
 /// create the document, even with a reservation. Of two nodes that claim, the one with the lower id wins.
 ///
-/// A large cluster has no link between most of its nodes. There, a node always reserves the id at two *arbiters*: the
-/// coordinator and then its successor. Nodes that disagree about one member still share an arbiter, and the common order
-/// rules out a deadlock.
-///
 /// All this is kept only in memory, and availability comes first: a node does not wait for a peer that is unreachable or
 /// silent. Two starts may then merge as after a partition.
 ///
@@ -63,8 +59,8 @@ package struct IDReservations: Service {
     static func wait<Body>(toCreate id: Name, of kind: DocumentKind, _ tx: inout Transaction) throws(NodeError)
         -> Response<Body>?
     {
-        let (document, arbiters) = (Name(kind.name(id)), arbiters(of: id, tx))
-        guard try !tx.with(Self.self, { $0.acquire(document, at: arbiters, &$1) }) else { return nil }
+        let (document, coordinator) = (Name(kind.name(id)), tx.cluster.coordinator(of: id.text, preferred: nil))
+        guard try !tx.with(Self.self, { $0.acquire(document, at: coordinator, &$1) }) else { return nil }
         return .retry(
             after: [.document(kind, id), granted(document)], orAt: tx.now.advanced(milliseconds: retryMs), ms: waitMs,
             else: .unavailable(
@@ -76,34 +72,27 @@ package struct IDReservations: Service {
 
     // MARK: - Requesting
 
-    private static func arbiters(of id: Name, _ tx: borrowing Transaction) -> [ReplicaID] {
-        guard tx.cluster.stability.isLargeCluster else { return [tx.cluster.coordinator(of: id.text, preferred: nil)] }
-        return Array(tx.cluster.candidates(for: id.text).prefix(2))
-    }
-
     /// Whether this node has just started, and has yet to meet a member. Neither would ask the other for the id.
     private static func awaitsLinks(_ tx: borrowing Transaction) -> Bool {
         guard tx.now.milliseconds(since: tx.cluster.awakeSince) < patienceMs else { return false }
-        let met = tx.cluster.stability.isLargeCluster ? Array(tx.cluster.presentNodes) : tx.cluster.linkedPeers
-        return !tx.cluster.availability.roster.isSubset(of: met + [tx.cluster.me])
+        return !tx.cluster.availability.roster.isSubset(of: tx.cluster.linkedPeers + [tx.cluster.me])
     }
 
     /// Returns whether this node may continue.
-    private mutating func acquire(_ document: Name, at arbiters: [ReplicaID], _ tx: inout Transaction) -> Bool {
+    private mutating func acquire(_ document: Name, at coordinator: ReplicaID, _ tx: inout Transaction) -> Bool {
         let now = tx.now
         sweep(now)
         guard yieldedUntil[document] == nil, !Self.awaitsLinks(tx) else { return false }
         let earlier = requests.removeValue(forKey: document)
-        let claims = earlier?.message == .claim || now < claimsUntil && !tx.cluster.stability.isLargeCluster
+        let claims = earlier?.message == .claim || now < claimsUntil
         var request = Request(claims ? .claim : .reserve, at: now)
         if let earlier, earlier.message == request.message, now.milliseconds(since: earlier.startedAt) < Self.usableMs {
             request = earlier
         }
-        let (peers, isDue) = (claims ? tx.cluster.linkedPeers : arbiters, request.nextAttempt <= now)
+        let (peers, isDue) = (claims ? tx.cluster.linkedPeers : [coordinator], request.nextAttempt <= now)
         if isDue { request.nextAttempt = now.advanced(milliseconds: Self.retryMs) }
         var isWaiting = false
         for peer in peers where !request.grantedBy.contains(peer) {
-            if isWaiting, !claims { break }
             if peer == tx.cluster.me {
                 isWaiting = reserve(document, for: peer, tx) == .taken
                 continue
@@ -129,8 +118,6 @@ package struct IDReservations: Service {
         request.unanswered[peer] = nil
         if response == (request.message == .claim ? .yielded : .reserved) {
             request.grantedBy.insert(peer)
-            // The next arbiter is asked at once.
-            if response == .reserved { request.nextAttempt = tx.now }
             tx.wake(Self.granted(document))
         }
         requests[document] = request
