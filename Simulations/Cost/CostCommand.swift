@@ -1,3 +1,5 @@
+import Gossip
+
 /// `simulate cost`: measures traffic and failure detection for several cluster sizes, and prints the tables.
 struct CostCommand: Sendable {
     enum Part: String, CaseIterable, Sendable {
@@ -17,7 +19,7 @@ struct CostCommand: Sendable {
     static let repairs = [
         (1, 10_000), (100, 10_000), (1, 1_000_000), (100, 1_000_000), (10_000, 1_000_000),
     ]
-    static let maximumPeers = 128
+    static let maximumPeers = Membership.Limits().roster
     static let cuts = 5
     static let idleSeconds = 600
     static let factsPerSide = 10_000
@@ -135,7 +137,9 @@ struct CostCommand: Sendable {
                 }
             case .heal:
                 for size in peers {
-                    plan.append { .heal(CostMeasure.heal(size, entries: Self.factsPerSide, cuts: Self.cuts, seed: seed)) }
+                    plan.append {
+                        .heal(CostMeasure.heal(size, entries: Self.factsPerSide, cuts: Self.cuts, seed: seed))
+                    }
                 }
             case .repair:
                 for (missing, entries) in Self.repairs {

@@ -24,6 +24,7 @@ extension Cluster {
             return mesh.close(link, now: now, into: &meshEffects)
         }
         guard agreeOnVersion(with: hello, on: link, now: now, into: &effects, &out) else { return }
+        guard checkMemberLimit(with: hello, on: link, now: now) else { return }
         mesh.greeted(link, hello, now: now, into: &meshEffects)
     }
 
@@ -99,8 +100,8 @@ extension Cluster {
     /// Whether every alive member has recorded this node over a link.
     package var hasMetAlive: Bool {
         membership.members.allSatisfy {
-                $0.state != .alive || $0.replica == membership.me.replica || tableSenders.contains($0.replica)
-            }
+            $0.state != .alive || $0.replica == membership.me.replica || tableSenders.contains($0.replica)
+        }
     }
 
     /// Whether this node is the one to found the cluster: all present members are ready to, and it is the first of them,

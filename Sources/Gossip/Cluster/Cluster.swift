@@ -176,6 +176,8 @@ package struct Cluster: Sendable {
     /// The value of `memberChanges` for which `advanceUpgrade` has run.
     var upgradeCheckedAt: Int?
     var outdatedUntil: Instant?
+    /// Whether the last member that this joining node has met had no room for it (`FullRoster`).
+    package internal(set) var isRefusedAsNew = false
     /// Frames ignored because this build does not know their type.
     package private(set) var unknownFrames = 0
     /// The number of malformed or unexpected frames, each of which closed its link. Replication counts its own
@@ -373,7 +375,7 @@ package struct Cluster: Sendable {
         Mesh.Greeting(
             member: membership.me, cookie: membership.cookie,
             clockMs: clock.announced(monotonicMs: now.milliseconds), lastTime: hybrid.last, startedMs: startedMs,
-            isRecovering: isRecovering)
+            isRecovering: isRecovering, fullRoster: fullRoster)
     }
 
     // MARK: - Frames

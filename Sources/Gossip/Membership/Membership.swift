@@ -112,6 +112,9 @@ package struct Membership: Sendable {
     package struct Limits: Equatable, Sendable {
         /// The maximum size of the member table, including this node.
         package var members = 16_384
+        /// The number of members on the `Roster` from which new nodes are refused, because every node keeps a link to
+        /// every other one.
+        package var roster = 128
         /// The maximum number of dead, left and removed members. Above it, those closest to expiry are dropped.
         package var gone = 4_096
         /// The maximum number of concurrent indirect probes for other members.

@@ -139,6 +139,8 @@ package struct Hello: Sendable {
     var isRecovering = false
     /// The sender's `ReplicatedLog.evicted`. It is encoded, and announced by a flag, only if it is not empty.
     var evicted = VersionVector()
+    /// Nil if the sender admits new members. Otherwise it is announced by a flag.
+    var fullRoster: FullRoster?
 
     package var protocols: Versions {
         get { member.protocols }
@@ -158,7 +160,8 @@ package struct Hello: Sendable {
         let skippedFlag: UInt8 = hasSkipped ? 4 : 0
         let evictedFlag: UInt8 = evicted.entries.isEmpty ? 0 : 8
         let recoveringFlag: UInt8 = isRecovering ? 32 : 0
-        let contents: UInt8 = skippedFlag | evictedFlag | recoveringFlag | (member.statesVersion ? 16 : 0)
+        let fullFlag: UInt8 = fullRoster == nil ? 0 : 64
+        let contents: UInt8 = skippedFlag | evictedFlag | recoveringFlag | fullFlag | (member.statesVersion ? 16 : 0)
         out.append((member.isDurable ? 1 : 0) | (member.isImpaired ? 2 : 0) | contents)
         out.append(member.admission.byte)
         out.append(text: member.name)
@@ -175,6 +178,7 @@ package struct Hello: Sendable {
         for hash in hashes { out.append(littleEndian: hash) }
         if evictedFlag != 0 { evicted.encode(into: &out) }
         if member.statesVersion { member.encodeVersion(into: &out) }
+        fullRoster?.encode(into: &out)
     }
 
     /// Decodes a hello for a node that supports the versions `mine`. Throws if the frame is malformed.
@@ -218,6 +222,7 @@ package struct Hello: Sendable {
         for _ in vector.entries { hashes.append(try cursor.u64(bytes)) }
         if flags & 8 != 0 { evicted = try VersionVector(&cursor, bytes) }
         if flags & 16 != 0 { try member.decodeVersion(&cursor, bytes) }
+        if flags & 64 != 0 { fullRoster = try FullRoster(&cursor, bytes) }
     }
 
     /// The hello that this node sends.
@@ -230,6 +235,7 @@ package struct Hello: Sendable {
         lastTime = greeting.lastTime
         startedMs = greeting.startedMs
         isRecovering = greeting.isRecovering
+        fullRoster = greeting.fullRoster
         head = log.head(of: log.mine)
         vector = log.vector
         hasSkipped = !log.skipped.entries.isEmpty

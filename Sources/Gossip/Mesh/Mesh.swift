@@ -42,6 +42,7 @@ package struct Mesh: Sendable {
         package var startedMs: UInt64
         /// See `Hello.isRecovering`.
         package var isRecovering = false
+        var fullRoster: FullRoster?
     }
 
     /// The state of a connection. This node sends its own hello when the connection opens.
@@ -390,12 +391,17 @@ package struct Mesh: Sendable {
         }
     }
 
-    /// Closes a link because of the peer's versions. Repetitions are logged at debug level.
+    /// Closes a link because of the peer's versions.
     mutating func refuseVersion(
         of peer: ReplicaID, on id: LinkID, _ why: String, now: Instant, into effects: inout [Effect]
     ) {
-        if let at = links.firstIndex(where: { $0.id == id && $0.peer == nil }) { links[at].handshake = .greeted }
         incompatible += 1
+        refuse(peer, on: id, why, now: now, into: &effects)
+    }
+
+    /// Closes a link to a peer that has sent its hello. Repetitions are logged at debug level.
+    mutating func refuse(_ peer: ReplicaID, on id: LinkID, _ why: String, now: Instant, into effects: inout [Effect]) {
+        if let at = links.firstIndex(where: { $0.id == id && $0.peer == nil }) { links[at].handshake = .greeted }
         let shouldLog = logThrottle.isDue(peer, now: now)
         refuse(id, why, shouldLog ? .warning : .debug, now: now, into: &effects)
     }

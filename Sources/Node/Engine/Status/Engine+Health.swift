@@ -9,7 +9,7 @@ package enum HealthProblem: String, Sendable {
     case lockedOut = "locked out"
     case outdated
     case recovering = "recovering lost entries from peers"
-    case withoutCluster, joining, copying, syncing
+    case withoutCluster, clusterFull, joining, copying, syncing
     case copyingTenant = "copying a tenant"
     case catchingUp = "catching up"
     case returning, comparing, copyingMissed, copyingBlobs
@@ -22,7 +22,7 @@ package enum HealthProblem: String, Sendable {
 
     /// The value of `status` in `/health`.
     var status: String {
-        if self == .withoutCluster { return Self.joining.rawValue }
+        if self == .withoutCluster || self == .clusterFull { return Self.joining.rawValue }
         if self == .comparing { return Self.returning.rawValue }
         return self == .copyingMissed || self == .copyingBlobs ? Self.copying.rawValue : rawValue
     }
@@ -46,6 +46,7 @@ package enum HealthProblem: String, Sendable {
         case .withoutCluster:
             "this node is empty and has not found its cluster; check --join and the cluster key, and that the other "
                 + "nodes run. Only for a new cluster: run `hypha init` on one node, or start as many as --cluster-size"
+        case .clusterFull: "this node cannot join, because \(Cluster.fullAdvice)"
         case .joining:
             "this node has not received the cluster's state yet; check that a member runs and is reachable. If all "
                 + "members are lost, restore one with `hypha data restore --new-cluster`"

@@ -229,6 +229,8 @@ extension Engine {
     /// roster is joining, and its own disk has nothing that only an operator may declare the latest state.
     private func isReadyToFound(at now: Instant) -> Bool {
         if let hosts = settings.hosts { return isTenantLost(among: hosts, at: now) }
+        // The cluster exists, although several nodes that it has refused see only each other.
+        guard !cluster.isRefusedAsNew else { return false }
         let membership = cluster.membership
         let hasMetSeeds = membership.hasMetSeeds && !(settings.joins && settings.seeds.isEmpty)
         let isEnough =
@@ -253,5 +255,8 @@ extension Engine {
             && !hosts.members(without: cores).contains { $0.isPresent || electorate.contains($0.replica) }
     }
 
-    var joiningProblem: HealthProblem { cluster.id == nil ? .withoutCluster : .joining }
+    var joiningProblem: HealthProblem {
+        if cluster.id == nil { return .withoutCluster }
+        return cluster.isRefusedAsNew ? .clusterFull : .joining
+    }
 }

@@ -213,5 +213,7 @@ extension Cluster.Settings {
         (secrets, searchesNetwork) = (settings.secrets, settings.searchesNetwork)
         // A tenant's majorities must also hold for its hosts, so the operator decides only once, for the cluster.
         keepsSeats = settings.tenant == nil
+        // A tenant runs on all nodes that the cluster has admitted.
+        if settings.tenant != nil { limits.roster = .max }
     }
 }
