@@ -21,7 +21,7 @@ package struct AppliedEvent: Sendable {
     package let position: Int
     /// The byte ranges of the event's JSON fields. Use `LogReader.read` to access the JSON itself.
     package let view: EventView
-    /// Whether the event is new: neither a duplicate nor part of a restored state. The engine has already delivered
+    /// Whether the event is new: not a duplicate, imported, or part of a restored state. The engine has already delivered
     /// public events to clients; private ones are delivered by their service.
     package let isLive: Bool
 

@@ -118,7 +118,7 @@ extension Archive {
             }
             for event in try events(among: page.covered, inBlock: block, of: at, &files) {
                 read.advance(event.name.log, to: event.name.sequence)
-                guard event.isCanonical, event.matches(.filter(filter)),
+                guard event.isCanonical, event.isDelivered(by: filter),
                     !context.dropped.contains(event.name.log, event.name.sequence)
                 else { continue }
                 page.events.append(event)

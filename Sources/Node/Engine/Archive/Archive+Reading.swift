@@ -98,6 +98,7 @@ extension Archive {
             }
             candidates.append(at)
         }
+        let includesHistory = isExporting
         var page = try merge(
             candidates, after: start, isAscending: true, Limits(foundBytes: Self.replayBytes, readBytes: 4 << 20),
             &files
@@ -109,7 +110,7 @@ extension Archive {
             }
             return try archive.blocks(matching: filters, of: at, &files)
         } isWanted: { event in
-            entries.contains(event.name.log, event.name.sequence) && filters.contains { event.matches(.filter($0)) }
+            entries.contains(event.name.log, event.name.sequence) && filters.contains { includesHistory ? event.matches(.filter($0)) : event.isDelivered(by: $0) }
         }
         if let end, page.next?.time ?? .max >= end {
             page.events.removeAll { $0.time >= end }

@@ -76,7 +76,7 @@ package struct ArchivedEvent: Equatable, Sendable {
         out.append(littleEndian: view.id.high)
         out.append(littleEndian: view.id.low)
         out.append(view.kind.rawValue)
-        out.append(view.isPrivate ? 1 : 0)
+        out.append((view.isPrivate ? 1 : 0) | (view.isImported ? 2 : 0))
         func append(_ range: Range<Int>) {
             out.append(varint: UInt64(range.lowerBound))
             out.append(varint: UInt64(range.count))
@@ -124,7 +124,7 @@ package struct ArchivedEvent: Equatable, Sendable {
         }
         let (id, size) = (UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes)), text.byteCount)
         guard let kind = EventKind(rawValue: try cursor.u8(bytes)) else { throw .badValue(field: "kind") }
-        let isPrivate = try cursor.u8(bytes) != 0
+        let marks = try cursor.u8(bytes)
         func range(_ cursor: inout ByteCursor) throws(DecodeError) -> Range<Int> {
             let start = try cursor.count(bytes, limit: size)
             return start..<start + (try cursor.count(bytes, limit: size - start))
@@ -132,7 +132,7 @@ package struct ArchivedEvent: Equatable, Sendable {
         view = EventView(
             id: id, kind: kind, typeText: try range(&cursor), address: try range(&cursor), trace: try range(&cursor),
             agent: try range(&cursor), correlation: try range(&cursor), receiver: try range(&cursor),
-            isPrivate: isPrivate)
+            isPrivate: marks & 1 != 0, isImported: marks & 2 != 0)
     }
 
     static func decodeAll(_ encoded: [UInt8], hasView: Bool) throws(DecodeError) -> [ArchivedEvent] {
@@ -163,6 +163,12 @@ package struct ArchivedEvent: Equatable, Sendable {
     func withAddress<Result>(_ body: (EventKind, RawSpan) -> Result) -> Result {
         let json = json
         return body(view.kind, json.span.bytes.extracting(view.address))
+    }
+
+    /// Whether a subscriber or a queue group with this filter gets the event.
+    func isDelivered(by filter: Filter) -> Bool {
+        let json = json
+        return filter.matches(view, json.span.bytes)
     }
 
     func matches(_ key: SearchKey) -> Bool {

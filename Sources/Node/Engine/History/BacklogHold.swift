@@ -25,7 +25,7 @@ package struct BacklogHold: Equatable, Sendable {
     func isSpilled(_ name: EntryName) -> Bool { name.sequence <= spilled[name.log] }
 
     func isUnfinished(_ event: ArchivedEvent) -> Bool {
-        event.isCanonical && !settled.contains(event.name.log, event.name.sequence) && event.matches(.filter(filter))
+        event.isCanonical && !settled.contains(event.name.log, event.name.sequence) && event.isDelivered(by: filter)
     }
 }
 
@@ -218,7 +218,7 @@ extension Engine {
     private func event(at position: Int, matching filter: Filter) -> ArchivedEvent? {
         guard position < index.end, holds(position), index.isCanonicalOrStandIn(position),
             withAddress(at: position, { filter.kind == $0 && filter.address?.matches($1) != false }) == true,
-            let event = ArchivedEvent(at: position, in: self), event.matches(.filter(filter))
+            let event = ArchivedEvent(at: position, in: self), event.isDelivered(by: filter)
         else { return nil }
         return event
     }

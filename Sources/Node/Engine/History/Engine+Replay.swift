@@ -122,7 +122,7 @@ extension Engine {
         while let key = replay.inMemory.last, page.next.map({ key.stamp <= $0 }) ?? true {
             replay.inMemory.removeLast()
             guard holds(key.position), let event = ArchivedEvent(at: key.position, in: self) else { continue }
-            if filters.contains(where: { event.matches(.filter($0)) }) { added.append(event) }
+            if filters.contains(where: { event.isDelivered(by: $0) }) { added.append(event) }
             bytes += event.json.count
             guard bytes >= Archive.replayBytes else { continue }
             page.events.removeAll { $0.stamp > key.stamp }

@@ -27,7 +27,7 @@ package enum SearchKey: Hashable, Sendable {
         case .correlation(let text): json.extracting(view.traceOrCorrelation).isEqual(to: text)
         case .trace(let text):
             json.extracting(view.trace).isEqual(to: text) || json.extracting(view.correlation).isEqual(to: text)
-        case .filter(let filter): filter.matches(view, json)
+        case .filter(let filter): filter.lists(view, json)
         case .addresses(let kind, let times):
             view.kind == kind && times[json.extracting(view.address).array]?.contains(time) == true
         case .any(let keys): keys.contains { $0.matches(view, json, at: time) }
@@ -129,7 +129,7 @@ extension Transaction {
         _ id: UUID, where matches: (EventView, RawSpan) -> Bool = { _, _ in true }
     ) throws(NodeError) -> FoundEvent? {
         func isWanted(_ event: FoundEvent) -> Bool {
-            events.read(event, for: caller) { json in EventView(json).map { matches($0, json) } } == true
+            events.readHistory(event, for: caller) { json in EventView(json).map { matches($0, json) } } == true
         }
         for position in events.uses(of: id) where events.holds(position) && !meter.isExhausted {
             if case let event = FoundEvent(at: position, events), isWanted(event) { return event }

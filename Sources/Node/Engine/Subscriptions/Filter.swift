@@ -31,6 +31,7 @@ package struct Filter: Hashable, Sendable {
 
     package static let everySEMPEvent = Filter()
 
+    /// Whether a consumer with this filter gets an event. That excludes every `ImportedEvent`.
     package func matches(_ event: EventView, _ json: RawSpan) -> Bool {
         var fields = PayloadFingerprints()
         return matches(event, json, &fields)
@@ -39,6 +40,16 @@ package struct Filter: Hashable, Sendable {
     /// Like `matches(_:_:)`, for testing several filters on one event. They share `fields`, so the payload is scanned
     /// only once.
     package func matches(_ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints) -> Bool {
+        !event.isImported && meetsCriteria(event, json, &fields)
+    }
+
+    /// Like `matches(_:_:)`, for a list, which also shows imported events.
+    func lists(_ event: EventView, _ json: RawSpan) -> Bool {
+        var fields = PayloadFingerprints()
+        return meetsCriteria(event, json, &fields)
+    }
+
+    private func meetsCriteria(_ event: EventView, _ json: RawSpan, _ fields: inout PayloadFingerprints) -> Bool {
         guard event.kind == kind else { return false }
         if let types {
             let type = json.extracting(event.typeText)

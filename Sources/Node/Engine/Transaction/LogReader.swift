@@ -11,17 +11,30 @@ package struct LogReader: ~Copyable, EngineView {
 
     // MARK: - Events
 
-    /// Calls `body` with the JSON of an event. Returns nil if the log has dropped the event, or if the reader's grants
-    /// hide it.
+    /// Calls `body` with the JSON of an event. Returns nil if the log has dropped the event, if the reader's grants
+    /// hide it, or if it is an `ImportedEvent`.
     @discardableResult
     package func read<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
+        engine.isImported(position) ? nil : readHistory(at: position, for: reader, body)
+    }
+
+    /// Like `read(at:for:_:)`, for a search result.
+    package func read<Result>(_ event: FoundEvent, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
+        switch event.source {
+        case .memory(let position): read(at: position, for: reader, body)
+        case .archive(let archived): archived.view.isImported ? nil : readHistory(event, for: reader, body)
+        }
+    }
+
+    /// Like `read`, and includes imported events. Use it to show an event, and never to act on one.
+    @discardableResult
+    package func readHistory<Result>(at position: Int, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
         engine.readEvent(at: position, for: reader, body)
     }
 
-    /// Calls `body` with the JSON of a search result. Returns nil if the reader's grants hide it.
-    package func read<Result>(_ event: FoundEvent, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
+    package func readHistory<Result>(_ event: FoundEvent, for reader: Caller, _ body: (RawSpan) -> Result?) -> Result? {
         switch event.source {
-        case .memory(let position): return read(at: position, for: reader, body)
+        case .memory(let position): return readHistory(at: position, for: reader, body)
         case .archive(let archived):
             let json = archived.json
             engine.meter.charge(steps: 4, bytes: 2 * json.count)
@@ -33,7 +46,7 @@ package struct LogReader: ~Copyable, EngineView {
 
     package func isReadable(_ event: FoundEvent, for reader: Caller) -> Bool {
         if case .memory(let position) = event.source { return isReadable(position, for: reader) }
-        return read(event, for: reader) { _ in true } ?? false
+        return readHistory(event, for: reader) { _ in true } ?? false
     }
 
     package func mayRead(_ event: EventView, _ json: RawSpan, for reader: Caller) -> Bool {
@@ -208,6 +221,7 @@ package struct LogReader: ~Copyable, EngineView {
 /// Lookups that run for every event. Through `LogReader.engine`, the compiler would copy the whole `Cluster` for each call.
 extension Engine {
     @inline(never) fileprivate func stamp(at position: Int) -> HybridTimestamp { cluster.log.stamp(at: position) }
+    @inline(never) fileprivate func isImported(_ position: Int) -> Bool { index.isImported(position) }
     @inline(never) fileprivate func byteCount(at position: Int) -> Int { Int(cluster.log.record(at: position).length) }
     @inline(never) fileprivate func sender(at position: Int) -> Owner {
         let subject = cluster.log.read(position) { bytes in bytes.extracting((try? LogEntry(bytes))?.by ?? 0..<0).array

@@ -10,7 +10,7 @@ package struct AcceptedFields: JSONRecord {
 
     package static let fields: [JSONField<Self>] = [
         .required("timestamp", \.timestamp, .time, "When the event was accepted."),
-        .required("origin", \.origin, .text, "The name of the node that accepted the event."),
+        .required("origin", \.origin, .text, "The name of the node that accepted the event, or `data import`."),
         .required(
             "replica", \.replica, .text(bytes: 0...Int.max, pattern: "^[0-9a-f]{16}$"), "The log that holds the event."),
         .required("seq", \.seq, .integer(1...Int.max), "The event's sequence number in that log."),

@@ -146,7 +146,7 @@ extension Page<HybridTimestamp> {
         copying found: EventPage, _ tx: borrowing Transaction, isReversed: Bool = false
     ) throws(NodeError) -> Response<[Encoded<Event>]> {
         try response(of: found, tx, isReversed: isReversed) {
-            tx.events.read($0, for: tx.caller) { Encoded(bytes: $0.array) }
+            tx.events.readHistory($0, for: tx.caller) { Encoded(bytes: $0.array) }
         }
     }
 }

@@ -42,7 +42,7 @@ struct PlanHistory: JSONView {
         let ending = Array(plan.canonical.suffix(8))
         let end = meter.total + Self.windowSteps
         for position in TrackedEvent.positions(within: Self.window, tx) where meter.total < end {
-            guard tx.events.read(at: position, for: tx.caller, { $0.contains(ending) }) == true else { continue }
+            guard tx.events.readHistory(at: position, for: tx.caller, { $0.contains(ending) }) == true else { continue }
             add(position) { $0.planID == plan }
         }
         var known: Set<Name> = []

@@ -28,7 +28,7 @@ struct TrackedEvent: JSONView {
 
     /// Returns nil if the caller may not read the event.
     init?(_ found: FoundEvent, _ tx: borrowing Transaction) {
-        guard let event = tx.events.read(found, for: tx.caller, tx.meter.parse),
+        guard let event = tx.events.readHistory(found, for: tx.caller, tx.meter.parse),
             let id = (event["given_id"] ?? event["id"])?.asName, let topic = event["topic"]?.string
         else { return nil }
         (self.id, self.topic, stamp) = (id, topic, found.stamp)

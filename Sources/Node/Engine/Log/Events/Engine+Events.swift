@@ -285,7 +285,7 @@ extension Engine {
         } else if view.updatesSignals {
             applyToSignals(position, view)
         }
-        let isLive = outcome?.sibling == nil
+        let isLive = outcome?.sibling == nil && !view.isImported
         var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
         if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(event, &reaction) }
         if !isLive || notifications.followed.contains(EventKinds(view.kind)) { note(.event(event)) }

@@ -28,6 +28,7 @@ package struct EventIndex: Sendable {
         /// The oldest copy that this node has, while it knows only the id of the canonical one.
         static var standIn: Flags { Flags(rawValue: 16) }
         static var deadLetter: Flags { Flags(rawValue: 32) }
+        static var imported: Flags { Flags(rawValue: 64) }
     }
 
     /// Identifies one hash chain.
@@ -57,7 +58,7 @@ package struct EventIndex: Sendable {
 
         /// Whether `eventCount` includes the event while it is held.
         var isCounted: Bool {
-            flags.subtracting(.system).subtracting(.deadLetter) == .canonical && json != EventIndex.notHeld
+            flags.subtracting([.system, .deadLetter, .imported]) == .canonical && json != EventIndex.notHeld
         }
 
         var id: UUID { UUID(high: idHigh, low: idLow) }
@@ -180,6 +181,7 @@ package struct EventIndex: Sendable {
         if isFirstCopy { eventCount += 1 }
         var flags: Flags = event.kind == .bus && TopicPattern.isSystem(address) ? .system : []
         if event.isDeadLetter(json) { flags.insert(.deadLetter) }
+        if event.isImported { flags.insert(.imported) }
         add(
             Record(
                 idHigh: event.id.high, idLow: event.id.low, addressHash: hash,
@@ -355,6 +357,11 @@ package struct EventIndex: Sendable {
     }
 
     func isDeadLetter(_ position: Int) -> Bool { self[position].flags.contains(.deadLetter) }
+
+    /// See `ImportedEvent`.
+    package func isImported(_ position: Int) -> Bool {
+        position < records.end && self[position].flags.contains(.imported)
+    }
 
     package func kind(at position: Int) -> EventKind { self[position].kind }
 

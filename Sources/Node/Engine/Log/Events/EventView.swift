@@ -20,6 +20,8 @@ package struct EventView: Equatable {
     @Narrow package var receiver: Range<Int>
     /// Whether a chat message is visible only to its sender and recipient.
     package let isPrivate: Bool
+    /// See `ImportedEvent`.
+    package let isImported: Bool
     /// The fields that the client supplied, which are compared to detect conflicting duplicates.
     @Narrow package var content: Range<Int>
     /// The JSON array of the signal patterns that a SEMP event updates.
@@ -49,7 +51,7 @@ package struct EventView: Equatable {
     package init(
         id: UUID, kind: EventKind, typeText: Range<Int> = 0..<0, address: Range<Int> = 0..<0,
         trace: Range<Int> = 0..<0, agent: Range<Int> = 0..<0, correlation: Range<Int> = 0..<0,
-        receiver: Range<Int> = 0..<0, isPrivate: Bool = false, content: Range<Int> = 0..<0, signals: Range<Int> = 0..<0,
+        receiver: Range<Int> = 0..<0, isPrivate: Bool = false, isImported: Bool = false, content: Range<Int> = 0..<0, signals: Range<Int> = 0..<0,
         operation: SignalOperation = .touch
     ) {
         self.id = id
@@ -61,6 +63,7 @@ package struct EventView: Equatable {
         self.correlation = correlation
         self.receiver = receiver
         self.isPrivate = isPrivate
+        self.isImported = isImported
         self.content = content
         self.signals = signals
         self.operation = operation
@@ -86,7 +89,7 @@ package struct EventView: Equatable {
         else { return nil }
         self.init(
             id: id, kind: .semp, typeText: typeValue.inner, address: scopeValue.inner,
-            trace: traceValue.inner, agent: agentValue.inner,
+            trace: traceValue.inner, agent: agentValue.inner, isImported: ImportedEvent.isMark(fields[.origin], json),
             content: idValue.range.upperBound..<fields.timestampKey, signals: signalsValue.range,
             operation: signalsValue.inner.isEmpty
                 ? .touch
@@ -105,6 +108,7 @@ package struct EventView: Equatable {
             id: id, kind: .bus, typeText: type.inner, address: topic.inner,
             trace: fields.traceIndex(json).map { fields.extras[$0].value.inner } ?? 0..<0, agent: source.inner,
             correlation: correlation?.kind == .string ? correlation?.inner ?? 0..<0 : 0..<0,
+isImported: ImportedEvent.isMark(fields[.origin], json),
             content: idValue.range.upperBound..<fields.timestampKey)
     }
 
@@ -115,7 +119,7 @@ package struct EventView: Equatable {
         else { return nil }
         self.init(
             id: id, kind: .message, typeText: type, address: receiver, agent: sender,
-            correlation: fields.name(.correlationID) ?? 0..<0, content: fields.content)
+            correlation: fields.name(.correlationID) ?? 0..<0, isImported: ImportedEvent.isMark(fields[.origin], json), content: fields.content)
     }
 
     private init?(chat json: RawSpan) {
@@ -125,7 +129,7 @@ package struct EventView: Equatable {
         else { return nil }
         self.init(
             id: id, kind: .chat, typeText: type, address: chat, agent: from, receiver: fields.name(.to) ?? 0..<0,
-            isPrivate: isPrivate.kind == .true_, content: fields.content)
+            isPrivate: isPrivate.kind == .true_, isImported: ImportedEvent.isMark(fields[.origin], json), content: fields.content)
     }
 
     /// Whether `signals` is longer than the empty array, `[]`.
@@ -140,7 +144,7 @@ package struct EventView: Equatable {
 
 /// The fields of direct messages and chat messages that the engine reads.
 private enum MessageField: Int, FieldName {
-    case id, sender, receiver, chatID, from, to, messageType, isPrivate, correlationID, timestamp
+    case id, sender, receiver, chatID, from, to, messageType, isPrivate, correlationID, timestamp, origin
 
     static let subject: StaticString = "a message"
     static let keepsExtras = false
@@ -159,6 +163,7 @@ private enum MessageField: Int, FieldName {
         case .isPrivate: "is_private"
         case .correlationID: "correlation_id"
         case .timestamp: "timestamp"
+        case .origin: "origin"
         }
     }
 }

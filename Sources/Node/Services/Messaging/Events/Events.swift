@@ -31,7 +31,7 @@ package struct Events: Service {
             return EventKey(event, json) == EventKey(event.id, path.topic == nil ? .semp : .bus, address)
         }
         guard let id = UUID(path.id), let event = try tx.event(id, where: isWanted),
-            let json = tx.events.read(event, for: tx.caller, { $0.array })
+            let json = tx.events.readHistory(event, for: tx.caller, { $0.array })
         else { throw .notFound("no event \(path.id.shown) is stored at this node; it may no longer be retained") }
         return Encoded(bytes: json)
     }

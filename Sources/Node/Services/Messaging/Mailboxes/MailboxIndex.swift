@@ -113,7 +113,7 @@ struct MailboxIndex: Sendable {
     private mutating func file(_ position: Int, _ tx: borrowing Transaction) {
         guard tx.events.holds(position) else { return }
         let copies = tx.events.copies(of: position)
-        tx.events.read(at: position, for: .node) { json in
+        tx.events.readHistory(at: position, for: .node) { json in
             guard let fields = try? MessageFields(json), let sender = fields[.sender], let receiver = fields[.receiver],
                 let type = fields[.messageType],
                 let entry = Mailbox.Entry(fields, json, at: position, hasCopies: !copies.isEmpty, tx)
@@ -126,6 +126,7 @@ struct MailboxIndex: Sendable {
             // Trim in batches, because removing from the front moves all remaining entries.
             let most = tx.settings.mailboxHistory
             if past.count >= most * 5 / 4 + 1 { past.removeFirst(past.count - most) }
+            guard !tx.events.index.isImported(position) else { return }
             let isCopy = copies.contains { $0 < position }
             if !isCopy {
                 if counted.count > 2 * tx.events.heldCount + 4_096 { uncountRemoved(tx) }

@@ -122,7 +122,7 @@ package struct Contexts: Service {
             view.kind == .bus && json.extracting(view.address).isEqual(to: topic)
         }
         return try query.page.response(of: found, tx) { change in
-            guard let event = tx.events.read(change, for: tx.caller, { $0.array }) else { return nil }
+            guard let event = tx.events.readHistory(change, for: tx.caller, { $0.array }) else { return nil }
             tx.meter.charge(steps: Meter.steps(toParse: event.span.bytes))
             return try HistoryEntry.jsonType.read(stored: event, at: "of a change of context")
         }

@@ -108,7 +108,7 @@ struct Chat: Sendable {
     /// Whether a message counts as unread for no member. It captures no more than it needs, so the timeline can change.
     private var isHidden: (ChatTimeline.Entry) -> Bool {
         { [participants = participants.values, generations] entry in
-            participants[Int(entry.sender)].wasOut(at: entry.time) || generations.isForeign(entry)
+            entry.isImported || participants[Int(entry.sender)].wasOut(at: entry.time) || generations.isForeign(entry)
         }
     }
 
@@ -119,7 +119,9 @@ struct Chat: Sendable {
 
     /// Whether the sender was outside the chat when the message was sent, for example because another node had removed
     /// it.
-    func isAfterRemoval(_ entry: ChatTimeline.Entry) -> Bool { self[Int(entry.sender)].wasOut(at: entry.time) }
+    func isAfterRemoval(_ entry: ChatTimeline.Entry) -> Bool {
+ !entry.isImported && self[Int(entry.sender)].wasOut(at: entry.time)
+}
 
     /// How many messages an agent has sent since it was removed.
     func lateMessages(of participant: Int) -> Int {
@@ -127,7 +129,7 @@ struct Chat: Sendable {
         let removedAt = self[participant].changed.time
         timeline.descending(from: nil) { entry in
             let isOwn = entry.sender == UInt32(participant) && !entry.isCopy && !generations.isForeign(entry)
-            if isOwn, entry.time > removedAt { count += 1 }
+            if isOwn, !entry.isImported, entry.time > removedAt { count += 1 }
             return entry.time > removedAt
         }
         return count

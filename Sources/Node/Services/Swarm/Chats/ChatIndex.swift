@@ -79,7 +79,7 @@ struct ChatIndex: Sendable {
     func find(
         _ position: Int, _ view: EventView, _ tx: borrowing Transaction
     ) -> (chat: Int, entry: ChatTimeline.Entry)? {
-        let chat = tx.events.read(at: position, for: .node) { json in
+        let chat = tx.events.readHistory(at: position, for: .node) { json in
             Self.name(json, view.address).flatMap { all.index(of: $0.span.bytes) }
         }
         let time = tx.events.stamp(at: position).time
@@ -98,7 +98,7 @@ struct ChatIndex: Sendable {
             return false
         }
         filedThrough = position + 1
-        let names = tx.events.read(at: position, for: .node) { json in
+        let names = tx.events.readHistory(at: position, for: .node) { json in
             (
                 chat: Self.name(json, view.address), sender: Self.name(json, view.agent),
                 receiver: view.receiver.isEmpty ? nil : Self.name(json, view.receiver),
@@ -118,7 +118,7 @@ struct ChatIndex: Sendable {
         }
         let entry = ChatTimeline.Entry(
             position: position, time: tx.events.stamp(at: position).time, generation: names.generation, sender: sender,
-            receiver: receiver, isPrivate: view.isPrivate, isCopy: isCopy)
+            receiver: receiver, of: view, isCopy: isCopy)
         let before = all.values[chat].timeline.count
         all.values[chat].file(entry, tx.events)
         messageCount += all.values[chat].timeline.count - before
@@ -136,7 +136,7 @@ struct ChatIndex: Sendable {
         guard let sender = number(at: view.agent), receiver != nil || view.receiver.isEmpty else { return nil }
         return ChatTimeline.Entry(
             position: -1, time: event.time, generation: ChatGenerations.read(json.span.bytes, view), sender: sender,
-            receiver: receiver, isPrivate: view.isPrivate, isCopy: false)
+            receiver: receiver, of: view, isCopy: false)
     }
 
     /// The chat and the entry of an archived message; nil for any other event.
@@ -190,7 +190,7 @@ struct ChatIndex: Sendable {
             all.values[chat].timeline.setCopies(tx.events) { !tx.events.index.isCanonical($0) }
         }
         for position in tx.events.index.positions(of: .chat) where position >= filedThrough {
-            if let view = tx.events.read(at: position, for: .node, { EventView($0) }) {
+            if let view = tx.events.readHistory(at: position, for: .node, { EventView($0) }) {
                 _ = file(position, view, tx)
             }
         }

@@ -19,20 +19,25 @@ struct ChatTimeline: Sendable {
         let sender: UInt32
         private var packed: UInt32
 
-        private static let nobody: UInt32 = 1 << 30 - 1
+        private static let nobody: UInt32 = 1 << 29 - 1
 
         init(
-            position: Int, time: UInt64, generation: UInt64, sender: Int, receiver: Int?, isPrivate: Bool, isCopy: Bool
+            position: Int, time: UInt64, generation: UInt64, sender: Int, receiver: Int?, of view: EventView, isCopy: Bool
         ) {
             self.position = position
             self.time = time
             self.generation = generation
             self.sender = UInt32(sender)
-            packed = (receiver.map { UInt32($0) } ?? Self.nobody) | (isPrivate ? 1 << 30 : 0) | (isCopy ? 1 << 31 : 0)
+            packed = (receiver.map { UInt32($0) } ?? Self.nobody) 
+            if view.isImported { packed |= 1 << 29 }
+            if view.isPrivate { packed |= 1 << 30 }
+            self.isCopy = isCopy
         }
 
         /// The recipient's participant number.
         var receiver: Int? { packed & Self.nobody == Self.nobody ? nil : Int(packed & Self.nobody) }
+        /// All members have read an `ImportedEvent`, and its time says nothing about its sender's membership.
+        var isImported: Bool { packed & 1 << 29 != 0 }
         /// Only its sender and its receiver may see it.
         var isPrivate: Bool { packed & 1 << 30 != 0 }
         /// Whether this is a duplicate: another node accepted a message with the same id, and that copy is the one that

@@ -71,7 +71,7 @@ extension Chats {
         // A message with this id is already stored, so this is a retry. Skip `checkMaySend`, so that it succeeds even
         // if the chat has changed since the first request.
         guard processor != nil,
-            let stored = tx.events.read(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
+            let stored = tx.events.readHistory(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
         else { return try store(draft, in: id, bytes, &tx) }
         // The processor may have changed the message, so returning the stored version requires read access.
         try tx.check(.read, .chat, id)
@@ -91,7 +91,7 @@ extension Chats {
     }
 
     private static func generation(at position: Int, _ tx: borrowing Transaction) -> UInt64? {
-        tx.events.read(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) } }
+        tx.events.readHistory(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) } }
     }
 
     func checkMaySend(
@@ -120,7 +120,7 @@ extension Chats {
         var (found, next) = try messages(in: number, for: reader, after: after, query.page, tx)
         var bytes = 0
         for (at, message) in found.enumerated() {
-            bytes += (tx.events.read(message.event, for: .node) { $0.byteCount } ?? 0) + 64
+            bytes += (tx.events.readHistory(message.event, for: .node) { $0.byteCount } ?? 0) + 64
             guard at == query.page.limit || bytes > Paging.maximumBytes && at > 0 else { continue }
             (found, next) = (Array(found[..<at]), found[at - 1].event.stamp)
             break
@@ -134,7 +134,7 @@ extension Chats {
         // The messages were just marked as delivered to the reader, so return all of them. Unlike other lists, this one
         // must not be cut short when the request exceeds its CPU budget.
         let messages = found.compactMap { entry, event in
-            tx.events.read(event, for: .node) { json in
+            tx.events.readHistory(event, for: .node) { json in
                 Encoded(
                     stored: json.array, status: progress.status(of: entry, in: chat),
                     isAfterRemoval: chat.isAfterRemoval(entry))
@@ -213,7 +213,7 @@ extension Chats {
         let key = EventKey(id, .chat, index.id(of: chat))
         if let position = tx.events.position(of: key), tx.events.holds(position) {
             guard tx.events.index.kind(at: position) == .chat,
-                let view = tx.events.read(at: position, for: .node, { EventView($0) })
+                let view = tx.events.readHistory(at: position, for: .node, { EventView($0) })
             else { return nil }
             (found, stamp) = (index.find(position, view, tx), tx.events.stamp(at: position))
         } else if let event = try tx.archived(withID: id).first(where: { $0.key == key }) {
@@ -304,7 +304,7 @@ extension Chats {
         for event in page.events {
             guard let (chat, entry) = index.find(event), let reader = readers[chat], entry.sender != UInt32(reader),
                 !entry.isPrivate || entry.receiver == reader, index[chat].includes(entry),
-                !index[chat].isAfterRemoval(entry)
+                !entry.isImported, !index[chat].isAfterRemoval(entry)
             else { continue }
             counts[chat, default: UnreadCount()].messages += 1
         }
@@ -346,6 +346,7 @@ struct ChatProgress {
 
     /// A message's status for its recipient or, if it has none, for all members except the sender.
     func status(of entry: ChatTimeline.Entry, in chat: Chat) -> Status {
+        guard !entry.isImported else { return .read }
         var (read, delivered) = (read.besides(Int(entry.sender)), delivered.besides(Int(entry.sender)))
         if let receiver = entry.receiver {
             (read, delivered) = (chat[receiver].readThrough, chat[receiver].deliveredThrough)

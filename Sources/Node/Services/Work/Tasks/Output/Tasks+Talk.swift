@@ -76,10 +76,10 @@ extension Tasks {
     /// Lends the JSON of an event if it is on one of the task's own topics and about that task. Other events may have
     /// the same correlation id, and any client may publish those.
     func read<Result>(
-        _ event: FoundEvent, about task: Name, for reader: Caller, _ tx: borrowing Transaction,
+        _ event: FoundEvent, about task: Name, for reader: Caller, asHistory: Bool = false, _ tx: borrowing Transaction,
         _ body: (RawSpan) -> Result?
     ) -> Result? {
-        tx.events.read(event, for: reader) { json in
+        func ifAboutTask(_ json: RawSpan) -> Result? {
             guard let view = EventView(json), view.kind == .bus else { return nil }
             let topic = JSONText.text(canonical: json.extracting(view.address))
             let isInput = topic == Self.topic(of: task, .input)
@@ -89,6 +89,7 @@ extension Tasks {
             else { return nil }
             return body(json)
         }
+        return asHistory ? tx.events.readHistory(event, for: reader, ifAboutTask) : tx.events.read(event, for: reader, ifAboutTask)
     }
 
     /// Whether an event about a task belongs to an incarnation; nil for a client's event, which names none.
@@ -117,7 +118,8 @@ extension Tasks {
             // The entries of one log have rising stamps, so the cursor skips none.
             let entry = tx.events.name(of: event)
             cursor.advance(entry.log, to: entry.sequence)
-            guard let json = read(event, about: task, for: reader, tx, { $0.array }) else { continue }
+            // Until the task has ended, its agent would take an imported input for a new one.
+            guard let json = read(event, about: task, for: reader, asHistory: state.status.isFinal, tx, { $0.array }) else { continue }
             tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
             if state.incarnation != nil, let parsed = tx.meter.parse(json.span.bytes) {
                 guard Self.isEvent(parsed, of: state.incarnation) ?? (event.stamp > state.created) else { continue }

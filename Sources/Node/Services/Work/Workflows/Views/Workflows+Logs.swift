@@ -46,7 +46,7 @@ extension Workflows {
         }
         // Retention has left only the id, so there is nothing to compare with.
         guard let found else { return true }
-        let stored = tx.events.read(found, for: .node, tx.meter.parse)
+        let stored = tx.events.readHistory(found, for: .node, tx.meter.parse)
         guard stored?["data"]?["message"]?.string == line.scrubbedMessage
         else { throw .conflict("another event has the id \(key.id.text); choose another id") }
         return true
@@ -125,7 +125,7 @@ package struct LoggedLine: JSONView {
     /// Nil if the caller may not read the line.
     package init?(_ line: FoundEvent, _ tx: borrowing Transaction) {
         tx.meter.charge(steps: 20)
-        guard let event = tx.events.read(line, for: tx.caller, tx.meter.parse) else { return nil }
+        guard let event = tx.events.readHistory(line, for: tx.caller, tx.meter.parse) else { return nil }
         self.event = event
     }
 

@@ -55,7 +55,7 @@ extension Workflows {
         for event in found.events.reversed() {
             try tx.meter.require(for: "showing this trace")
             let atMs = event.stamp.milliseconds
-            guard let json = tx.events.read(event, for: reader, tx.meter.parse) else { continue }
+            guard let json = tx.events.readHistory(event, for: reader, tx.meter.parse) else { continue }
             if let event = TracedEvent(json, atMs: atMs) { events.append(event) }
         }
         guard !events.isEmpty else {

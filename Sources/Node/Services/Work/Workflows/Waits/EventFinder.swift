@@ -164,9 +164,11 @@ struct EventFinder {
             .reversed()
         tx.meter.charge(steps: all.count / 2)
         let floor = floor(on: topic)
-        let recent = Self.oldestFirst(
-            all.filter { isRecent(tx.events.stamp(at: $0)) && tx.events.stamp(at: $0) > floor }.suffix(
-                Self.maximumCandidates), tx)
+        // Imported events must not use up the limit.
+        let usable = all.filter {
+            !tx.events.index.isImported($0) && isRecent(tx.events.stamp(at: $0)) && tx.events.stamp(at: $0) > floor
+        }
+        let recent = Self.oldestFirst(usable.suffix(Self.maximumCandidates), tx)
         onTopic[topic] = recent
         return recent
     }
