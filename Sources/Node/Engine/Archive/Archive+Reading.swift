@@ -110,7 +110,8 @@ extension Archive {
             }
             return try archive.blocks(matching: filters, of: at, &files)
         } isWanted: { event in
-            entries.contains(event.name.log, event.name.sequence) && filters.contains { includesHistory ? event.matches(.filter($0)) : event.isDelivered(by: $0) }
+            entries.contains(event.name.log, event.name.sequence)
+                && filters.contains { includesHistory ? event.matches(.filter($0)) : event.isDelivered(by: $0) }
         }
         if let end, page.next?.time ?? .max >= end {
             page.events.removeAll { $0.time >= end }

@@ -259,10 +259,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether this node has applied all writes up to a stamp, including those of absent members.
     package func hasAllWrites(through stamp: HybridTimestamp) -> Bool { stamp.time <= engine.cluster.completeTime }
 
-    /// All writes that this node has applied, including those of logs that have ended.
-    package var appliedWrites: CausalContext { logs.heads.context }
-
-    /// Whether a write is among `appliedWrites`, without listing all logs.
+    /// Whether this node has applied a write, even if its log has ended.
     package func hasApplied(_ stamp: HybridTimestamp) -> Bool { logs.hasApplied(stamp) }
 
     /// Deletes a finished task, vote or execution. If an absent member has not seen it finish,

@@ -2,13 +2,6 @@ import CRDT
 import Engine
 import JSON
 
-extension DocumentKind {
-    /// By kind: an `ImportRecord` for each key that may be imported only once. For queue groups and mailboxes,
-    /// `LOG/KEY` has the stamp of the last event of another cluster's log that was imported into the backlog.
-    /// `imported/coordinator` names the node that imports, and `imported/credits` has the sums of imported accounts.
-    package static let imported = DocumentKind(rawValue: "imported")
-}
-
 /// A document in an export file (docs/reference/export.md). Its stamps are those of the cluster that it came from.
 package struct ExportedDocument: JSONRecord {
     package struct Field: JSONRecord {
@@ -43,36 +36,17 @@ package struct ExportedDocument: JSONRecord {
         }
     }
 
-    /// The credits that were first granted in one cluster.
-    package struct Supply: JSONRecord {
-        /// A stamp of that cluster, whose log identifies it.
-        package var origin = HybridTimestamp.never, credits = 0
-
-        package static let fields: [JSONField<Self>] = [
-            .required("origin", \.origin, .stamp), .required("credits", \.credits, .integer(0...Int.max)),
-        ]
-
-        package init() {}
-
-        package init(_ credits: Int, from origin: HybridTimestamp) { (self.origin, self.credits) = (origin, credits) }
-    }
-
     package var name = "", contents: [Field] = []
     /// Set if this is one entry of a document whose entries are imported separately.
     package var entry: String?
-    /// If it was imported under `ImportDecision.writeOnce`: one of its stamps in each cluster that has had it before.
-    package var origins: [HybridTimestamp] = []
-    /// For an account: the credits of all accounts in its cluster, by the clusters that have created them.
-    package var supply: [Supply] = []
     private var creator: Name = ""
 
-    package static let maximumOrigins = 64
     private static let ownerName = JSONType<Name>.name(bytes: 0...DocumentMap.maximumNameBytes)
     package static let fields: [JSONField<Self>] = [
         .required("name", \.name, .text(bytes: 1...DocumentMap.maximumNameBytes)), .ifSet("entry", \.entry, .text),
         .field("owner", \.creator, ownerName).omitting(json: "\"\""), .required("fields", \.contents, .record),
-        .field("origins", \.origins, .list(of: .stamp, count: 0...maximumOrigins)).omitting(json: "[]"),
-        .field("supply", \.supply, .list(of: .record, count: 0...maximumOrigins)).omitting(json: "[]"),
+        // The files of release 0.3.0 have these.
+        .readOnly(["origins", "supply"]),
     ]
 
     package init() {}
@@ -100,8 +74,6 @@ package struct ExportedDocument: JSONRecord {
     package var kind: DocumentKind { DocumentKind(of: name) }
     package var key: Name { Name(name.dropping(prefix: kind.prefix) ?? "") }
     package var owner: Owner { Owner(key: creator) }
-    /// The document that has a field for each key of this kind that was imported under `ImportDecision.writeOnce`.
-    package var importRecords: String { DocumentKind.imported.name(Name(kind.rawValue)) }
     package var blobs: [BlobDigest] { contents.flatMap { BlobDigest.references(in: $0.value.span.bytes) } }
 
     /// The fields in the form that `Stored` and `Table` read.
@@ -134,18 +106,9 @@ package struct ExportedDocument: JSONRecord {
             && (entry != nil || tx.documents.fields(of: name).count { !isIgnored($0.name) } == compared.count)
     }
 
-    /// Whether the cluster has imported a document of this name under `ImportDecision.writeOnce`.
-    package func hasImportRecord(_ tx: borrowing Transaction) -> Bool {
-        tx.documents.value(of: key.text, in: importRecords) != nil
-    }
-
-    /// Whether the cluster's document of this name has the same values, or an import has created one of the two.
-    func mayHaveCopy(_ tx: borrowing Transaction) -> Bool { isStored(tx) || hasImportRecord(tx) || !origins.isEmpty }
-
-    /// Whether one of its fields with this prefix has the same value as one of these.
-    func sharesValue(with fields: [DocumentMap.Field], prefix: String) -> Bool {
-        let values = Set(fields.filter { $0.name.hasPrefix(prefix) }.map(\.value))
-        return contents.contains { $0.name.hasPrefix(prefix) && values.contains($0.value) }
+    /// Whether this cluster has applied one of its writes. If it lacks the result, it has deleted or replaced that.
+    package func isFromThisCluster(_ tx: borrowing Transaction) -> Bool {
+        contents.contains { tx.cluster.hasApplied($0.stamp) }
     }
 
     /// Writes the fields, and creates the document if necessary.

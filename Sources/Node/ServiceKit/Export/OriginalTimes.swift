@@ -10,6 +10,11 @@ package struct OriginalTimes {
 
     package static func isTable(_ name: String) -> Bool { name.utf8.starts(with: field.utf8) }
 
+    /// Whether an import has written a document. False once its details have moved to a blob.
+    package static func exist(in document: String, _ documents: borrowing DocumentMap) -> Bool {
+        documents.value(of: field, in: document) != nil
+    }
+
     private var bytes: [UInt8] = []
 
     package init() {}

@@ -22,11 +22,7 @@ package struct Receipts {
 
     /// Whether an entry belongs to a log that was declared expired.
     package static func isExpired(_ log: ReplicaID, _ sequence: UInt64, _ tx: borrowing Transaction) -> Bool {
-        tx.events.isRetired(log) && isExpired(log, sequence, in: tx.documents)
-    }
-
-    package static func isExpired(_ log: ReplicaID, _ sequence: UInt64, in documents: borrowing DocumentMap) -> Bool {
-        ExpiredLogs.last(of: log, documents).map { sequence <= $0 } == true
+        tx.events.isRetired(log) && ExpiredLogs.last(of: log, tx.documents).map { sequence <= $0 } == true
     }
 
     /// Marks logs as expired if they have receipts here but no retained entries. Returns the changes that remove some

@@ -21,13 +21,7 @@ package struct SoormaIdentity: Service {
     /// The lifetime of a tenant token. Soorma's clients request one in every process, and expired tokens are deleted.
     private static let tenantTokenMs: UInt64 = 86_400_000
 
-    package static let exports: [ExportRule] = [
-        // Overwriting a principal could undo its revocation.
-        ExportRule(.principal) { document, _, tx in
-            guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
-            return document.isStored(tx) ? .present : .omitted(reason: "it was changed or revoked")
-        }
-    ]
+    package static let exports: [ExportRule] = [.exportOnly(.principal, .login)]
 
     package init() {}
 

@@ -54,16 +54,7 @@ package struct SoormaMemory: Service {
     var embeddings = Embeddings()
 
     package static let exports: [ExportRule] = kinds.map { kind in
-        guard kind != .taskContext else {
-            return ExportRule.whole(kind) { document in
-                for field in document.contents {
-                    guard let id = field.name.dropping(prefix: "\(DocumentIndex.subTaskPrefixes.pending)") else {
-                        continue
-                    }
-                    _ = try TaskContextView.SubTask(id: Name(id), field.value)
-                }
-            }
-        }
+        guard kind != .taskContext else { return .exportOnly(kind, .work) }
         guard kind == .working || kind == .episodes else { return .whole(kind) }
         // The fields of one entry differ only before the first slash.
         return .entries(kind) { String(decoding: $0.utf8.drop { $0 != UInt8(ascii: "/") }.dropFirst(), as: UTF8.self) }

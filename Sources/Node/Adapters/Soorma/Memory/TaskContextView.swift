@@ -37,7 +37,7 @@ package struct TaskContextView: DocumentView {
         }
 
         /// Reads the value of a field `sub/<id>`.
-        init(id: Name, _ value: [UInt8]) throws(NodeError) {
+        fileprivate init(id: Name, _ value: [UInt8]) throws(NodeError) {
             guard let comma = value.firstIndex(of: UInt8(ascii: ",")), value.first == UInt8(ascii: "["),
                 let position = Int(String(decoding: value[1..<comma], as: UTF8.self))
             else { throw .unreadable("sub-task \(id)", "expected [position, data]") }

@@ -51,7 +51,8 @@ package struct EventView: Equatable {
     package init(
         id: UUID, kind: EventKind, typeText: Range<Int> = 0..<0, address: Range<Int> = 0..<0,
         trace: Range<Int> = 0..<0, agent: Range<Int> = 0..<0, correlation: Range<Int> = 0..<0,
-        receiver: Range<Int> = 0..<0, isPrivate: Bool = false, isImported: Bool = false, content: Range<Int> = 0..<0, signals: Range<Int> = 0..<0,
+        receiver: Range<Int> = 0..<0, isPrivate: Bool = false, isImported: Bool = false, content: Range<Int> = 0..<0,
+        signals: Range<Int> = 0..<0,
         operation: SignalOperation = .touch
     ) {
         self.id = id
@@ -108,7 +109,7 @@ package struct EventView: Equatable {
             id: id, kind: .bus, typeText: type.inner, address: topic.inner,
             trace: fields.traceIndex(json).map { fields.extras[$0].value.inner } ?? 0..<0, agent: source.inner,
             correlation: correlation?.kind == .string ? correlation?.inner ?? 0..<0 : 0..<0,
-isImported: ImportedEvent.isMark(fields[.origin], json),
+            isImported: ImportedEvent.isMark(fields[.origin], json),
             content: idValue.range.upperBound..<fields.timestampKey)
     }
 
@@ -119,7 +120,8 @@ isImported: ImportedEvent.isMark(fields[.origin], json),
         else { return nil }
         self.init(
             id: id, kind: .message, typeText: type, address: receiver, agent: sender,
-            correlation: fields.name(.correlationID) ?? 0..<0, isImported: ImportedEvent.isMark(fields[.origin], json), content: fields.content)
+            correlation: fields.name(.correlationID) ?? 0..<0, isImported: ImportedEvent.isMark(fields[.origin], json),
+            content: fields.content)
     }
 
     private init?(chat json: RawSpan) {
@@ -129,7 +131,8 @@ isImported: ImportedEvent.isMark(fields[.origin], json),
         else { return nil }
         self.init(
             id: id, kind: .chat, typeText: type, address: chat, agent: from, receiver: fields.name(.to) ?? 0..<0,
-            isPrivate: isPrivate.kind == .true_, isImported: ImportedEvent.isMark(fields[.origin], json), content: fields.content)
+            isPrivate: isPrivate.kind == .true_, isImported: ImportedEvent.isMark(fields[.origin], json),
+            content: fields.content)
     }
 
     /// Whether `signals` is longer than the empty array, `[]`.

@@ -44,7 +44,9 @@ extension Mailboxes {
             let stamp = tx.events.stamp(at: entry.position)
             if let bound, isBackward ? stamp >= bound : stamp <= bound { continue }
             try tx.meter.require(for: "searching these messages")
-            if let run, tx.events.readHistory(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true { continue }
+            if let run, tx.events.readHistory(at: entry.position, for: .node, { Self.isOf(run, $0) }) != true {
+                continue
+            }
             if tx.events.isReadable(entry.position, for: tx.caller) {
                 found.events.append(FoundEvent(at: entry.position, tx.events))
             }

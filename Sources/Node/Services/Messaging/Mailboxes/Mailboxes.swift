@@ -29,6 +29,13 @@ package struct Mailboxes: Service {
     /// When overfull mailboxes are next trimmed.
     private var dropDue: Instant?
 
+    package static let exports = [
+        ExportRule.exportOnly(.mailbox, .work).with {
+            $0.history = ("hypha.direct_messages.>", { Name(bytes: $0.json[$0.view.address]) })
+            $0.selectedWith = { DocumentKind.agent.name(Name(canonical: $0.bytes.span.bytes) ?? $0) }
+        }
+    ]
+
     package init() {}
 
     /// The number of messages that an agent has sent and received, and the number waiting for it. Waiting broadcasts
@@ -230,7 +237,6 @@ package struct Mailboxes: Service {
         if receiver == MailboxIndex.broadcastName {
             agents = tx.clients.sessions.agentNames.filter { !json[view.agent].elementsEqual($0.canonical) }
         }
-        agents.removeAll { Self.isImportedHistory(at: event.position, for: $0, tx) }
         // Encode the message once for all WebSocket clients, and once for all clients of server-sent events.
         var frames: [Sessions.Form: Connections.Frame] = [:]
         for session in agents.flatMap({ tx.clients.sessions.ids(of: $0) }) {

@@ -78,11 +78,11 @@ extension Queues {
     }
 
     /// `progress` is by log and node.
-    typealias Positions = (
+    private typealias Positions = (
         since: [ReplicaID: QueueGroup.Since], progress: [ReplicaID: [ReplicaID: Settled]], spilled: VersionVector
     )
 
-    static func positions(in fields: [DocumentMap.Field]) -> Positions {
+    private static func positions(in fields: [DocumentMap.Field]) -> Positions {
         var since: [ReplicaID: QueueGroup.Since] = [:]
         var progress: [ReplicaID: [ReplicaID: Settled]] = [:]
         var spilled = VersionVector()
@@ -91,7 +91,7 @@ extension Queues {
             if parts.count >= 2, parts[0] == "since", let maker = ReplicaID(text: parts[1]) {
                 var cursor = ByteCursor(field.value.span.bytes)
                 guard let read = try? VersionVector(&cursor, field.value.span.bytes) else { continue }
-                // An import adds the original stamp to the name.
+                // An import by release 0.3.0 may have added the original stamp to the name.
                 let original = parts.count > 2 ? HybridTimestamp(text: String(parts[2])) : nil
                 since[maker] = QueueGroup.Since(read: read, stamp: original ?? field.stamp)
             } else if parts.count >= 3, parts[0] == "p", let log = ReplicaID(text: parts[1]),

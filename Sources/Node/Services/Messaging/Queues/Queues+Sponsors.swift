@@ -17,7 +17,7 @@ enum Sponsorship: Equatable, Sendable {
 /// may publish all of its events. Each node derives this from the replicated tokens and roles. The stored option stays,
 /// so that any consumer with the right can become the next sponsor, for example after its token was replaced.
 extension Queues {
-    static let sponsor = Stored<Author>(.group, "sponsor", .record)
+    private static let sponsor = Stored<Author>(.group, "sponsor", .record)
 
     package static func configure(_ services: ServiceDirectory) {
         let queues = services[Self.self]

@@ -97,6 +97,8 @@ package struct Queues: Service {
         past: GroupDecider.Counters()
     )
 
+    package static let exports: [ExportRule] = [.exportOnly(.group, .work)]
+
     package init() { stale.noteEverything() }
 
     /// Resets the state when this node gets a new id, including its first one.

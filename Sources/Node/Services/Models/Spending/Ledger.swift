@@ -69,7 +69,7 @@ struct Ledger: Sendable {
         var changes: [Change] = []
         /// When this log first wrote to the ledger, on the hybrid logical clock; 0 if that is unknown.
         var sinceMs: UInt64 = 0
-        /// Only in the entry that imports write: where its spending has come from.
+        /// Only in the entry that an import by release 0.3.0 has written: where its spending has come from.
         var origins: [SpendingOrigins.Imported] = []
 
         private static let bits = JSONType<String>.text.converting(
@@ -130,7 +130,9 @@ struct Ledger: Sendable {
             }
         }
         let refunds = try Self.refunds.entries(in: tx.documents.fields(of: document, prefix: Self.refunds.prefix))
-        if let imports { refunded = SpendingOrigins(logs: logs, imports: imports, refunds: refunds).countedTwice }
+        if let imports {
+            refunded = SpendingOrigins(logs: logs, imported: imports.origins, refunds: refunds).countedTwice
+        }
         refunded = refunded + (try Self.sum(of: refunds, logs: logs, fields: fields))
         if let (slots, beganMs) = opening {
             let claimed = claims.values.reduce(0, |)
@@ -161,32 +163,6 @@ struct Ledger: Sendable {
             let excess = refund.value - (own + Charge(spentIn: imports?.changes ?? []))
             return sum + (refund.value - excess)
         }
-    }
-
-    /// The change that counts the spending of an exported ledger which this one lacks, as that of this node; nil if
-    /// there is none. All imports write one field, so those on both sides of a partition count once.
-    static func change(importing export: ExportedDocument, applied: CausalContext, _ tx: borrowing Transaction)
-        throws(NodeError) -> DocumentMap.Change?
-    {
-        let (theirs, ours) = (export.stored, tx.documents.fields(of: export.name))
-        tx.meter.charge(steps: ours.parseSteps)
-        let unapplied = theirs.filter { !applied.covers($0.stamp) && $0.name != imported.name }
-        let ahead = Set(try entries.entries(in: unapplied).map(\.value.node))
-        let (missing, records) = try origins(in: ours).merging(origins(in: theirs), ahead: ahead)
-        guard missing != Charge() else { return nil }
-        // Earlier amounts stay with their nodes, whose stakes may have moved since.
-        var entry = try imported.value(in: ours) ?? Entry(node: tx.cluster.me)
-        entry.origins = records
-        for unit in Unit.allCases {
-            entry.add(Entry.Change(node: tx.cluster.me, unit: unit, stake: Shares.Stake(spent: Int64(missing[unit]))))
-        }
-        return imported.set(entry)
-    }
-
-    private static func origins(in fields: [DocumentMap.Field]) throws(NodeError) -> SpendingOrigins {
-        let logs = try entries.entries(in: Subtotals.counted(fields).filter { $0.name != imported.name })
-        return try SpendingOrigins(
-            logs: logs.map(\.value), imports: imported.value(in: fields), refunds: refunds.entries(in: fields))
     }
 
     func shares(_ unit: Unit, amount: UInt64) -> Shares {

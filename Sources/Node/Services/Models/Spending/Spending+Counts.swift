@@ -95,14 +95,14 @@ extension Spending {
 ///
 /// Both sides of a partition may do this. Each result is a field of its own, and only the one with the highest stamp is
 /// read. It includes the others, because a stamp is used only after all members have applied all writes up to it.
-struct EarlierCounts: JSONRecord {
+private struct EarlierCounts: JSONRecord {
     var through = HybridTimestamp(time: 0, replica: ReplicaID(0)), counts: [SpendCount] = []
     static let fields: [JSONField<Self>] = [
         .required("through", \.through, .stamp), .required("counts", \.counts, .record),
     ]
 
     private static let key: Name = "all"
-    static let versions = Table(.earlierSpend, "through", jsonType)
+    private static let versions = Table(.earlierSpend, "through", jsonType)
     static let document = DocumentKind.earlierSpend.name(key)
     /// The size of the counts that are kept by name. The cheapest beyond it are counted under the model `others`.
     private static let maximumBytes = 16 << 10

@@ -35,7 +35,7 @@ package struct Spending: Service {
     /// The pause before peers are asked again for shares of the same ledger.
     private static let requestIntervalMs: UInt64 = 100
     /// How long a ledger is kept after its period, for nodes whose clocks are behind.
-    static let ledgerKeptMs: UInt64 = 2 * 86_400_000
+    private static let ledgerKeptMs: UInt64 = 2 * 86_400_000
 
     private var slotChecks = ReconcileQueue(.budgetSlots), ledgers = ReconcileQueue(.ledger)
     var days = ReconcileQueue(.spend)

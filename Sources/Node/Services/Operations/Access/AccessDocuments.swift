@@ -79,10 +79,7 @@ struct Token: JSONView {
 
     /// Nil if there is no such token.
     init?(_ id: Name, _ documents: DocumentMap) throws(NodeError) {
-        try self.init(id, fields: documents.fields(of: Self.document(id)))
-    }
-
-    init?(_ id: Name, fields: [DocumentMap.Field]) throws(NodeError) {
+        let fields = documents.fields(of: Self.document(id))
         guard let subject = try Field.subject.value(in: fields),
             let digest = fields.first(where: { $0.name == Field.digest })?.value
         else { return nil }

@@ -14,8 +14,8 @@ import ServiceKit
 /// | a signer | the time at which a node stopped trusting it, in milliseconds |
 /// | `node/<name>` | the signers that this node trusts |
 struct SignerRecord: Sendable {
-    static let document = DocumentKind.access.name("signers")
-    static let nodes = Table(.access, "node", .list(of: .text))
+    private static let document = DocumentKind.access.name("signers")
+    private static let nodes = Table(.access, "node", .list(of: .text))
 
     private var removed: Set<String> = []
     /// True once a client has been authenticated through a signer. Before that, no work depends on a signer, so nothing

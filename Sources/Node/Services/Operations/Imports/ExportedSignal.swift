@@ -44,14 +44,22 @@ struct ExportedSignal: JSONRecord {
             (factor, minutes) = (factor * factor, minutes / 2)
         }
         guard rest >= Self.weakest else { return .omitted("it has faded since the export") }
-        try tx.posting.adjustSignal(pattern.text, in: scope.text, by: rest, trace: "import")
+        try post("reward", ["pattern": .name(pattern), "value": .number("\(rest)"), "alpha": .number(1)], &tx)
         guard alpha != nil || lambda != nil else { return .imported }
-        let payload = JSONValue.members(["pattern": .name(pattern), "alpha": json["alpha"], "lambda": json["lambda"]])
-        let event = JSONValue.members([
-            "type": "ready", "scope": .name(scope), "trace_id": "import", "agent_id": .string(tx.settings.name),
-            "payload": payload,
-        ]).encoded()
-        _ = try tx.posting.post(event.span.bytes)
+        try post("ready", .members(["pattern": .name(pattern), "alpha": json["alpha"], "lambda": json["lambda"]]), &tx)
         return .imported
+    }
+
+    /// Only events change signals. This one is imported too, so that it reaches no subscriber of the scope.
+    private func post(_ type: String, _ payload: JSONValue, _ tx: inout Transaction) throws(NodeError) {
+        let content: JSONValue = [
+            "id": .string(tx.newID().text), "type": .string(type), "scope": .name(scope), "trace_id": "import",
+            "agent_id": .string(tx.settings.name), "parent_ids": .array([]), "payload": payload,
+        ]
+        var event = Array(content.encoded().dropLast())
+        let stamp = tx.cluster.uniqueStamp()
+        let opening = Acceptance.Opening(stamp, wallMs: tx.nowMs, origin: ImportedEvent.origin)
+        Acceptance(stamp: stamp, sequence: 1, opening: opening, signals: []).finish(.semp, into: &event)
+        _ = try ExportedEvent(event).post(changing: [pattern], &tx)
     }
 }

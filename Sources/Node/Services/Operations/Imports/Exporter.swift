@@ -13,8 +13,7 @@ package protocol ExportOutput {
 
 /// Writes the lines for the state of a cluster or one tenant (docs/reference/export.md).
 ///
-/// Items precede the events, so that chats, mailboxes and queue groups exist when those arrive. Tasks and executions
-/// follow them, so that a waiting one does not take the history for new events.
+/// Items precede the events, so that a chat exists when its messages arrive.
 package struct Exporter {
     /// Everything is selected if both lists are empty.
     package struct Selection {
@@ -66,13 +65,12 @@ package struct Exporter {
             output.noteDamage("documents of the unknown kind \(kind); export with the release that has written them")
         }
         findParts(output)
-        for rule in rules where !workKinds.contains(rule.kind) { try writeItems(of: rule, to: &output) }
+        for rule in rules { try writeItems(of: rule, to: &output) }
         try writeEvents(&archive, to: &output)
         for signal in ExportedSignal.all(in: data.signals, atMs: data.lastWriteMs)
         where selection.includes(.semp, signal.scope) {
             try output.add(Self.line("signal", "signal/\(signal.scope)/\(signal.pattern)", signal.encoded()), blobs: [])
         }
-        for rule in rules where workKinds.contains(rule.kind) { try writeItems(of: rule, to: &output) }
     }
 
     /// Puts `kind` and `name` before the fields of a JSON object.
@@ -123,8 +121,7 @@ package struct Exporter {
             let prepared: [[ExportedDocument]]
             do {
                 prepared = try family(of: root).map { name in
-                    var document = try read(name, output)
-                    document.origins = ImportRecord.find(for: document, in: data.documents)?.origins ?? []
+                    let document = try read(name, output)
                     return try preparers[document.kind]?(document) ?? [document]
                 }
             } catch {
@@ -144,7 +141,7 @@ package struct Exporter {
 
     private func writeEvents(_ archive: inout some ArchiveFiles, to output: inout some ExportOutput) throws {
         let histories = rules.compactMap { rule -> (rule: ExportRule, topics: TopicPattern)? in
-            guard let topics = (rule.events?.history?.topics).flatMap({ TopicPattern($0) }),
+            guard let topics = (rule.history?.topics).flatMap({ TopicPattern($0) }),
                 names[rule.kind]?.contains(where: { isSelected($0, rule) }) == true
             else { return nil }
             return (rule, topics)
@@ -154,11 +151,8 @@ package struct Exporter {
             return selection.includes(event.view.kind, event.address)
                 || histories.contains { rule, topics in
                     topics.matches(event.view.kind, address.span.bytes)
-                        && rule.events?.history.map { isSelected(rule.kind.name($0.key(event)), rule) } == true
+                        && rule.history.map { isSelected(rule.kind.name($0.key(event)), rule) } == true
                 }
-        }
-        let consumers = try rules.compactMap { rule in
-            try rule.events?.pending.map { (rule.kind, try $0(data.documents)) }
         }
         let topics =
             selection.isEverything
@@ -168,13 +162,9 @@ package struct Exporter {
                 return output.noteDamage("the event \(Name(bytes: json).shown)… is unreadable")
             }
             guard isWanted(event) else { return }
-            let pending = try consumers.map { ($0.rawValue, try $1(event).map(\.text)) }.filter { !$1.isEmpty }
-            var fields = Array("{\"event\":".utf8) + json
-            if !pending.isEmpty {
-                fields += Array(",\"pending\":".utf8) + JSONValue.object(pending.map { ($0, .texts($1)) }).encoded()
-            }
+            let fields = Array("{\"event\":".utf8) + json + [UInt8(ascii: "}")]
             try output.add(
-                Self.line("event", event.topic, fields + [UInt8(ascii: "}")]),
+                Self.line("event", event.topic, fields),
                 blobs: BlobDigest.references(in: json.span.bytes))
         }
         for text in data.damage + damage { output.noteDamage(text) }

@@ -6,11 +6,10 @@ import ServiceKit
 /// Consecutive lines of one kind from an export file.
 struct ImportRequest: JSONRecord {
     struct Event: JSONRecord {
-        var text = "", pending: [Name: [Name]] = [:]
+        var text = ""
 
-        static let fields: [JSONField<Self>] = [
-            .required("event", \.text, .text), .field("pending", \.pending, .map(of: .list(of: .anyName))),
-        ]
+        /// The files of release 0.3.0 have `pending`.
+        static let fields: [JSONField<Self>] = [.required("event", \.text, .text), .readOnly(["pending"])]
     }
 
     struct Item: JSONRecord {
@@ -38,6 +37,7 @@ struct ImportRequest: JSONRecord {
 
     var format = 0, kind = Kind.item, lines: [JSONValue] = [], options = ImportOptions()
     var piece: Piece?
+    private var redelivers = false, acceptsTokens = false
 
     static let fields: [JSONField<Self>] = [
         .required("format", \.format, .integer(1...ExportFormat.version), "The format of the export file."),
@@ -49,7 +49,14 @@ struct ImportRequest: JSONRecord {
             "piece", \.piece, .record, "Instead of lines: a piece of a long one. Send the next until there is a result."
         ),
         .inline(\.options),
+        .field("redeliver", \.redelivers, .bool, "Must be false, because an import starts no work."),
+        .field("tokens", \.acceptsTokens, .bool, "Must be false, because an import grants no login."),
     ]
+
+    func checkOptions() throws(NodeError) {
+        if redelivers { throw .invalid(field: "redeliver", ImportExclusion.work.reason) }
+        if acceptsTokens { throw .invalid(field: "tokens", ImportExclusion.login.reason) }
+    }
 }
 
 struct ImportResult: JSONView {

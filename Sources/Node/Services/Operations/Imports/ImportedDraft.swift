@@ -10,11 +10,11 @@ private enum BusKind: KindOfEvent { static let kind = EventKind.bus }
 private enum MessageKind: KindOfEvent { static let kind = EventKind.message }
 private enum ChatKind: KindOfEvent { static let kind = EventKind.chat }
 
-/// An event that keeps its content and its `timestamp`, and gets a new stamp. It changes no signal.
+/// An `ImportedEvent`. It keeps its content and its `timestamp`, and gets a new stamp.
 private struct ImportedDraft<Kind: KindOfEvent>: EventDraft {
     static var kind: EventKind { Kind.kind }
 
-    let id: UUID?, wallMs: UInt64, origin: [UInt8]
+    let id: UUID?, wallMs: UInt64, signals: [[UInt8]]
     let address: Range<Int>, agent: Range<Int>, contentEnd: Int
 
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
@@ -30,8 +30,8 @@ private struct ImportedDraft<Kind: KindOfEvent>: EventDraft {
 
     func rendered(_ bytes: RawSpan, _ stamp: HybridTimestamp, _ sequence: UInt64) -> [UInt8] {
         var out = bytes.extracting(0..<contentEnd - 1).array
-        let opening = Acceptance.Opening(stamp, wallMs: wallMs, origin: origin)
-        Acceptance(stamp: stamp, sequence: sequence, opening: opening, signals: []).finish(Kind.kind, into: &out)
+        let opening = Acceptance.Opening(stamp, wallMs: wallMs, origin: ImportedEvent.origin)
+        Acceptance(stamp: stamp, sequence: sequence, opening: opening, signals: signals).finish(Kind.kind, into: &out)
         return out
     }
 
@@ -50,23 +50,25 @@ extension ExportedEvent {
         return view.kind == .bus && tx.posting.isReserved(topic: topic.span.bytes)
     }
 
-    /// Writes the event. Returns 201, or 200 for a duplicate.
-    func post(_ tx: inout Transaction) throws(NodeError) -> UInt16 {
+    /// Writes the event. It changes only the signals with the given patterns. Returns 201, or 200 for a duplicate.
+    func post(changing patterns: [Name] = [], _ tx: inout Transaction) throws(NodeError) -> UInt16 {
         switch view.kind {
-        case .semp: try post(SEMPKind.self, &tx)
-        case .bus: try post(BusKind.self, &tx)
-        case .message: try post(MessageKind.self, &tx)
-        case .chat: try post(ChatKind.self, &tx)
+        case .semp: try post(SEMPKind.self, patterns, &tx)
+        case .bus: try post(BusKind.self, [], &tx)
+        case .message: try post(MessageKind.self, [], &tx)
+        case .chat: try post(ChatKind.self, [], &tx)
         }
     }
 
-    private func post<Kind: KindOfEvent>(_: Kind.Type, _ tx: inout Transaction) throws(NodeError) -> UInt16 {
+    private func post<Kind: KindOfEvent>(_: Kind.Type, _ patterns: [Name], _ tx: inout Transaction) throws(NodeError)
+        -> UInt16
+    {
         let draft = ImportedDraft<Kind>(
-            id: view.id, wallMs: wallMs, origin: JSONText.canonical(tx.settings.name), address: view.address,
+            id: view.id, wallMs: wallMs, signals: patterns.map(\.canonical), address: view.address,
             agent: view.agent, contentEnd: view.content.upperBound)
         let json = json
         // An edited line may have lost required fields with the node's, or may spell its address in another way.
-        _ = try ExportedEvent(draft.rendered(json.span.bytes, stamp, sequence))
+        _ = try ExportedEvent(draft.rendered(json.span.bytes, stamp, 1))
         guard !address.isEmpty, json[view.address].elementsEqual(address.canonical) else {
             throw .invalid("the event's address is empty or has needless escapes; export it again")
         }

@@ -12,8 +12,6 @@ struct PartialLine: Sendable {
     var text: [ArraySlice<UInt8>] = []
     /// The complete documents of an item that have not been written.
     var documents: [ExportedDocument] = [], documentBytes = 0
-    /// Set if the cluster has the root, so that the other documents are only compared or merged: the result of comparing.
-    var comparison: ImportResult?
     var expires = Instant(microseconds: 0)
 
     var bytes: Int { text.reduce(documentBytes) { $0 + $1.count } }
@@ -88,7 +86,7 @@ extension Imports {
                 throw Self.interruption
             }
             // This write changes nothing, but makes the response's clock and acknowledgement cover the commit.
-            try tx.put(DocumentKind.imported.name(Self.key), [.create])
+            try tx.put(DocumentKind.imported.name("commit"), [.create])
             return .ok(results)
         }
     }
@@ -110,8 +108,7 @@ extension Imports {
         }
         if parsed.result == nil, piece.isLast {
             guard rest.isEmpty, !parsed.line.documents.isEmpty else { throw NodeError.invalid("it is incomplete") }
-            let item = Array(parsed.line.documents.dropFirst(parsed.line.comparison == nil ? 0 : 1))
-            if item.isEmpty { parsed.result = parsed.line.comparison } else { parsed.item = item }
+            parsed.item = parsed.line.documents
         }
         parsed.line.text.append(rest)
         parsed.line.offset += piece.data.count
@@ -139,9 +136,6 @@ extension Imports {
             }
             if result == nil, let item = piece.item {
                 result = try importItem(item, staged: piece.staged, piece.options, &audit, &tx)
-                if piece.line.comparison?.status == .omitted, result?.status != .refused {
-                    result = piece.line.comparison
-                }
             }
         } catch  where !Self.affectsLaterLines(NodeError(error)) {
             result = .refused(NodeError(error))
@@ -172,23 +166,15 @@ extension Imports {
         _ options: ImportOptions, _ tx: inout Transaction
     ) throws -> ImportResult? {
         if line.documents.isEmpty {
-            switch try plan([document], options, &tx) {
-            case .omit(let reason): return .omitted(reason)
-            case .merge(_, let divergence): line.comparison = divergence ?? .present
-            case .write: break
-            }
-        } else if let comparison = line.comparison, !document.isMerged {
-            guard comparison.status == .present else { return nil }
-            line.comparison = ImportRecord.divergence(of: document, in: line.documents[0], options, tx) ?? .present
-            return nil
-        } else if line.comparison == nil, line.documentBytes > Self.atomicBytes {
+            if case .skip(let result) = try plan([document], options, &tx) { return result }
+        } else if line.documentBytes > Self.atomicBytes, exclusion(of: document) == nil {
             switch try decide(document, options, &tx) {
             case .present: return nil
-            case .differs(let reason), .omitted(let reason): return .omitted("\(document.name): \(reason)")
+            case .omitted(let reason): return .omitted("\(document.name): \(reason)")
             case .writeSeparately:
                 separate.append(document)
                 return nil
-            case .write, .writeOnce: break
+            case .write: break
             }
         }
         line.documents.append(document)

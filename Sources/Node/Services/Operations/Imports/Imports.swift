@@ -1,11 +1,12 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 import ServiceKit
 
-extension ExportedDocument {
-    /// Whether this part is imported even if the cluster has its item. A ledger changes independently of its budget or execution.
-    var isMerged: Bool { kind.rawValue == "ledger" }
+extension DocumentKind {
+    /// Documents about imports. They have no content, except for the records that release 0.3.0 has left.
+    static let imported = DocumentKind(rawValue: "imported")
 }
 
 /// Writes the lines of an export file into the cluster (docs/reference/export.md).
@@ -27,12 +28,10 @@ package struct Imports: Service {
             .post, "/api/imports", "Import lines of an export file",
             about: "`hypha data import` sends these requests. Only the cluster's operators may, also for a tenant.",
             tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")],
-            statuses: [409: "The node lacks the earlier pieces of the line, or an archive."], coordinated: coordination
+            statuses: [409: "The node lacks the earlier pieces of the line or an archive, or an upgrade is unfinished."]
         ) { (service: inout Self, request: ImportRequest, tx) -> Response<ImportResults> in
             guard service.stagedPiece == nil else { throw interruption }
-            guard case .peer(let peer, _) = tx.call.client else { return try service.run(request, &tx) }
-            try service.handOver(to: peer, &tx)
-            return .proposed()
+            return try service.run(request, &tx)
         }
         .example(#"{"format":1,"kind":"item","lines":[]}"#)
         .with { $0.maximumBodyBytes = ExportFormat.maximumRequestBytes }
@@ -44,8 +43,6 @@ package struct Imports: Service {
     var stagedPiece: ParsedPiece?
     /// The outcomes of the latest staged pieces, for their waiting requests.
     var outcomes: [(piece: HybridTimestamp, outcome: Result<ImportResults, NodeError>)] = []
-    /// The last handover after which this node has served a request.
-    private(set) var usedHandover: HybridTimestamp?
 
     /// The writes of one request, for its audit event.
     struct Audit {
@@ -61,16 +58,14 @@ package struct Imports: Service {
     }
 
     enum Plan {
-        case omit(reason: String)
-        /// The cluster has the root, so only merged documents are written. `divergence` omits the changes of the others.
-        case merge([ImportDecision.Write], divergence: ImportResult?)
-        /// `recorded` has the documents that must never be imported again.
-        case write([ImportDecision.Write], recorded: [ExportedDocument])
+        /// Nothing is written, because the item is present or omitted.
+        case skip(ImportResult)
+        case write([ImportDecision.Write])
     }
 
     package init() {}
 
-    static func checkCaller(_ tx: borrowing Transaction) throws {
+    private static func checkCaller(_ tx: borrowing Transaction) throws {
         // Imported documents name their authors and owners, and include the caps of a tenant.
         let isOfCluster = if case .key? = tx.caller.identity { true } else { tx.settings.tenant == nil }
         guard tx.caller.isOperator, isOfCluster else {
@@ -78,24 +73,29 @@ package struct Imports: Service {
         }
     }
 
+    /// A node of an earlier release would deliver imported events as new ones.
+    private static func checkVersion(_ tx: borrowing Transaction) throws(NodeError) {
+        guard tx.cluster.member(tx.cluster.me)?.version.active ?? 0 < ImportedEvent.firstVersion else { return }
+        throw .conflict(
+            "importing events and signals needs cluster version \(ImportedEvent.firstVersion); upgrade all nodes, and run "
+                + "`hypha upgrade finish`")
+    }
+
     private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> Response<ImportResults> {
         try Self.checkCaller(tx)
+        try request.checkOptions()
+        if request.kind != .item { try Self.checkVersion(tx) }
         try tx.checkMemory()
-        var (options, audit) = (request.options, Audit())
-        options.applied = tx.cluster.appliedWrites
-        defer { audit.publish(request.kind, options, &tx) }
-        let response: Response<ImportResults>
-        if let piece = request.piece {
-            guard request.lines.isEmpty, !piece.data.isEmpty else {
-                throw NodeError.invalid("a `piece` needs `data`, and `lines` must then be empty")
-            }
-            response = try add(piece, of: request.kind, options, &audit, &tx)
-        } else {
-            let results = try importLines(request.lines, of: request.kind, options, &audit, &tx)
-            response = .ok(ImportResults(results: results))
+        var audit = Audit()
+        defer { audit.publish(request.kind, request.options, &tx) }
+        guard let piece = request.piece else {
+            return .ok(
+                ImportResults(results: try importLines(request.lines, of: request.kind, request.options, &audit, &tx)))
         }
-        usedHandover = Self.lastHandover(tx)?.stamp
-        return response
+        guard request.lines.isEmpty, !piece.data.isEmpty else {
+            throw NodeError.invalid("a `piece` needs `data`, and `lines` must then be empty")
+        }
+        return try add(piece, of: request.kind, request.options, &audit, &tx)
     }
 
     func importLines(
@@ -104,7 +104,7 @@ package struct Imports: Service {
     ) throws -> [ImportResult] {
         let results: [ImportResult]
         switch kind {
-        case .event: results = try importEvents(lines, options, &tx)
+        case .event: results = try importEvents(lines, &tx)
         case .signal: results = try Self.each(lines, &tx) { try ExportedSignal(json: $0).write(&$1) }
         case .item:
             return try Self.each(lines, &tx) {
@@ -137,47 +137,41 @@ package struct Imports: Service {
         return results
     }
 
+    /// Decides about an item. It is present if its root is, and omitted if any of its importable documents is.
     func plan(_ documents: [ExportedDocument], _ options: ImportOptions, _ tx: inout Transaction) throws -> Plan {
-        func divergence(_ tx: borrowing Transaction) -> ImportResult? {
-            documents.compactMap { ImportRecord.divergence(of: $0, in: documents[0], options, tx) }.first
-        }
-        var (writes, recorded, isPresent) = ([ImportDecision.Write](), [ExportedDocument](), false)
-        var difference: ImportResult?
-        for document in documents where !isPresent || document.isMerged {
+        var writes: [ImportDecision.Write] = []
+        for document in [documents[0]] + documents.dropFirst().filter({ exclusion(of: $0) == nil }) {
             tx.meter.charge(steps: 20 * document.contents.count)
             switch try decide(document, options, &tx) {
-            case .present:
-                if writes.isEmpty { isPresent = true }
-            case .differs(let reason) where writes.isEmpty: (isPresent, difference) = (true, .omitted(reason))
-            case .differs(let reason), .omitted(let reason):
-                return .omit(reason: writes.isEmpty ? reason : "\(document.name): \(reason)")
+            case .present: if writes.isEmpty { return .skip(.present) }
+            case .omitted(let reason): return .skip(.omitted(writes.isEmpty ? reason : "\(document.name): \(reason)"))
             case .write(let write), .writeSeparately(let write): writes.append(write)
-            case .writeOnce(let reason, let write):
-                guard ImportRecord.find(for: document, in: tx.documents) == nil, !options.isFromThisCluster(document),
-                    !document.origins.contains(where: { options.applied.covers($0) })
-                else {
-                    let exists = writes.isEmpty && tx.documents.exists(document.name)
-                    return exists ? .merge([], divergence: divergence(tx)) : .omit(reason: reason)
-                }
-                try tx.checkAllMembersArePresent()
-                writes.append(write)
-                recorded.append(document)
             }
         }
-        return isPresent ? .merge(writes, divergence: difference ?? divergence(tx)) : .write(writes, recorded: recorded)
+        return .write(writes)
     }
 
+    /// The result names the parts that are left out, such as the spending of a budget.
     func importItem(
         _ documents: [ExportedDocument], staged: Set<Name> = [], _ options: ImportOptions, _ audit: inout Audit,
         _ tx: inout Transaction
     ) throws -> ImportResult {
-        let writes: [ImportDecision.Write], recorded: [ExportedDocument], omission: ImportResult?
+        var result: ImportResult
         switch try plan(documents, options, &tx) {
-        case .omit(let reason): return .omitted(reason)
-        case .merge(let parts, let divergence): (writes, recorded, omission) = (parts, [], divergence)
-        case .write(let all, let once): (writes, recorded, omission) = (all, once, nil)
+        case .skip(let skipped): result = skipped
+        case .write(let writes): result = try apply(writes, of: documents, staged: staged, &audit, &tx)
         }
-        guard !writes.isEmpty else { return try omission ?? result(.present, of: documents[0], tx) }
+        let excluded = documents.compactMap { part in exclusion(of: part).map { (name: part.name, reason: $0.reason) } }
+        if result.reason == nil, let first = excluded.first {
+            result.reason = "omitted \(excluded.map(\.name).joined(separator: ", ")): \(first.reason)"
+        }
+        return result
+    }
+
+    private func apply(
+        _ writes: [ImportDecision.Write], of documents: [ExportedDocument], staged: Set<Name>, _ audit: inout Audit,
+        _ tx: inout Transaction
+    ) throws -> ImportResult {
         for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }
         let new = documents.filter { !tx.documents.exists($0.name) }
         do {
@@ -189,16 +183,17 @@ package struct Imports: Service {
             guard NodeError(error).code == .limitReached else { throw error }
             return .refused(NodeError(error).message)
         }
-        for document in recorded { try ImportRecord.add(for: document, &tx) }
         audit.count += 1
         if audit.names.last != documents[0].name { audit.names.append(documents[0].name) }
-        return try omission ?? result(.imported, of: documents[0], tx)
+        return .imported
     }
 
-    /// The result for an item that the cluster now has, with the warning of its rule.
-    private func result(_ status: ImportResult.Status, of root: ExportedDocument, _ tx: borrowing Transaction) throws
-        -> ImportResult
-    { ImportResult(status: status, reason: try rules.first { $0.kind == root.kind }?.warning?(root, tx)) }
+    func exclusion(of document: ExportedDocument) -> ImportExclusion? {
+        guard case .exportOnly(let exclusion)? = rules.first(where: { $0.kind == document.kind })?.handling else {
+            return nil
+        }
+        return exclusion
+    }
 
     func decide(
         _ document: ExportedDocument, _ options: ImportOptions, _ tx: inout Transaction
@@ -208,6 +203,7 @@ package struct Imports: Service {
         }
         switch rule.handling {
         case .omitted(let reason): return .omitted(reason: reason)
+        case .exportOnly(let exclusion): return .omitted(reason: exclusion.reason)
         case .imported(let decide): return try decide(document, options, &tx)
         }
     }

@@ -14,7 +14,7 @@ extension Retention {
             else { throw NodeError.invalid("expected one policy; export it again") }
             _ = try RetentionPolicy.jsonType.read(stored: document.contents[0].value, at: "of the policy")
             let hasEvents = tx.mayHaveArchived(from: 0) || !tx.retention.positions(matching: pattern).isEmpty
-            guard hasEvents || options.isFromThisCluster(document), !options.overwrites, !document.isStored(tx) else {
+            guard hasEvents || document.isFromThisCluster(tx), !options.overwrites, !document.isStored(tx) else {
                 return options.copy(document, tx)
             }
             return .omitted(reason: "the policy could delete events of this cluster; --overwrite sets it")

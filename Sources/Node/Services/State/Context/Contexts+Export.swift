@@ -16,7 +16,6 @@ extension Contexts {
                 if key.stamp(tx) == nil { try tx.with(Self.self) { try $0.checkCapacity(for: key, $1) } }
                 try document.write(&tx)
                 if let untilMs = entry.untilMs { try note(key, expiresAt: untilMs, &tx) }
-                try publish(.set, key, from: old?.value, to: entry.value, by: entry.agent, &tx)
             }
         }.preparing { $0.split { $0.dropping(bytes: entries.prefix.utf8.count) } },
         // The import of each key writes its expiry.

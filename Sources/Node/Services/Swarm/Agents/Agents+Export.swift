@@ -62,28 +62,7 @@ extension Agents {
         },
         ExportRule.whole(.prompt) { _ = try Prompt.stored.value(in: $0.stored) }
             .with { $0.selectedWith = { DocumentKind.agent.name($0) } },
-        ExportRule.whole(.attention) { _ = try AttentionQueue.table.entries(in: $0.stored) }.part(of: .agent),
-        // The fields are named after the nodes that have counted, so they add to those of another cluster.
-        ExportRule(.reputation) { document, options, tx in
-            try checkCounts(ofReputation: document)
-            let missing = document.filter { tx.documents.value(of: $0.name, in: document.name) == nil }
-            guard tx.documents.exists(document.name) else { return .write { try document.write(&$0) } }
-            guard missing.contents.count == document.contents.count else {
-                let isIncluded =
-                    options.hasApplied(document)
-                    || document.contents.allSatisfy { tx.documents.value(of: $0.name, in: document.name) == $0.value }
-                return isIncluded ? .present : .omitted(reason: "the cluster has counted another version of it")
-            }
-            return .writeOnce(else: "it was counted before") { try document.write(&$0) }
-        }.with { $0.selectedWith = { DocumentKind.agent.name($0) } },
+        ExportRule.exportOnly(.attention, .work).part(of: .agent),
+        ExportRule.exportOnly(.reputation, .credits).with { $0.selectedWith = { DocumentKind.agent.name($0) } },
     ]
-
-    /// The limit keeps the sum of all counts from overflowing.
-    private static func checkCounts(ofReputation document: ExportedDocument) throws(NodeError) {
-        for field in document.contents where Merit.allCases.contains(where: { field.name.hasPrefix("\($0.rawValue)/") })
-        {
-            _ = try JSONType<Int>.integer(0...1 << 40).read(stored: field.value, at: field.name)
-        }
-        _ = try Table(.reputation, "reason", Reputation.Reason.jsonType).entries(in: document.stored)
-    }
 }

@@ -120,8 +120,8 @@ struct Chat: Sendable {
     /// Whether the sender was outside the chat when the message was sent, for example because another node had removed
     /// it.
     func isAfterRemoval(_ entry: ChatTimeline.Entry) -> Bool {
- !entry.isImported && self[Int(entry.sender)].wasOut(at: entry.time)
-}
+        !entry.isImported && self[Int(entry.sender)].wasOut(at: entry.time)
+    }
 
     /// How many messages an agent has sent since it was removed.
     func lateMessages(of participant: Int) -> Int {

@@ -22,13 +22,14 @@ struct ChatTimeline: Sendable {
         private static let nobody: UInt32 = 1 << 29 - 1
 
         init(
-            position: Int, time: UInt64, generation: UInt64, sender: Int, receiver: Int?, of view: EventView, isCopy: Bool
+            position: Int, time: UInt64, generation: UInt64, sender: Int, receiver: Int?, of view: EventView,
+            isCopy: Bool
         ) {
             self.position = position
             self.time = time
             self.generation = generation
             self.sender = UInt32(sender)
-            packed = (receiver.map { UInt32($0) } ?? Self.nobody) 
+            packed = (receiver.map { UInt32($0) } ?? Self.nobody)
             if view.isImported { packed |= 1 << 29 }
             if view.isPrivate { packed |= 1 << 30 }
             self.isCopy = isCopy

@@ -143,7 +143,7 @@ extension Chats {
     private static let receiptsEveryMs: UInt64 = 1_000
     /// Each receipt delays the next batch by this much, which limits the rate to 100 receipts per second.
     private static let msPerReceipt: UInt64 = 10
-    static let receiptsPerPut = 500
+    private static let receiptsPerPut = 500
 
     mutating func noteDelivered(_ chat: Int, _ participant: Int, _ time: UInt64, _ tx: borrowing Transaction) {
         guard index[chat][participant].deliveredThrough < time,

@@ -112,7 +112,18 @@ extension Chats {
     /// Adds an agent to a chat and publishes the change.
     @discardableResult
     mutating func bring(
-        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, sinceMs: UInt64? = nil, _ tx: inout Transaction
+        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        let stamp = try writeMembership(of: agent, in: chat, role: role, by: by, sinceMs: tx.nowMs, &tx)
+        try Self.publishUpdate(
+            of: index.id(of: chat), "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &tx)
+        return stamp
+    }
+
+    /// Like `bring`, without a notification.
+    @discardableResult
+    mutating func writeMembership(
+        of agent: Name, in chat: Int, role: ChatRole, by: Name?, sinceMs: UInt64, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
@@ -120,12 +131,9 @@ extension Chats {
             away.append((before.changed.time, tx.cluster.uniqueStamp().time))
         }
         let membership = ChatMembership(
-            isIn: true, sinceMs: sinceMs ?? tx.nowMs, by: by, away: away.suffix(ChatMembership.maximumAway))
+            isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway))
         let id = index.id(of: chat)
-        let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
-        try Self.publishUpdate(
-            of: id, "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &tx)
-        return stamp
+        return try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
     }
 
     private func view(of agent: Name, in chat: Int) -> MemberView {

@@ -91,7 +91,8 @@ extension Chats {
     }
 
     private static func generation(at position: Int, _ tx: borrowing Transaction) -> UInt64? {
-        tx.events.readHistory(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) } }
+        tx.events.readHistory(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) }
+        }
     }
 
     func checkMaySend(

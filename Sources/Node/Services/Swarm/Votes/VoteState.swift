@@ -95,11 +95,14 @@ struct VoteState: JSONView {
 
     init?(_ id: Name, _ documents: borrowing DocumentMap) throws(NodeError) {
         let name = DocumentKind.vote.name(id)
-        let fields = documents.fields(of: name)
-        guard let created = documents.created(name), let terms = try Self.termsField.value(in: fields) else {
-            return nil
-        }
-        self.init(terms, in: try Self.chatField.value(in: fields), created: created, documents.leads)
+        guard let created = documents.created(name) else { return nil }
+        try self.init(documents.fields(of: name), created: created, documents.leads)
+    }
+
+    /// Nil if the fields have no terms.
+    init?(_ fields: [DocumentMap.Field], created: HybridTimestamp, _ leads: Leads) throws(NodeError) {
+        guard let terms = try Self.termsField.value(in: fields) else { return nil }
+        self.init(terms, in: try Self.chatField.value(in: fields), created: created, leads)
         cancelledMs = fields.first { $0.name == Self.cancelledField.name }?.wallMs
         published = try Self.publishedField.value(in: fields)
         // Ignore ballots for unknown options. Both sides of a partition may have opened a vote with this id and

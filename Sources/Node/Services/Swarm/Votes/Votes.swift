@@ -39,12 +39,13 @@ package struct Votes: Service {
     package static let exports: [ExportRule] = [
         ExportRule(.vote) { document, _, tx in
             guard !tx.documents.exists(document.name) else { return try .existingWork(document, tx) }
-            _ = try VoteState.termsField.value(in: document.stored)
-            _ = try VoteState.chatField.value(in: document.stored)
-            _ = try VoteState.publishedField.value(in: document.stored)
-            _ = try VoteState.resultTable.entries(in: document.stored)
-            let endings = [VoteState.publishedField.name, VoteState.cancelledField.name]
-            return .work(hasEnded: document.contents.contains { endings.contains($0.name) }) { try document.write(&$0) }
+            guard let state = try VoteState(document.stored, created: .never, tx.documents.leads) else {
+                throw NodeError.invalid("the vote has no terms; export it again")
+            }
+            // A count that is not published yet would be announced as the vote's end.
+            guard state.status == .cancelled || state.status != .open && state.published == state.counts.map(\.value)
+            else { return .unfinished }
+            return .write { try document.write(&$0) }
         }
     ]
 

@@ -27,7 +27,6 @@ struct PaymentTerms: JSONRecord, Equatable {
 ///
 /// There are several if the id had two coordinators, as on both sides of a partition. The first one counts, and the
 /// others are duplicates. A further copy never turns a duplicate into the first one, so a node can act on any subset.
-/// The grant of an import also becomes a duplicate when a backup of the exported cluster joins.
 ///
 /// Only the node that made a duplicate reverses it, and it records that together with the movement of the credits. So
 /// no partition or crash can repeat a reversal. If that node leaves the roster, the duty passes to one heir, under the
@@ -35,13 +34,8 @@ struct PaymentTerms: JSONRecord, Equatable {
 struct PaymentRecord {
     struct Copy: JSONRecord {
         var node = ReplicaID(0), terms = PaymentTerms()
-        /// For the grant of an import: the account's `ExportedDocument.origins`.
-        var origins: [HybridTimestamp] = []
 
-        static let fields: [JSONField<Self>] = [
-            .required("node", \.node, .replica), .inline(\.terms),
-            .field("origins", \.origins, .list(of: .stamp)).omitting(json: "[]"),
-        ]
+        static let fields: [JSONField<Self>] = [.required("node", \.node, .replica), .inline(\.terms)]
     }
 
     /// By the log that has written the payment.
@@ -56,7 +50,7 @@ struct PaymentRecord {
     init?(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let copies = try Self.copies.entries(of: id, tx).sorted { $0.field.stamp < $1.field.stamp }
         guard let first = copies.first else { return nil }
-        let surplus = copies.dropFirst(first.value.origins.contains { tx.cluster.hasApplied($0) } ? 0 : 1)
+        let surplus = copies.dropFirst()
         let reversals = surplus.isEmpty ? [] : try Self.reversals.entries(of: id, tx)
         self.first = first
         duplicates = surplus.map { copy in (copy, reversals.first { $0.key == copy.key }) }
@@ -105,11 +99,9 @@ extension Accounts {
     }
 
     /// Records a client's id. Call it in the request that moves the credits, so that peers apply both or neither.
-    static func remember(_ id: UUID?, _ terms: PaymentTerms, origins: [HybridTimestamp] = [], _ tx: inout Transaction)
-        throws(NodeError)
-    {
+    static func remember(_ id: UUID?, _ terms: PaymentTerms, _ tx: inout Transaction) throws(NodeError) {
         guard let id else { return }
-        let copy = PaymentRecord.Copy(node: tx.cluster.me, terms: terms, origins: origins)
+        let copy = PaymentRecord.Copy(node: tx.cluster.me, terms: terms)
         try tx.set(PaymentRecord.copies["\(tx.cluster.myLog)"], in: Name(id.text), to: copy)
     }
 
@@ -135,19 +127,11 @@ extension Accounts {
         guard isReported else { return NextCheck(atMs: tx.nowMs + Self.othersRetryMs, isLive: true) }
         let dueMs = record.first.field.wallMs + Self.paymentKeptMs
         let untilMs = payments.keptUntilMs(id, dueMs: dueMs, keptMs: Self.paymentKeptMs, tx)
-        importedOrigins.formUnion(record.first.value.origins.filter { !tx.cluster.hasApplied($0) })
         // Every node keeps a timer, so a new coordinator takes over without a pass over all payments.
         guard untilMs == nil, tx.cluster.coordinator(of: name, preferred: nil) == tx.cluster.me
-        else { return NextCheck(atMs: untilMs ?? dueMs, isLive: !record.first.value.origins.isEmpty) }
+        else { return NextCheck(atMs: untilMs ?? dueMs, isLive: false) }
         try tx.cluster.forgetFinished(name)
         return .onChange
-    }
-
-    /// Checks the grants of imports again if the history of one of their origins has arrived.
-    mutating func checkImportedOrigins(_ tx: borrowing Transaction) {
-        guard importedOrigins.contains(where: { tx.cluster.hasApplied($0) }) else { return }
-        importedOrigins = []
-        payments.recheckLive()
     }
 
     /// Reports the new duplicates, if this node coordinates the payment. Returns whether all are reported.
@@ -185,12 +169,10 @@ extension Accounts {
         switch step {
         case .awaitCredits: break
         case .fetchShare(let missing): try ShareRequest(account, [("credits", UInt64(missing))]).askRichestPeer(&tx)
-        case .take(let available):
-            // The credits of an import may be reserved or spent twice by now, and writing them off would create credits.
-            let amount = copy.value.origins.isEmpty ? available : terms.amount
+        case .take(let amount):
             try tx.atomically { tx in
                 try tx.set(PaymentRecord.reversals[copy.key], in: id, to: amount)
-                try Self.takeBack(available, overdrawing: amount - available, of: terms, id: UUID(id.text), &tx)
+                try Self.takeBack(amount, of: terms, id: UUID(id.text), &tx)
             }
             reversed += 1
             tx.log(

@@ -46,8 +46,6 @@ package struct Accounts: Service {
     private var overdrawn: Set<Name> = []
     /// When this node first tried each reversal that it has yet to make, in milliseconds since the Unix epoch.
     var reversingSinceMs: [Name: UInt64] = [:]
-    /// The origins of imported grants whose history this node lacks. There is one for each exported cluster.
-    var importedOrigins: Set<HybridTimestamp> = []
     private var moved = 0, refused = 0
     var reversed = 0
 
@@ -114,7 +112,7 @@ package struct Accounts: Service {
             (self.kind, self.other, self.task) = (kind, other, task)
         }
 
-        init(_ kind: Kind, other: Name?, _ terms: PaymentTerms, id: UUID?, unrecovered: Int = 0) {
+        fileprivate init(_ kind: Kind, other: Name?, _ terms: PaymentTerms, id: UUID?, unrecovered: Int = 0) {
             (self.kind, self.other, note, payment, self.unrecovered) = (kind, other, terms.note, id, unrecovered)
         }
 
@@ -176,19 +174,13 @@ package struct Accounts: Service {
         _ amount: Int, from agent: Name, _ reason: Reason, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         var counter = try credits(of: agent, tx)
-        try checkBalance(of: agent, covers: amount, counter, tx)
-        guard counter.spend(UInt64(amount), by: tx.cluster.me) else { return false }
-        try write(counter, of: agent, -amount, reason, &tx)
-        return true
-    }
-
-    static func checkBalance(of agent: Name, covers amount: Int, _ credits: BoundedCounter, _ tx: borrowing Transaction)
-        throws(NodeError)
-    {
-        let balance = try balance(credits, of: DocumentKind.account.name(agent), tx)
+        let balance = try balance(counter, of: DocumentKind.account.name(agent), tx)
         guard balance >= amount else {
             throw .conflict("\(agent.shown) has \(balance) credits, and \(amount) are needed")
         }
+        guard counter.spend(UInt64(amount), by: tx.cluster.me) else { return false }
+        try write(counter, of: agent, -amount, reason, &tx)
+        return true
     }
 
     /// Throws if the amount would take the account's lifetime earnings above `maximumEarned`.
@@ -210,21 +202,15 @@ package struct Accounts: Service {
         try write(counter, of: agent, amount, reason, &tx)
     }
 
-    /// Returns `covered + overdraft` of a duplicate payment from its payee to its payer. This node's share must be at
-    /// least `covered`. Both statements get an entry, even if the amount is 0.
-    static func takeBack(
-        _ covered: Int, overdrawing overdraft: Int, of terms: PaymentTerms, id: UUID?, _ tx: inout Transaction
-    ) throws(NodeError) {
-        let amount = covered + overdraft
+    /// Returns `amount` of a duplicate payment from its payee to its payer. This node's share must cover it. Both
+    /// statements get an entry, even if the amount is 0.
+    static func takeBack(_ amount: Int, of terms: PaymentTerms, id: UUID?, _ tx: inout Transaction) throws(NodeError) {
         func reason(other: Name?) -> Reason {
             Reason(.reversal, other: other, terms, id: id, unrecovered: terms.amount - amount)
         }
         var counter = try credits(of: terms.payee, tx)
-        let isCovered = counter.spend(UInt64(covered), by: tx.cluster.me)
-        precondition(isCovered, "\(covered) credits exceed the share of \(counter.share(of: tx.cluster.me))")
-        var slot = counter[tx.cluster.me]
-        slot.spent += UInt64(overdraft)
-        counter.merge(BoundedCounter([tx.cluster.me: slot]))
+        let isCovered = counter.spend(UInt64(amount), by: tx.cluster.me)
+        precondition(isCovered, "\(amount) credits exceed the share of \(counter.share(of: tx.cluster.me))")
         try write(counter, of: terms.payee, -amount, reason(other: terms.payer), &tx)
         if let payer = terms.payer { try add(amount, to: payer, reason(other: terms.payee), &tx) }
     }
@@ -321,7 +307,6 @@ package struct Accounts: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if case .document(.agent, let agent) = change { RetiredMark.noteChange(of: agent, in: &documents, tx) }
-        if case .document = change { checkImportedOrigins(tx) }
     }
 
     /// Whether deleting an account would change no balance, no node's share and no reserved reward.

@@ -19,9 +19,7 @@ extension Tasks {
 
     /// Whether a posted task has ended and needs no further decision.
     func isSettled(_ decider: TaskDecider, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
-        guard decider.state.endedMs != nil, !decider.awaitsRevocation, decider.state.unreportedLines.isEmpty,
-            decider.state.missedCancellation == nil
-        else { return false }
+        guard decider.isAtRest else { return false }
         return try Self.reasonToKeep(decider.state.id, tx) == nil
     }
 
@@ -144,5 +142,12 @@ extension Tasks {
         if let reason = try Self.reasonToKeep(task, tx) {
             throw .conflict("task \(task.shown) cannot be deleted yet: \(reason)")
         }
+    }
+}
+
+extension TaskDecider {
+    /// Whether a posted task has ended, and has nothing to revoke, to report or to clean up.
+    var isAtRest: Bool {
+        state.endedMs != nil && !awaitsRevocation && state.unreportedLines.isEmpty && state.missedCancellation == nil
     }
 }

@@ -10,7 +10,7 @@ extension Workflows {
         ExportRule(.schedule) { document, options, tx in
             try tx.with(Self.self) { try $0.decide(schedule: document, options, $1) }
         }.preparing { try Ownership.all(.schedule, in: $0.stored).isEmpty ? [] : [Ownership.fixingStamps(in: $0)] },
-        .omitted(.scheduleHistory, "an imported schedule starts with its next time"),
+        .omitted(.scheduleHistory, "an imported schedule has not run yet"),
         ExportRule(.execution) { document, _, tx in try tx.with(Self.self) { try $0.decide(execution: document, $1) } }
             .with {
                 $0.parent = { document in
@@ -61,27 +61,32 @@ extension Workflows {
         }
     }
 
-    /// A schedule's clock starts when its plan is written, so the runs since the export are neither repeated nor made up.
+    /// A schedule is written paused. Its clock starts when it is resumed, so no run is repeated or made up.
     private mutating func decide(
         schedule document: ExportedDocument, _ options: ImportOptions, _ tx: borrowing Transaction
     ) throws -> ImportDecision {
         let (name, fields) = (document.key, document.stored)
         try Self.check(name: name)
         guard let owner = try Ownership(among: Ownership.all(.schedule, in: fields)),
-            let plan = try owner[Self.plan].value(in: fields)
+            let plan = try owner[Self.plan].value(in: fields),
+            var pauseField = document.contents.first(where: { $0.name == owner[Self.plan].name })
         else { throw NodeError.invalid("the schedule has no owner or plan; export it again") }
-        let (old, pause) = (try Self.findSchedule(name, tx), try owner[Self.paused].value(in: fields) ?? .off)
+        let old = try Self.findSchedule(name, tx)
+        let pauses = [old?.pause, try owner[Self.paused].value(in: fields)]
+        let pause: Pause = pauses.contains(.byManager) ? .byManager : .byOwner
+        (pauseField.name, pauseField.value) = (owner[Self.paused].name, JSONValue.string(pause.rawValue).encoded())
         let isStopped = try owner[Self.stopped].value(in: fields) != nil
-        let isSame = old?.json == plan.json && old?.pause == pause
+        let isSame = old?.json == plan.json
         if old == nil, !isStopped, try Self.currentVersion(of: plan.workflow, tx) == nil {
             return .omitted(reason: "its workflow is missing; import workflow/\(plan.workflow) too")
         }
-        // Deleting a workflow stops its schedules, so they resume when it is brought back.
-        let resumes = isSame && old?.stopped != nil && !isStopped && old?.author == owner.author
-        return options.decide(exists: old != nil && !resumes, isSame: isSame) { tx in
+        // Deleting a workflow stops its schedules, so they can be resumed once it is brought back.
+        let isRevived = isSame && old?.stopped != nil && !isStopped && old?.author == owner.author
+        return options.decide(exists: old != nil && !isRevived, isSame: isSame) { tx in
             let removals = try Ownership.transfer(.schedule, name, to: nil, fields: Self.ownedFields, tx)
             if old == nil { try tx.create(document.name, [], for: document.owner) }
-            let schedule = document.filter { !$0.name.hasPrefix(Self.ran.prefix) }
+            var schedule = document.filter { !$0.name.hasPrefix(Self.ran.prefix) && $0.name != pauseField.name }
+            schedule.contents.append(pauseField)
             let changes = removals + schedule.contents.map { .set(field: $0.name, value: $0.value) }
             _ = try Self.change(name, from: old, old == nil ? .created : .changed, changes, &tx)
             // This charges the fields to their owners.
@@ -108,13 +113,20 @@ extension Workflows {
             throw NodeError.invalid("the execution has no terms; export it again")
         }
         let execution = try Execution(id, starts: starts, created: created, fields, tx.meter)
+        guard execution.isAtRest else { return .unfinished }
         let write: ImportDecision.Write = { tx in
             // It exists if the import has staged the fields of a large item.
             if !tx.documents.exists(document.name) { try document.write(keepingTimes: true, &tx) }
-            if execution.end == nil { try Self.requestKey(for: id, execution.terms, execution.workflow, &tx) }
         }
         // After its retention, only a parent that awaits its outcome keeps it from being deleted.
         let isRetained = (execution.end?.atMs ?? 0) > tx.nowMs + 3_600_000 - min(tx.nowMs, tx.settings.keepFinishedMs)
-        return execution.isAtRest && isRetained ? .writeSeparately(write) : .work(hasEnded: execution.isAtRest, write)
+        return isRetained ? .writeSeparately(write) : .write(write)
+    }
+
+    /// Whether an execution had ended before it was imported. Its outcome is final, whatever this cluster's events and other
+    /// executions are. Only a client's retry continues it.
+    static func isImportedHistory(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        guard let end = execution.end, end.atMs < tx.wallMs(of: execution.created) else { return false }
+        return OriginalTimes.exist(in: DocumentKind.execution.name(execution.id), tx.documents)
     }
 }

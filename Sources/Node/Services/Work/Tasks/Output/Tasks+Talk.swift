@@ -89,7 +89,8 @@ extension Tasks {
             else { return nil }
             return body(json)
         }
-        return asHistory ? tx.events.readHistory(event, for: reader, ifAboutTask) : tx.events.read(event, for: reader, ifAboutTask)
+        return asHistory
+            ? tx.events.readHistory(event, for: reader, ifAboutTask) : tx.events.read(event, for: reader, ifAboutTask)
     }
 
     /// Whether an event about a task belongs to an incarnation; nil for a client's event, which names none.
@@ -119,7 +120,8 @@ extension Tasks {
             let entry = tx.events.name(of: event)
             cursor.advance(entry.log, to: entry.sequence)
             // Until the task has ended, its agent would take an imported input for a new one.
-            guard let json = read(event, about: task, for: reader, asHistory: state.status.isFinal, tx, { $0.array }) else { continue }
+            guard let json = read(event, about: task, for: reader, asHistory: state.status.isFinal, tx, { $0.array })
+            else { continue }
             tx.meter.charge(steps: Meter.steps(toParse: json.span.bytes))
             if state.incarnation != nil, let parsed = tx.meter.parse(json.span.bytes) {
                 guard Self.isEvent(parsed, of: state.incarnation) ?? (event.stamp > state.created) else { continue }

@@ -42,6 +42,9 @@ extension Workflows {
         // A call that has ended has nothing to cancel.
         if link.call != nil, execution.end != nil, !execution.isOrphan { return false }
         if let call = link.call { return try isUnneeded(key, call, of: link.task, isOrphan: execution.isOrphan, tx) }
+        if Self.isImportedHistory(execution, tx), (try? findUnlessMoved(link.id, tx))?.status.isFinal != false {
+            return execution.isOrphan
+        }
         if let known = index.isUnneeded[key] { return known }
         let parent: Execution
         do throws(NodeError) { parent = try self.execution(link.id, for: .node, tx) } catch {
@@ -87,6 +90,7 @@ extension Workflows {
         _ names: ArraySlice<String>, _ decider: ExecutionDecider, _ tx: inout Transaction
     ) throws(NodeError) -> Bool {
         let execution = decider.execution
+        guard !Self.isImportedHistory(execution, tx) else { return false }
         var effects = try returnEvents(decider, tx)
         for name in names {
             guard let part = try partWithChangedChild(name, execution, tx) else { continue }

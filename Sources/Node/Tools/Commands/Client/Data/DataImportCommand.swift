@@ -7,25 +7,23 @@ import Transport
 struct DataImportCommand: AsyncCommand {
     var settings = OperatorOptions()
     var file = ""
-    var overwrites = false, redelivers = false, acceptsTokens = false
+    var overwrites = false
 
     static let page = HelpPage(
         name: "data import", summary: "Write the output of hypha data export into a running cluster.",
         detail: """
-            Adds the items and events that the cluster lacks, and names those that it omits. It is safe to repeat, also
-            after an interruption. Exits with 1 if a line was refused, or if the file is incomplete.
+            Adds the items and events that the cluster lacks, and names those that it omits. It never starts work, creates
+            credits or grants a login: events return as history, and schedules are paused. It is safe to repeat, also after
+            an interruption. Exits with 1 if a line was refused, or if the file is incomplete.
             """,
         examples: [
             ("data import monday.ndjson", "bring back deleted items and events"),
             ("data import --overwrite monday.ndjson", "also undo changes of items"),
-            ("data import --tokens all.ndjson", "move to a new cluster, and keep the tokens valid"),
         ])
     static var operands: [Operand<Self>] { [Operand("FILE", \.file, "The exported lines; - for standard input")] }
     static var flags: [Flag<Self>] {
         let own: [Flag<Self>] = [
-            .toggle("overwrite", \.overwrites, "Replace items that exist with other contents", variable: false),
-            .toggle("redeliver", \.redelivers, "Deliver backlogs that may have been finished since", variable: false),
-            .toggle("tokens", \.acceptsTokens, "Make the tokens of another cluster valid", variable: false),
+            .toggle("overwrite", \.overwrites, "Replace items that exist with other contents", variable: false)
         ]
         return own + OperatorOptions.flags(\.settings)
     }

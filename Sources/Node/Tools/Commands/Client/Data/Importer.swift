@@ -5,7 +5,7 @@ import Transport
 
 /// Sends the lines of an export file to a node, in their order, and reports those that were not imported.
 ///
-/// A refused line is skipped. An error that would affect the later lines too, such as a full backlog or a lost
+/// A refused line is skipped. An error that would affect the later lines too, such as a full disk or a lost
 /// connection, ends the import.
 struct Importer {
     private struct Line {
@@ -169,8 +169,7 @@ struct Importer {
     {
         let body = JSONValue.members([
             "format": JSONValue(format), "kind": .string(kind), "lines": .array(lines), "piece": piece,
-            "overwrite": .bool(command.overwrites), "redeliver": .bool(command.redelivers),
-            "tokens": .bool(command.acceptsTokens),
+            "overwrite": .bool(command.overwrites),
         ])
         let request = Client.Request(.post, "/api/imports", body: body, retry: .idempotent)
         return try await client.send(request).json()["results"]?.elements ?? []
@@ -245,7 +244,7 @@ struct Importer {
         if line.kind == "item", let name = line.name.dropping(prefix: "access/tenant/") { knownTenants.insert(name) }
         if outcome == .omitted { omittedEvents["\(line.name)\(scope): \(reason)", default: 0] += 1 }
         if omittedEvents.count == Self.maximumTopics { reportOmittedEvents() }
-        if outcome != .omitted, !reason.isEmpty { printError(printable("\(line.name)\(scope) \(reason)")) }
+        if outcome != .omitted, !reason.isEmpty { printError(printable("\(line.name)\(scope): \(reason)")) }
     }
 
     mutating func reportOmittedEvents() {
