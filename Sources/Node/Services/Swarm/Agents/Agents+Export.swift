@@ -8,7 +8,7 @@ import Tasks
 extension Agents {
     /// An exported agent has a field with its role for each of its chats, because retiring ends those memberships.
     private static let chatPrefix = "chat/"
-    /// For each of those chats: its `ChatCreation`. The exports of release 0.2.0 lack it.
+    /// For each of those chats: its `ChatCreation`.
     private static let creations = Table(.agent, "chat-creation", ChatCreation.jsonType)
 
     package static let exports: [ExportRule] = [
@@ -20,11 +20,11 @@ extension Agents {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
             }
             let exported = try creations.entries(in: document.stored)
-            let reused = Set(exported.filter { !$0.value.isOf($0.key, in: tx.documents) }.map(\.key))
+            let unchanged = Set(exported.filter { $0.value.isOf($0.key, in: tx.documents) }.map(\.key))
             var left: [(chat: Name, role: ExportedDocument.Field)] = []
             for field in document.contents {
                 guard let chat = field.name.dropping(prefix: chatPrefix).map({ Name($0) }) else { continue }
-                if !reused.contains(chat), try Chats.hasRetired(agent.key, from: chat, tx) {
+                if unchanged.contains(chat), try Chats.hasRetired(agent.key, from: chat, tx) {
                     left.append((chat, field))
                 }
             }

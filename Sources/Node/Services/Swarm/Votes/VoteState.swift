@@ -57,7 +57,7 @@ struct VoteResult: JSONRecord {
 /// The document `vote/<id>`. The result does not depend on the order in which a node receives the fields.
 struct VoteState: JSONView {
     static let termsField = Stored(.vote, "terms", VoteTerms.jsonType)
-    /// Missing outside a chat, and in the votes of release 0.2.0.
+    /// Missing outside a chat, and in votes that are older than release 0.3.0.
     static let chatField = Stored(.vote, "chat", ChatCreation.jsonType)
     /// The agent or node that has cancelled the vote.
     static let cancelledField = Stored(.vote, "cancelled", .anyName)
