@@ -150,7 +150,8 @@ let package = Package(
             ],
             path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
         .executableTarget(
-            name: "Simulate", dependencies: node, path: "Simulations", exclude: ["Seeds.txt", "Mutants/Edits"],
+            name: "Simulate", dependencies: node, path: "Simulations",
+            exclude: ["README.md", "Seeds.txt", "Mutants/Edits"],
             swiftSettings: strict, linkerSettings: standalone),
         .plugin(name: "EmbedFiles", capability: .buildTool(), path: "Packaging/EmbedFiles"),
         // Chooses between the fast run of the unit tests and the full one.

@@ -48,6 +48,7 @@ from support.sandbox import run_page
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
                if ".build" not in path.parts)
+MAPS = ["Sources/Node/README.md", "Simulations/README.md"]
 UNCHECKED = {"docs/guides/market.md"}
 # test_readme.py runs the README, which has no directives.
 RUNNABLE = [page for page in PAGES if page not in {"README.md", *UNCHECKED} and "```" in (ROOT / page).read_text()]
@@ -105,18 +106,19 @@ def anchors(path: Path) -> set[str]:
 
 
 def test_links_from_outside_the_site_resolve():
-    """Links in the top-level pages, and every path under docs that a page or a source file mentions."""
-    links = [(page, link) for page in PAGES if "/" not in page
+    """Links in the top-level pages and the maps of the code, and every path under docs that a page or a source file mentions."""
+    outside = [page for page in PAGES if "/" not in page] + MAPS
+    links = [(page, (ROOT / page).parent, link) for page in outside
              for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)" ]+)', (ROOT / page).read_text())]
     sources = [path for folder in ["Sources", "Clients", "Simulations", "Tests", "Packaging", ".ci"]
                for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
     for path in [*sources, ROOT / "Package.swift", *(ROOT / page for page in PAGES)]:
         found = re.findall(r"(?<![\w-])(?<!\w/)docs/[\w/-]+\.\w+(?:#[\w-]+)?", path.read_text(errors="replace"))
-        links += [(path.relative_to(ROOT), link) for link in found]
+        links += [(path.relative_to(ROOT), ROOT, link) for link in found]
     broken = []
-    for source, link in links:
+    for source, base, link in links:
         name, _, anchor = link.partition("#")
-        target = ROOT / (name or source)
+        target = base / name if name else ROOT / source
         if not target.exists() or anchor and anchor not in anchors(target):
             broken.append(f"{source}: {link}")
     assert len(links) > 50 and not broken, "\n".join(broken)
