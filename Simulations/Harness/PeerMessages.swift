@@ -98,7 +98,7 @@ private struct Sample {
     }
 
     /// Whether this is a frame that nodes skip without reading it.
-    var isReserved: Bool { !isDatagram && Frame.FrameType.reserved.contains(bytes[4]) }
+    var isReserved: Bool { !isDatagram && Frame.FrameType(rawValue: bytes[4])?.isReserved == true }
 
     var line: String {
         let digits = bytes.map { ($0 < 16 ? "0" : "") + String($0, radix: 16) }
@@ -115,7 +115,7 @@ private struct Sample {
 
     /// Whether a new node takes the message from a peer without counting a fault or closing the link.
     var isAccepted: Bool {
-        let type = isDatagram ? nil : bytes.dropFirst(4).first.map { Frame.FrameType(rawValue: $0) }
+        let type = isDatagram ? nil : bytes.dropFirst(4).first.flatMap { Frame.FrameType(rawValue: $0) }
         let (node, peer) = (Listener(1, hasKey: type == .keys), Listener(2, hasKey: type == .keys))
         let link = LinkID(1)
         node.open(link)

@@ -393,6 +393,7 @@ package struct Cluster: Sendable {
             }
             let peer = sender.replica
             forwardToMembership(.frame(from: peer, nonce: sender.nonce), bytes, now: now, into: &effects, &out)
+            guard let type else { return unknownFrames += 1 }
             switch type {
             case .hello: throw .badValue(field: "second hello")
             case .table:
@@ -417,10 +418,10 @@ package struct Cluster: Sendable {
             case .snapshot, .stateHashes:
                 replication.noteProgress(link, now: now)
                 effects.append(.state(link, type, cursor.offset..<cursor.end))
-            case _ where Frame.FrameType.ofNode.contains(type.rawValue):
+            case .presence, .groups, .forward, .handover, .view, .creditShares, .subjects, .lease, .history,
+                .budgetShares, .search, .blobCopies, .idReservation, .readBarrier, .journalCopies:
                 effects.append(.frame(peer, type, cursor.offset..<cursor.end))
-            case _ where Frame.FrameType.reserved.contains(type.rawValue): break
-            default: unknownFrames += 1
+            case .reservedPrune, .reservedAnswers, .reservedPurpose, .reservedNoticeCounts: break
             }
         } catch {
             badFrames += 1

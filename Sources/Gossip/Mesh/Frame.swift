@@ -8,61 +8,6 @@ import CRDT
 /// | type | 1 | `FrameType`; unknown types are counted and ignored |
 /// | body | the rest | |
 package enum Frame {
-    /// The type of a frame.
-    ///
-    /// | numbers | belong to |
-    /// |---|---|
-    /// | 1…15, 64…79 | this module |
-    /// | 16…63 | the engine, which declares its own in an extension; `Cluster` passes them on as `Effect.frame` |
-    /// | others | later versions; they are counted and ignored |
-    package struct FrameType: RawRepresentable, Equatable, Sendable {
-        package let rawValue: UInt8
-        package init(rawValue: UInt8) { self.rawValue = rawValue }
-
-        /// The range of types that belong to the engine.
-        static let ofNode: ClosedRange<UInt8> = 16...63
-        /// Types that release 0.3.0 may send, and that are skipped. They must not be given another meaning.
-        package static let reserved: Set<UInt8> = [64, 65, 66, 68]
-
-        /// The first frame of each side: its identity, its protocol versions, and its version vector (`Hello`).
-        package static let hello = FrameType(rawValue: 1)
-        /// A table of members, as `Membership.encodeTable` writes it.
-        package static let table = FrameType(rawValue: 2)
-        /// Entries of logs.
-        package static let entries = FrameType(rawValue: 3)
-        /// A report of the sender's version vector, with a lower bound for the timestamps of its future entries. It
-        /// lists the logs that changed since the last report or, with a flag, all logs and their running hashes.
-        package static let have = FrameType(rawValue: 4)
-        /// Requests missing entries. Contains a flag that asks for a snapshot instead, the sender's version vector, and
-        /// a second vector for the contiguous entries in its reorder buffer.
-        package static let want = FrameType(rawValue: 5)
-        /// Ends the transfer of missing entries that `want` requested. Contains the sender's full version vector.
-        package static let done = FrameType(rawValue: 6)
-        /// A liveness probe, used when datagrams get no response.
-        package static let ping = FrameType(rawValue: 7)
-        /// The response to `ping`.
-        package static let pong = FrameType(rawValue: 8)
-        /// Requests a report as soon as the receiver has applied the entries in the enclosed version vector.
-        package static let confirm = FrameType(rawValue: 10)
-        /// A chunk of a snapshot: state that can be merged.
-        package static let snapshot = FrameType(rawValue: 11)
-        /// Hashes of the sender's state to compare with the receiver's.
-        package static let stateHashes = FrameType(rawValue: 12)
-        /// Ends a snapshot, and states how far the snapshot includes each log (`Heads`).
-        package static let heads = FrameType(rawValue: 14)
-        /// The sender's cluster keys, and the salt and replay counter of its encrypted datagrams. Sent only on
-        /// encrypted links.
-        package static let keys = FrameType(rawValue: 13)
-        /// Frames for the engine in an envelope, in which release 0.3.0 sends its sessions and subjects (`Notice`).
-        package static let notice = FrameType(rawValue: 67)
-        /// The members that other nodes have replaced (`ReplacedMembers`).
-        package static let replaced = FrameType(rawValue: 69)
-        /// The sender's `SkippedEntries`. It precedes any report that covers them.
-        package static let skipped = FrameType(rawValue: 70)
-        /// One byte: the sender's new `ClusterVersion.active`. It precedes all frames in the formats of that version.
-        package static let version = FrameType(rawValue: 71)
-    }
-
     /// The cluster versions that this release supports, on links, in datagrams and on the disk (`ClusterVersion`).
     package static let protocols: Versions = 11...12
     /// The maximum frame size. A larger frame closes the link.
@@ -87,8 +32,8 @@ package enum Frame {
         return start..<out.count
     }
 
-    /// Checks a frame, and returns its type and a cursor at its body.
-    static func open(_ bytes: RawSpan) throws(DecodeError) -> (FrameType, ByteCursor) {
+    /// Checks a frame, and returns its type, or nil for an unknown one, and a cursor at its body.
+    static func open(_ bytes: RawSpan) throws(DecodeError) -> (FrameType?, ByteCursor) {
         var cursor = ByteCursor(bytes)
         let sum = try cursor.u32(bytes)
         guard UInt32(truncatingIfNeeded: XXH64.hash(bytes.extracting(4..<bytes.byteCount))) == sum else {

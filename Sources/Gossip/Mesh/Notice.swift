@@ -18,8 +18,10 @@ struct Notice {
     init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         origin = try cursor.replica(bytes)
         _ = (try cursor.varint(bytes), try cursor.u64(bytes))
-        type = Frame.FrameType(rawValue: try cursor.u8(bytes))
-        guard Frame.FrameType.ofNode.contains(type.rawValue) else { throw .badValue(field: "type") }
+        guard let type = Frame.FrameType(rawValue: try cursor.u8(bytes)), type == .presence || type == .subjects else {
+            throw .badValue(field: "type")
+        }
+        self.type = type
         _ = (try cursor.varint(bytes), try cursor.u8(bytes))
         while cursor.remaining > 0 { bodies.append(try cursor.block(bytes, limit: Frame.maximumBytes)) }
     }

@@ -40,7 +40,7 @@ struct HostileLinkTests {
             (.want, [1, 0, 0]),
             (.done, [0]), (.ping, []), (.pong, []), (.heads, heads), (.snapshot, [0]),
             (.stateHashes, [0, 1, 2, 3]),
-            (.init(rawValue: 40), [1]),
+            (.blobCopies, [1]),
         ] as [(Frame.FrameType, [UInt8])] {
             frames.append(sealed(type, body))
         }

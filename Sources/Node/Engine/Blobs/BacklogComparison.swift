@@ -36,6 +36,6 @@ extension Engine {
         let (isBehind, me, peers) = (blobs.isBehind, replica, cluster.mesh.linkedPeers)
         guard blobs.comparison.advance(isBehind: isBehind, me: me, peers: peers, now: reaction.now) else { return }
         let frame = CopyFrame.backlog(startedMs: blobs.comparison.startedMs)
-        for peer in peers { send(CopyFrame.type, to: peer, &reaction, frame.encode) }
+        for peer in peers { send(.blobCopies, to: peer, &reaction, frame.encode) }
     }
 }

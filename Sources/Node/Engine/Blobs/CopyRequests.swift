@@ -47,8 +47,6 @@ enum CopyFrame: Equatable {
     /// The sender is behind (`BacklogComparison`).
     case backlog(startedMs: UInt64)
 
-    static let type = Frame.FrameType(rawValue: 40)
-
     func encode(into out: inout [UInt8]) {
         switch self {
         case .request(let ticket, let vector, let digests, let largestBytes):
@@ -121,7 +119,7 @@ extension Engine {
                 continue
             }
             let frame = CopyFrame.confirmation(request.ticket, cluster.log.vector)
-            send(CopyFrame.type, to: request.peer, &reaction, frame.encode)
+            send(.blobCopies, to: request.peer, &reaction, frame.encode)
         }
         let now = reaction.now
         let due = blobs.copies.outgoing.filter { !$0.value.unread.isEmpty || $0.value.nextAttempt <= now }
@@ -146,7 +144,7 @@ extension Engine {
         let largest = request.digests.map { blobs.table[$0].size }.max() ?? 0
         let frame = CopyFrame.request(ticket, request.vector, request.digests, largestBytes: UInt64(clamping: largest))
         for peer in cluster.mesh.linkedPeers where !request.holders.contains(peer) && request.unread[peer] == nil {
-            send(CopyFrame.type, to: peer, &reaction, frame.encode)
+            send(.blobCopies, to: peer, &reaction, frame.encode)
         }
         return request
     }

@@ -27,7 +27,6 @@ struct BackgroundSearches: Sendable {
         var isComplete = true
     }
 
-    static let frame = Frame.FrameType(rawValue: 30)
     /// The searches share the archive with clients, so only a few run at once.
     fileprivate static let maximumRunning = 8
     fileprivate static let responseLimitMs: UInt64 = 2_000, repeatMs: UInt64 = 10_000
@@ -135,7 +134,7 @@ extension Engine {
         _ kind: BackgroundSearches.Kind, _ ticket: Int, to peer: ReplicaID, _ reaction: inout Reaction,
         _ body: (inout [UInt8]) -> Void = { _ in }
     ) -> Bool {
-        cluster.send(BackgroundSearches.frame, to: peer, into: &clusterEffects, &reaction.bytes) { out in
+        cluster.send(.search, to: peer, into: &clusterEffects, &reaction.bytes) { out in
             out.append(kind.rawValue)
             out.append(varint: UInt64(ticket))
             body(&out)

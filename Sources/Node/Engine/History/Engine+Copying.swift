@@ -94,7 +94,7 @@ extension Engine {
         dropped: EntrySet = EntrySet(), events: [UInt8] = [],
         to peer: ReplicaID, _ reaction: inout Reaction
     ) {
-        _ = cluster.send(HistoryCopying.frame, to: peer, into: &clusterEffects, &reaction.bytes) { out in
+        _ = cluster.send(.history, to: peer, into: &clusterEffects, &reaction.bytes) { out in
             out.append(kind.rawValue)
             out.append(varint: request)
             entries.encode(into: &out)

@@ -51,7 +51,6 @@ struct HistoryCopying: Sendable {
         var failures = 0
     }
 
-    static let frame = Frame.FrameType(rawValue: 26)
     private static let timeoutsMs: ClosedRange<UInt64> = 10_000...160_000
     private static let pausesMs: ClosedRange<UInt64> = 2_000...600_000
     /// A round ends after this many requests have failed.

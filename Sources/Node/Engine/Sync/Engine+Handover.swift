@@ -6,8 +6,6 @@ import Gossip
 /// A frame is a byte, 0 for a request and 1 for a response, and the request's number as a varint. A request continues
 /// with the epoch and the counter of the sender's incarnation, and a response with the sender's version vector.
 extension Engine {
-    static let handoverFrame = Frame.FrameType(rawValue: 21)
-
     /// Call it as soon as the members have changed, before any service can look up a coordinator.
     mutating func followCoordinators(now: Instant) {
         handover.seenMembers = cluster.memberChanges
@@ -22,7 +20,7 @@ extension Engine {
             switch effect {
             case .request(let peer, let number):
                 let incarnation = cluster.membership.me.incarnation
-                send(Self.handoverFrame, to: peer, &reaction) { out in
+                send(.handover, to: peer, &reaction) { out in
                     out.append(0)
                     out.append(varint: number)
                     out.append(varint: incarnation.epoch)
@@ -56,7 +54,7 @@ extension Engine {
         let due = handover.takeDueRequests(me: cluster.membership.me) { cluster.membership.member($0) }
         let vector = cluster.log.vector
         for (peer, number) in due {
-            send(Self.handoverFrame, to: peer, &reaction) { out in
+            send(.handover, to: peer, &reaction) { out in
                 out.append(1)
                 out.append(varint: number)
                 vector.encode(into: &out)

@@ -35,21 +35,21 @@ extension Engine {
             case .presence:
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
                 try presence.receiveUpdate(peer, bytes)
-            case MajorityLease.frame: try receiveLease(bytes, from: peer, &reaction)
-            case Self.handoverFrame: try receiveHandover(bytes, from: peer, now: reaction.now)
-            case HistoryCopying.frame: try receiveHistory(bytes, from: peer, &reaction)
-            case BackgroundSearches.frame: try receiveSearch(bytes, from: peer, &reaction)
-            case CopyFrame.type: receive(try CopyFrame(bytes), from: peer, &reaction)
+            case .lease: try receiveLease(bytes, from: peer, &reaction)
+            case .handover: try receiveHandover(bytes, from: peer, now: reaction.now)
+            case .history: try receiveHistory(bytes, from: peer, &reaction)
+            case .search: try receiveSearch(bytes, from: peer, &reaction)
+            case .blobCopies: receive(try CopyFrame(bytes), from: peer, &reaction)
             default: notifications.occurrences.append(.frame(type, from: peer, bytes.array))
             }
         } catch {
             let name =
                 switch type {
                 case .presence: "session list"
-                case HistoryCopying.frame: "history"
-                case Self.handoverFrame: "handover"
-                case BackgroundSearches.frame: "search"
-                case CopyFrame.type: "blob frame"
+                case .history: "history"
+                case .handover: "handover"
+                case .search: "search"
+                case .blobCopies: "blob frame"
                 default: "lease"
                 }
             closeLink(to: peer, "malformed \(name) (\(error))", &reaction)
@@ -78,9 +78,4 @@ extension Engine {
         reaction.log(.warning, "link \(link.rawValue): \(why); closing the link")
         close(link, &reaction)
     }
-}
-
-extension Frame.FrameType {
-    /// The sender's sessions, as a `SessionList`.
-    package static let presence = Frame.FrameType(rawValue: 16)
 }

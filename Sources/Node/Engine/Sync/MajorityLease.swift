@@ -43,7 +43,6 @@ package struct Majority: Equatable, Sendable {
 ///
 /// A frame is a byte, 0 for a request and 1 for a grant, and 8 bytes of the requester's monotonic time in microseconds.
 struct MajorityLease: Sendable {
-    static let frame = Frame.FrameType(rawValue: 25)
     /// The duration of a grant, in probe intervals.
     static let durationIntervals: UInt64 = 3
     /// The lease is no longer renewed after it has been unused for this many probe intervals.
@@ -173,7 +172,7 @@ extension Engine {
 
     private mutating func sendLease(isGrant: Bool, requestedAt: Instant, to peer: ReplicaID, _ reaction: inout Reaction)
     {
-        send(MajorityLease.frame, to: peer, &reaction) { out in
+        send(.lease, to: peer, &reaction) { out in
             out.append(isGrant ? 1 : 0)
             out.append(littleEndian: requestedAt.microseconds)
         }

@@ -233,7 +233,7 @@ extension Dispatcher {
     private func send(
         _ frame: ForwardFrame, to peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction
     ) -> Bool {
-        engine.send(ForwardFrame.type, to: peer, &reaction) { frame.encode(into: &$0) }
+        engine.send(.forward, to: peer, &reaction) { frame.encode(into: &$0) }
     }
 
     mutating func receive(_ bytes: [UInt8], from peer: ReplicaID, _ engine: inout Engine, _ reaction: inout Reaction) {

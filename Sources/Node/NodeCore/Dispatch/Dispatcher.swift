@@ -267,7 +267,7 @@ struct Dispatcher: Sendable {
             for number in forwarded.numbers(of: session) { withdraw(number, &engine, &reaction) }
         case .linked(let peer, _): forwarded.noteNewLink(to: peer)
         case .caughtUp: parked.wakeAll()
-        case .frame(ForwardFrame.type, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)
+        case .frame(.forward, let peer, let bytes): receive(bytes, from: peer, &engine, &reaction)
         case .stopping(let reason):
             for job in parked.removeAll() {
                 let error = job.interruption(because: reason)

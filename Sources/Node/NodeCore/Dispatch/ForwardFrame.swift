@@ -32,7 +32,6 @@ enum ForwardFrame: Sendable {
     case notNow(UInt64)
     case withdrawal(UInt64)
 
-    static let type = Frame.FrameType(rawValue: 19)
     /// The size limit of a body in a frame. It exceeds that of any client request or document.
     static let maximumBodyBytes = 4 << 20
     /// The size limit of a parameter: three times the limit of an HTTP request's head, because an invalid UTF-8 byte is

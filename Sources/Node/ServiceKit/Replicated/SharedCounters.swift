@@ -118,7 +118,6 @@ extension ClusterState {
 /// | document | its length-prefixed name |
 /// | amounts | a count, then each counter's length-prefixed name and amount; numbers are varints |
 package struct ShareRequest: Sendable {
-    package static let frame = Frame.FrameType(rawValue: 23)
     private static let maximumAmounts = 16
 
     package let document: String
@@ -144,7 +143,7 @@ package struct ShareRequest: Sendable {
 
     /// Sends this request to the peer with the largest share, for work that has no client to keep waiting.
     package func askRichestPeer(_ tx: inout Transaction) throws(NodeError) {
-        if let peer = try richest(besides: [], tx) { tx.cluster.send(Self.frame, to: peer) { encode(into: &$0) } }
+        if let peer = try richest(besides: [], tx) { tx.cluster.send(.creditShares, to: peer) { encode(into: &$0) } }
     }
 
     /// The peer with the largest share, excluding those in `asked`; nil if none is left.
@@ -213,7 +212,7 @@ private struct ShareSearch: Sendable {
         asked.insert(richest)
         nextRequestAt = tx.now.advanced(milliseconds: Self.timeoutMs)
         let missing = zip(wanted.amounts, shares).map { ($0.name, $0.amount - min($0.amount, $1)) }
-        tx.cluster.send(ShareRequest.frame, to: richest) { ShareRequest(wanted.document, missing).encode(into: &$0) }
+        tx.cluster.send(.creditShares, to: richest) { ShareRequest(wanted.document, missing).encode(into: &$0) }
     }
 }
 

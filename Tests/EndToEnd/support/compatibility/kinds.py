@@ -11,7 +11,6 @@ from support.durable import ENTRY, HEAD_BYTES, records
 PART = 4
 EXEMPT = {
     "record forked": "only a clone of a running process causes it",
-    "entry survey": "only clusters beyond --mesh-limit write it",
     "entry lost": "it has no body, and needs a loss of data",
     "part entries": "its contents are stored as entry records",
     "file *.tmp": "a start deletes it unread",

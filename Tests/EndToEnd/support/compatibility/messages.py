@@ -123,13 +123,13 @@ def simulate(*arguments) -> subprocess.CompletedProcess:
 
 
 def missing_types(samples: Path) -> set[str]:
-    """The types of frame and datagram that the sources declare, and a file of samples lacks."""
-    swift = "".join(path.read_text() for path in (ROOT / "Sources").rglob("*.swift"))
+    """The types of frame and datagram that this build sends, and a file of samples lacks."""
+    frames = (ROOT / "Sources/Gossip/Mesh/FrameType.swift").read_text().partition("// MARK: Sent only by")[0]
     datagrams = (ROOT / "Sources/Gossip/Membership/Datagram.swift").read_text()
-    declared = {f"frame {number}" for number in re.findall(r"FrameType\(rawValue: (\d+)", swift)}
+    declared = {f"frame {number}" for number in re.findall(r"case \w+ = (\d+)", frames)}
     declared |= {f"datagram {number}" for number in re.findall(r"case \.\w+: (\d+)$", datagrams, re.MULTILINE)}
-    assert {"frame 1", "frame 19", "datagram 9"} <= declared, "a declaration has changed its form; adapt the patterns above"
-    # Some frames are sent only inside a notice, whose type is 67.
+    assert {"frame 1", "frame 19", "datagram 7"} <= declared, "a declaration has changed its form; adapt the patterns above"
+    # Release 0.3.0 sends some frames only inside a notice, whose type is 67.
     text = samples.read_text()
     return declared - set(re.findall(r"^\w+ \d+", text + text.replace("frame 67.", "frame "), re.MULTILINE))
 

@@ -20,8 +20,6 @@ struct Interest: Hashable, Sendable {
 ///
 /// Strings are prefixed with their length and lists with their count, both as varints.
 enum SubjectFrame {
-    static let type = Frame.FrameType(rawValue: 24)
-
     /// Per frame. Longer lists are split across frames.
     static let maximumChanges = 1_000
 

@@ -208,7 +208,7 @@ extension Subjects {
         _ queues: [[UInt8]], _ tx: inout Transaction
     ) {
         guard tx.cluster.unsentBytes(to: peer) < Self.maximumUnsent else { return counters.dropped += 1 }
-        let isSent = tx.cluster.send(SubjectFrame.type, to: peer) { out in
+        let isSent = tx.cluster.send(.subjects, to: peer) { out in
             out += [1, (forEverybody ? 1 : 0) | (isSecond ? 2 : 0)]
             if message.isDeadLetter { out[out.count - 1] |= 4 }
             out.append(varint: UInt64(queues.count))

@@ -327,7 +327,7 @@ package struct Subjects: Service {
 
     private mutating func announce(_ tx: inout Transaction) {
         for frame in Self.frames(changes, isComplete: false, advertisedAddress(tx)) {
-            tx.cluster.broadcast(SubjectFrame.type, frame)
+            tx.cluster.broadcast(.subjects, frame)
         }
         changes.removeAll(keepingCapacity: true)
     }
@@ -355,12 +355,12 @@ package struct Subjects: Service {
         case .linked(let peer, _):
             addresses[peer] = addresses[peer] ?? ""
             for frame in everything(advertisedAddress(tx)) {
-                tx.cluster.send(SubjectFrame.type, to: peer) { $0 += frame }
+                tx.cluster.send(.subjects, to: peer) { $0 += frame }
             }
         case .unlinked(let peer):
             addresses[peer] = nil
             forget(peer)
-        case .frame(SubjectFrame.type, let peer, let bytes):
+        case .frame(.subjects, let peer, let bytes):
             do throws(DecodeError) { try receive(bytes.span.bytes, from: peer, &tx) } catch {
                 tx.cluster.closeLink(to: peer, "a bad frame about subjects (\(error))")
             }

@@ -38,22 +38,18 @@ enum GroupMessage: Equatable, Sendable {
     case page(BacklogPage, filter: UInt64)
 }
 
-extension Frame.FrameType {
-    /// Messages about queue groups, one after another to the end of the frame:
-    ///
-    /// | field | bytes | |
-    /// |---|---|---|
-    /// | group | varint length and UTF-8 | |
-    /// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing |
-    /// | log, sequence | 8, varint | in 1, 2, 4, 5, 6 and 10 |
-    /// | attempt | varint | in 1, 2, 5 and 6 |
-    /// | session | varint | in 1, 2 and 3 |
-    /// | rest | varint | 1: deadline in ms; 2: whether the session is gone; 3: room; 5: delay in ms |
-    /// | filter | 8 | in 8 and 9 |
-    /// | contents | | 7: an `ArchivedEvent`; 8: an `EntrySet`; 9: a `BacklogPage` |
-    package static let groups = Frame.FrameType(rawValue: 17)
-}
-
+/// A `groups` frame holds messages, one after another to its end:
+///
+/// | field | bytes | |
+/// |---|---|---|
+/// | group | varint length and UTF-8 | |
+/// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing |
+/// | log, sequence | 8, varint | in 1, 2, 4, 5, 6 and 10 |
+/// | attempt | varint | in 1, 2, 5 and 6 |
+/// | session | varint | in 1, 2 and 3 |
+/// | rest | varint | 1: deadline in ms; 2: whether the session is gone; 3: room; 5: delay in ms |
+/// | filter | 8 | in 8 and 9 |
+/// | contents | | 7: an `ArchivedEvent`; 8: an `EntrySet`; 9: a `BacklogPage` |
 extension GroupMessage {
     /// The maximum deadline or delay in a message, in milliseconds: one day.
     static let maximumMs = 86_400_000

@@ -291,8 +291,6 @@ package struct Spending: Service {
     /// A frame that requests a part of a peer's share. The peer responds by writing to the ledger. With an `amount`
     /// of 0, it only updates the peer's `ShareQueue`.
     private struct SharesWanted: JSONRecord {
-        static let frame = Frame.FrameType(rawValue: 27)
-
         var ledger: Name = "", beganMs: UInt64 = 0, unit = Unit.tokens, amount: UInt64 = 0
         /// All that the call needs, and when it began to wait.
         var total: UInt64 = 0, sinceMs: UInt64 = 0
@@ -319,7 +317,7 @@ package struct Spending: Service {
         let me = tx.cluster.me
         queue.note(request.ticket(of: me), amount: request.total, now: tx.now)
         for peer in tx.cluster.presentNodes.sorted() where peer != me {
-            _ = tx.cluster.send(SharesWanted.frame, to: peer) { $0 += request.encoded() }
+            _ = tx.cluster.send(.budgetShares, to: peer) { $0 += request.encoded() }
         }
     }
 
@@ -340,7 +338,7 @@ package struct Spending: Service {
             var asked: Set = [me]
             for peer in tx.cluster.presentNodes.sorted(by: { (shares.free(at: $1), $0) < (shares.free(at: $0), $1) })
             where peer != me && (last != nil || shares.free(among: asked) < request.total) {
-                if tx.cluster.send(SharesWanted.frame, to: peer, { $0 += request.encoded() }) { asked.insert(peer) }
+                if tx.cluster.send(.budgetShares, to: peer, { $0 += request.encoded() }) { asked.insert(peer) }
             }
         }
     }
@@ -390,7 +388,7 @@ package struct Spending: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         do throws(NodeError) {
             switch occurrence {
-            case .frame(SharesWanted.frame, let peer, let bytes):
+            case .frame(.budgetShares, let peer, let bytes):
                 try give(SharesWanted.jsonType.read(stored: bytes, at: "a peer's request for shares"), to: peer, &tx)
             case .membersChanged: checkedVersions = [:]
             default: break

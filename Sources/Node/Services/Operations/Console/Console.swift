@@ -34,7 +34,7 @@ package struct Console: Service {
             shown = Self.choose(tx)
             deadline = tx.now.advanced(milliseconds: Self.timeoutMs)
             for peer in tx.cluster.linkedPeers where !silent.contains(peer) && shown.contains(peer) {
-                if tx.cluster.send(ViewFrame.type, to: peer, { ViewFrame.ask(about: shown).encode(into: &$0) }) {
+                if tx.cluster.send(.view, to: peer, { ViewFrame.ask(about: shown).encode(into: &$0) }) {
                     silent.insert(peer)
                 }
             }
@@ -53,12 +53,12 @@ package struct Console: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .frame(ViewFrame.type, from: let peer, let bytes):
+        case .frame(.view, from: let peer, let bytes):
             do throws(DecodeError) {
                 switch try ViewFrame(bytes.span.bytes) {
                 case .ask(let members)?:
                     let view = NodeView(tx, of: members)
-                    tx.cluster.send(ViewFrame.type, to: peer) { ViewFrame.view(view).encode(into: &$0) }
+                    tx.cluster.send(.view, to: peer) { ViewFrame.view(view).encode(into: &$0) }
                 case .view(let view)?:
                     silent.remove(peer)
                     if deadline != nil { views[peer] = view }

@@ -33,7 +33,6 @@ enum ViewFrame: Equatable {
     case ask(about: [ReplicaID])
     case view(NodeView)
 
-    static let type = Frame.FrameType(rawValue: 22)
     /// The decoding limit for the number of members in a frame, well above the number that a node requests.
     private static let maximumMembers = 1_024
 

@@ -275,7 +275,7 @@ package struct Accounts: Service {
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .frame(ShareRequest.frame, let peer, let bytes):
+        case .frame(.creditShares, let peer, let bytes):
             guard let wanted = try? ShareRequest(bytes.span.bytes),
                 wanted.document.dropping(prefix: DocumentKind.account.prefix) != nil
             else { return }

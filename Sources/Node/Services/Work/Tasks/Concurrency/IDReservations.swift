@@ -33,7 +33,6 @@ package struct IDReservations: Service {
         init(_ message: Message, at now: Instant) { (self.message, startedAt, nextAttempt) = (message, now, now) }
     }
 
-    static let frame = Frame.FrameType(rawValue: 41)
     private static let retryMs: UInt64 = 100
     /// How long a node waits for a response.
     private static let patienceMs: UInt64 = 1_000
@@ -152,7 +151,7 @@ package struct IDReservations: Service {
     @discardableResult
     private static func send(_ message: Message, _ document: Name, to peer: ReplicaID, _ tx: inout Transaction) -> Bool
     {
-        tx.cluster.send(frame, to: peer) { $0 += [message.rawValue] + document.bytes }
+        tx.cluster.send(.idReservation, to: peer) { $0 += [message.rawValue] + document.bytes }
     }
 
     /// Once a document exists, it keeps its id by itself.
@@ -171,7 +170,7 @@ package struct IDReservations: Service {
             silentUntil[peer] = nil
             fallthrough
         case .membersChanged: claimsUntil = tx.now.advanced(milliseconds: Self.disagreementMs)
-        case .frame(Self.frame, let peer, let bytes):
+        case .frame(.idReservation, let peer, let bytes):
             guard let message = bytes.first.flatMap(Message.init), bytes.count <= 1 + DocumentMap.maximumNameBytes
             else {
                 return tx.cluster.closeLink(to: peer, "malformed frame about the reservation of an id")

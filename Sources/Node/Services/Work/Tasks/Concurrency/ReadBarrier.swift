@@ -20,7 +20,6 @@ package struct ReadBarrier: Service {
         var probe: (sentAt: Instant, response: EntryName?)?
     }
 
-    static let frame = Frame.FrameType(rawValue: 42)
     private static let patienceMs: UInt64 = 1_000
     private static let responded = WaitKey.condition("read barrier", "")
 
@@ -56,7 +55,7 @@ package struct ReadBarrier: Service {
         }
         if let readUntil = peer.readUntil, readUntil >= tx.call.startedAt { return false }
         if let probe = peer.probe { return tx.now.milliseconds(since: probe.sentAt) < Self.patienceMs }
-        guard tx.cluster.send(Self.frame, to: id, { _ in }) else { return false }
+        guard tx.cluster.send(.readBarrier, to: id, { _ in }) else { return false }
         peer.probe = (tx.now, nil)
         return true
     }
@@ -64,14 +63,14 @@ package struct ReadBarrier: Service {
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .linked(let peer, _), .unlinked(let peer): peers[peer] = nil
-        case .frame(Self.frame, let peer, let bytes) where bytes.isEmpty:
+        case .frame(.readBarrier, let peer, let bytes) where bytes.isEmpty:
             let log = tx.cluster.myLog
             let sequence = tx.events.vector[log]
-            tx.cluster.send(Self.frame, to: peer) {
+            tx.cluster.send(.readBarrier, to: peer) {
                 $0.append(varint: log.rawValue)
                 $0.append(varint: sequence)
             }
-        case .frame(Self.frame, let peer, let bytes):
+        case .frame(.readBarrier, let peer, let bytes):
             guard let entry = try? Self.entry(in: bytes.span.bytes) else {
                 return tx.cluster.closeLink(to: peer, "malformed response to a read barrier")
             }

@@ -11,7 +11,6 @@ import ServiceKit
 struct PeerCopies: Sendable {
     private enum Kind: UInt8 { case request, confirmation }
 
-    static let frame = Frame.FrameType(rawValue: 43)
     /// The limit for each table. A client whose request is forgotten gets 503, and repeats it.
     private static let maximumCount = 4_096
     private static let repeatMs: UInt64 = 1_000
@@ -53,7 +52,7 @@ struct PeerCopies: Sendable {
             incoming.removeAll { $0.peer == peer }
             requested.removeAll()
             confirmed.removeAll()
-        case .frame(Self.frame, let peer, let bytes):
+        case .frame(.journalCopies, let peer, let bytes):
             guard let (kind, entry) = try? Self.decode(bytes.span.bytes) else {
                 return tx.cluster.closeLink(to: peer, "malformed frame about the copy of a commit")
             }
@@ -71,7 +70,7 @@ struct PeerCopies: Sendable {
     }
 
     private static func send(_ kind: Kind, _ entry: EntryName, to peer: ReplicaID, _ tx: inout Transaction) {
-        tx.cluster.send(frame, to: peer) {
+        tx.cluster.send(.journalCopies, to: peer) {
             $0.append(kind.rawValue)
             $0.append(varint: entry.log.rawValue)
             $0.append(varint: entry.sequence)
