@@ -92,7 +92,7 @@ def test_nothing_uses_a_damaged_key(node, tmp_path):
 
 
 def test_intact_keys_replace_a_keyset_that_a_damaged_key_has_encrypted(node, tmp_path):
-    """A file of release 0.2.0 has no checksum, so a node may have used such a key."""
+    """A file that was edited by hand has no checksum, so a node may have used such a key."""
     key, backup, saved = rotate(node), tmp_path / "backup", tmp_path / "saved"
     node.kill()
     shutil.copy(node.data / "keys", saved)

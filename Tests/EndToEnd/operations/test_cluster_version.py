@@ -1,11 +1,15 @@
 """Finishing and abandoning an upgrade. The flag `--test-next-version` makes this binary act as the next release."""
 
+import re
+import struct
 import subprocess
 
 import pytest
 
 from support.access import Guarded, fetch
 from support.cluster import clean_environment, hypha_binary, poll
+from support.commands import hypha
+from support.durable import crc32c, overwrite, xxh64
 
 NEXT = "--test-next-version"
 
@@ -148,3 +152,25 @@ def test_an_empty_first_node_does_not_upgrade_a_cluster_that_was_stopped(make_cl
     poll(install(first, True).alive, 20, "the first node has founded a cluster")
     install(second, True).wait_for_output("correct --join")
     assert second.get("/health").json()["cluster_version"] == old
+
+
+def test_data_with_an_unfinished_upgrade_to_version_11_is_refused_with_advice(make_cluster, tmp_path):
+    [node] = cluster = make_cluster(1, durable=True)
+    cluster.start()
+    assert node.request("PUT", "/api/context/a/b", json={"value": 1}).ok
+    node.end()
+    # A founder states its version only in these headers and in its lock file.
+    for segment in node.data.glob("log-*"):
+        preamble = b"HYPHALOG" + struct.pack("<I", 10)
+        overwrite(segment, 0, preamble + struct.pack("<I", crc32c(preamble)))
+    lock = node.data / "lock"
+    mark = re.sub(r"format=\d+", "format=10", lock.read_text().partition(" check=")[0])
+    lock.write_text(f"{mark} check={xxh64(mark.encode()):016x}\npid=0\n")
+    before, advice = files(node.data), "run Hypha 0.3.0 on it, and finish the upgrade"
+
+    for command, *target in ["check"], ["export"], ["backup", tmp_path / "copy"], ["restore", tmp_path / "copy"]:
+        done = hypha("data", command, str(node.data), *map(str, target))
+        assert done.returncode == 1 and advice in done.stderr, done
+    assert advice in node.start().refused()
+    lock.write_text(re.sub(r"pid=\d+", "pid=0", lock.read_text()))
+    assert files(node.data) == before and not (tmp_path / "copy").exists()

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from support import packages
-from support.cluster import ROOT, hypha_binary
+from support.cluster import hypha_binary
 from support.containers import Container, blocks, documented, image, machines
 from support.releases import previous_binary, previous_sources
 
@@ -108,11 +108,9 @@ class Data:
 def test_the_documented_life_of_a_cluster(first_version, tmp_path):
     """The run that begins with the current version ends with the same package, which then claims the next cluster version."""
     root, data = image("bookworm"), Data()
-    if first_version == "previous" and not previous_binary():
-        pytest.skip("there is no earlier release")
     old = new = packages.build("deb", hypha_binary(), tmp_path / "new")
     if first_version == "previous":
-        old = packages.build("deb", previous_binary(), tmp_path / "old", previous_sources() or ROOT)
+        old = packages.build("deb", previous_binary(), tmp_path / "old", previous_sources())
         assert release_of(old) != release_of(new)
     with machines(root, tmp_path, 4) as nodes:
         one, two, three, four = nodes

@@ -1,6 +1,6 @@
 """Three nodes go from the previous release to this build, under the load of the previous release's SDK.
 
-HYPHA_PREVIOUS_BIN names the old binary, and saves its build. If there is no previous release, this build plays both parts.
+HYPHA_PREVIOUS_BIN names the old binary, and saves its build.
 """
 
 import re
@@ -37,12 +37,11 @@ class Load:
     """A process of upgrade_load.py."""
 
     def __init__(self, cluster: Guarded, token: str, log: Path):
-        sources = releases.previous_sources()
-        sdk = {"PYTHONPATH": str(sources / "Clients/python/src")} if sources else {}
+        sdk = releases.previous_sources() / "Clients/python/src"
         self.log = log
         with open(log, "w") as output:
             self.child = subprocess.Popen([sys.executable, PROGRAMS / "upgrade_load.py", *(node.url for node in cluster)], stdin=subprocess.PIPE,
-                                          stdout=output, stderr=output, env=clean_environment(HYPHA_TOKEN=token, **sdk))
+                                          stdout=output, stderr=output, env=clean_environment(HYPHA_TOKEN=token, PYTHONPATH=str(sdk)))
 
     def rounds(self) -> int:
         if self.child.poll() is not None:
@@ -66,9 +65,7 @@ class Load:
 
 class Upgrade:
     def __init__(self, directory: Path):
-        previous = releases.previous_binary()
-        self.old = [previous or hypha_binary(), "serve"]
-        self.new = [hypha_binary(), "serve", *([] if previous else ["--test-next-version"])]
+        self.old, self.new = [releases.previous_binary(), "serve"], [hypha_binary(), "serve"]
         self.cluster = Guarded(directory, (*SMALL_LOG, "--cluster-size", "3", "--mailbox-size", "10000"), durable=True, profile="lan")
         self.loads: list[Load] = []
         self.jobs: list[str] = []

@@ -42,7 +42,7 @@ def is_supported(stored, one) -> bool:
 
 
 def test_every_release_has_fixtures():
-    made = {release for release, commit in releases.commits().items() if commit or release != releases.current()}
+    made = {release for release, commit in releases.commits().items() if commit or releases.number(release) != releases.number(releases.current())}
     assert made | {releases.FIRST} <= archives().keys(), "record them as CONTRIBUTING.md describes"
 
 
@@ -114,8 +114,6 @@ def test_a_node_without_a_key_keeps_its_state(stored, is_supported, tmp_path):
 def test_a_replacement_of_the_keys_can_be_undone_but_a_revocation_cannot(stored, is_supported, tmp_path):
     if not is_supported:
         pytest.skip("it needs the releases in between")
-    if stored.manifest["release"] == releases.FIRST:
-        pytest.skip("its fixtures have no such directory")
     keys = stored.manifest["rekeyed_keys"]
     with Past(tmp_path, stored.manifest["rekeyed_time"]) as world:
         node = stored.start_rekeyed(world)

@@ -39,6 +39,6 @@ def read_keyset(data: Path) -> Keyset:
 
 
 def remove_keyset(backup: Path):
-    """Makes a backup depend on each earlier cluster key, like one of release 0.2.0."""
+    """Makes a backup depend on the file `keys`, without damaging it."""
     (backup / "keyset").unlink()
     (backup / "files.list").write_text((backup / "files.list").read_text().replace("keyset 1\n", ""))

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from support.cluster import ROOT
 
-FIRST = "0.2.0"
+FIRST = "0.3.0"
 CACHE = ROOT / ".build-releases"
 
 
@@ -33,8 +33,8 @@ def commits() -> dict[str, str | None]:
             for release, text in reversed(sections) if number(release) >= number(FIRST)}
 
 
-def previous() -> str | None:
-    return max((release for release in commits() if number(release) < number(current())), key=number, default=None)
+def previous() -> str:
+    return max((release for release in commits() if number(release) < number(current())), key=number)
 
 
 @contextlib.contextmanager
@@ -45,10 +45,9 @@ def _locked():
         yield
 
 
-def previous_sources() -> Path | None:
-    """A copy of the previous release's tree; None if there is no such release."""
-    if not (release := previous()):
-        return None
+def previous_sources() -> Path:
+    """A copy of the previous release's tree."""
+    release = previous()
     commit = commits()[release]
     assert commit, f"add the line Commit: `HASH` to the section {release} of CHANGELOG.md"
     with _locked():
@@ -65,12 +64,11 @@ def previous_sources() -> Path | None:
 
 
 @functools.cache
-def previous_binary() -> str | None:
-    """HYPHA_PREVIOUS_BIN, or else a build of the previous release, which takes long the first time; None if there is none."""
+def previous_binary() -> str:
+    """HYPHA_PREVIOUS_BIN, or else a build of the previous release, which takes long the first time."""
     if named := os.environ.get("HYPHA_PREVIOUS_BIN"):
         return str(Path(named).resolve())
-    if not (sources := previous_sources()):
-        return None
+    sources = previous_sources()
     with _locked():
         subprocess.run(["swift", "build", "-c", "release", "--product", "hypha"], cwd=sources, check=True)
     return str(sources / ".build/release/hypha")

@@ -7,7 +7,7 @@ nothing in them ever expires.
 |---|---|
 | `a`, `b` | The data directories of a cluster, after SIGKILL. `a` has snapshots, and `b` has merged those of a peer. |
 | `plain` | The directory of a single node without a key, whose records and blobs are not encrypted. |
-| `rekeyed` | The directory of a single node after a revocation, a rotation and `--replace-keys`. From 0.3.0 on. |
+| `rekeyed` | The directory of a single node after a revocation, a rotation and `--replace-keys`. |
 | `backup`, `keys`, `export.ndjson` | A backup of `a`, its keys and its export. |
 | `openapi.json` | The description of the API. |
 | `workflows.py` | The program whose functions are waiting. |

@@ -67,6 +67,4 @@ def missing(fixture: Fixture) -> list[str]:
     for name in re.findall(r"`(.+?)`", " ".join(re.findall(r"^\| (`.+?) \|", table, re.MULTILINE))):
         present[f"file {name}"] = any(fixture.folder.glob("*/" + name.replace("…", "*")))
     assert {*EXEMPT, "document task", "part begin"} <= present.keys(), "a declaration has changed its form; adapt the patterns above"
-    # The first cluster version follows no other.
-    present["record version"] |= fixture.manifest["cluster_version"] == 10
     return sorted(kind for kind, is_present in present.items() if not is_present and kind not in EXEMPT)

@@ -266,8 +266,6 @@ def carry_forward(fixture: Fixture, directory: Path):
             shutil.rmtree(fixture.folder / name)
         fixture.manifest |= store(world, fixture.folder)
     for name, start in ("plain", fixture.start_plain), ("rekeyed", fixture.start_rekeyed):
-        if not (fixture.folder / name).exists():
-            continue
         with Past(directory / name, fixture.manifest[f"{name}_time"]) as world:
             node = start(world)
             (world.operate if world.token else world.hypha)("upgrade", "finish")
