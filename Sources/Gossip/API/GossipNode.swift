@@ -64,7 +64,7 @@ public struct GossipNode<State: GossipState> {
         guard now >= nextRound, swim.nextTick != nil else { return effects }
         nextRound = now.advanced(milliseconds: swim.membership.profile.gossipIntervalMs)
         let records = swim.membership.records
-        for index in records.draw(1, &rng, where: { records.observedStates[$0].isPresent }) {
+        for index in records.draw(1, &rng, where: { records[$0].member.isPresent }) {
             var digest: [UInt8] = []
             digest.append(littleEndian: state.digest)
             effects.append(.send(datagram(.digest, digest), to: records[index].member.gossip))

@@ -34,103 +34,57 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var foreign = 0
     }
 
-    /// The part of a record that depends on the observing node. The rest is in the shared `MemberDirectory`.
-    struct ObservedState: Sendable {
-        let incarnation: Incarnation
-        let state: MemberState
-        let finding: Membership.Finding
-        let isUDPBlocked: Bool
-        let isVerified: Bool
-        let admission: Admission
-        let isImpaired: Bool
-        let since: Instant
-        let accuser: ReplicaID
-        let forgetAt: Instant
-
-        init(_ record: Record) {
-            (incarnation, state, since) = (record.member.incarnation, record.member.state, record.member.since)
-            (finding, isUDPBlocked, isVerified) = (record.finding, record.isUDPBlocked, record.isVerified)
-            (accuser, forgetAt) = (record.accuser, record.forgetAt)
-            (admission, isImpaired) = (record.member.admission, record.member.isImpaired)
-        }
-
-        var isPresent: Bool { state <= .suspect }
-    }
-
-    /// The attributes of all members, including this node at index `mine`.
-    private var directory = MemberDirectory()
-    private var mine = 0
-    private(set) var observedStates: [ObservedState] = []
+    /// Sorted, so that no behaviour depends on the iteration order of a hash table.
+    private var records: [Record] = []
+    private var byAddress: [Address: [ReplicaID]] = [:]
+    private var byName: [String: [ReplicaID]] = [:]
+    private let ownProtocols: Versions
     private(set) var census = Census()
 
     /// A table without other members.
-    init(me: Member) { directory.add(me, cookie: 0) }
+    init(me: Member) { ownProtocols = me.protocols }
 
     var startIndex: Int { 0 }
-    var endIndex: Int { observedStates.count }
+    var endIndex: Int { records.count }
 
     subscript(at: Int) -> Record {
-        get {
-            let (entry, observedState) = (directory.entries[listed(at)], observedStates[at])
-            var member = Member(
-                replica: replica(at), name: entry.name, gossip: entry.gossip, http: entry.http,
-                incarnation: observedState.incarnation, state: observedState.state, isDurable: entry.isDurable,
-                nonce: entry.nonce,
-                since: observedState.since, protocols: entry.protocols, extra: entry.extra)
-            (member.version, member.release) = (entry.version, entry.release)
-            (member.admission, member.isImpaired) = (observedState.admission, observedState.isImpaired)
-            return Record(
-                member: member, finding: observedState.finding, accuser: observedState.accuser,
-                forgetAt: observedState.forgetAt,
-                isUDPBlocked: observedState.isUDPBlocked, cookie: entry.cookie, isVerified: observedState.isVerified)
-        }
+        _read { yield records[at] }
         set {
-            tally(at, -1)
-            let entry = MemberDirectory.Entry(newValue.member, cookie: newValue.cookie)
-            if entry != directory.entries[listed(at)] { directory.replace(at: listed(at), with: entry) }
-            observedStates[at] = ObservedState(newValue)
-            tally(at, 1)
+            unlist(records[at].member)
+            records[at] = newValue
+            list(newValue.member)
         }
     }
 
-    func replica(_ at: Int) -> ReplicaID { directory.ids[listed(at)] }
-
     /// The index of a member, or where it would be inserted.
     func position(of replica: ReplicaID) -> Int {
-        let at = directory.position(of: replica)
-        return at > mine ? at - 1 : at
+        records.indices.partitionPoint { records[$0].member.replica >= replica }
     }
 
     func index(of replica: ReplicaID) -> Int? {
         let at = position(of: replica)
-        return at < count && self.replica(at) == replica ? at : nil
+        return at < count && records[at].member.replica == replica ? at : nil
     }
 
     /// The members with this address. There can be several if nodes have replaced each other.
-    func all(at address: Address) -> [Record] { all(directory.byAddress[address]) }
+    func all(at address: Address) -> [Record] { all(byAddress[address]) }
 
-    func all(named name: String) -> [Record] { all(directory.byName[name]) }
+    func all(named name: String) -> [Record] { all(byName[name]) }
 
     private func all(_ ids: [ReplicaID]?) -> [Record] {
         guard let ids else { return [] }
-        return (ids.count > 1 ? ids.sorted() : ids).compactMap { index(of: $0).map { self[$0] } }
+        return (ids.count > 1 ? ids.sorted() : ids).compactMap { index(of: $0).map { records[$0] } }
     }
 
     /// Adds an unknown member.
     mutating func insert(_ record: Record) {
-        let at = position(of: record.member.replica)
-        if record.member.replica < directory.ids[mine] { mine += 1 }
-        directory.add(record.member, cookie: record.cookie)
-        observedStates.insert(ObservedState(record), at: at)
-        tally(at, 1)
+        records.insert(record, at: position(of: record.member.replica))
+        list(record.member)
     }
 
     mutating func remove(at: Int) -> Record {
-        let record = self[at]
-        tally(at, -1)
-        directory.remove(at: listed(at))
-        observedStates.remove(at: at)
-        if at < mine { mine -= 1 }
+        let record = records.remove(at: at)
+        unlist(record.member)
         return record
     }
 
@@ -156,26 +110,44 @@ struct MemberTable: RandomAccessCollection, Sendable {
     /// The number of rejection-sampling attempts per wanted member, before falling back to a scan.
     private static let guesses = 16
 
-    /// Converts a table index to a directory index, skipping this node.
-    private func listed(_ at: Int) -> Int { at < mine ? at : at + 1 }
-
-    /// Adds a member to the cached counts in `census` (`sign` is 1) or subtracts it (-1).
-    private mutating func tally(_ at: Int, _ sign: Int) {
-        if directory.entries[listed(at)].protocols != directory.entries[mine].protocols { census.foreign += sign }
-        guard observedStates[at].isPresent else { return }
-        census.present += sign
-        if observedStates[at].state == .alive { census.alive += sign }
-        census.lives &+= UInt64(truncatingIfNeeded: sign) &* observedStates[at].incarnation.memberHash(of: replica(at))
+    private mutating func list(_ member: Member) {
+        byAddress[member.gossip, default: []].append(member.replica)
+        byName[member.name, default: []].append(member.replica)
+        tally(member, 1)
     }
 
-    /// Traps if the directory or the cached counts contradict the members' states (`Cluster.checkInvariants`).
+    private mutating func unlist(_ member: Member) {
+        func others(_ ids: [ReplicaID]?) -> [ReplicaID]? {
+            ids == [member.replica] ? nil : ids?.filter { $0 != member.replica }
+        }
+        byAddress[member.gossip] = others(byAddress[member.gossip])
+        byName[member.name] = others(byName[member.name])
+        tally(member, -1)
+    }
+
+    /// Adds a member to the cached counts in `census` (`sign` is 1) or subtracts it (-1).
+    private mutating func tally(_ member: Member, _ sign: Int) {
+        if member.protocols != ownProtocols { census.foreign += sign }
+        guard member.isPresent else { return }
+        census.present += sign
+        if member.state == .alive { census.alive += sign }
+        census.lives &+= UInt64(truncatingIfNeeded: sign) &* member.incarnation.memberHash(of: member.replica)
+    }
+
+    /// Traps if the order, the indexes or the cached counts contradict the records (`Cluster.checkInvariants`).
     func checkInvariants(me: ReplicaID) {
-        directory.checkInvariants()
-        precondition(directory.ids.count == count + 1, "\(directory.ids.count) members are listed for \(count) beliefs")
-        precondition(directory.ids[mine] == me, "index \(mine) lists \(directory.ids[mine]), not this node, \(me)")
+        precondition(index(of: me) == nil, "the table lists this node, \(me)")
+        for at in indices.dropFirst() {
+            let (previous, next) = (records[at - 1].member.replica, records[at].member.replica)
+            precondition(previous < next, "member \(next) follows \(previous)")
+        }
+        let addressed = byAddress.values.reduce(0) { $0 + $1.count }
+        let named = byName.values.reduce(0) { $0 + $1.count }
+        precondition(
+            addressed == count && named == count, "\(count) members, \(addressed) by address, \(named) by name")
         var recount = self
         recount.census = Census()
-        for at in indices { recount.tally(at, 1) }
+        for record in records { recount.tally(record.member, 1) }
         precondition(recount.census == census, "\(census) should be \(recount.census)")
     }
 }

@@ -11,7 +11,7 @@ extension Membership {
         let isUnverifiedDue = now >= nextVisit
         var dead: [Address] = []
         if census.present < records.count {
-            dead = sample(limits.announces * 4) { $0.state == .dead && ($0.isVerified || isUnverifiedDue) }.map(
+            dead = sample(limits.announces * 4) { $0.member.state == .dead && ($0.isVerified || isUnverifiedDue) }.map(
                 \.member.gossip)
         }
         if isUnverifiedDue {
@@ -52,12 +52,12 @@ extension Membership {
     }
 
     /// Returns the members that satisfy `fits`, or a random sample of `count` of them if the table is larger than that.
-    private mutating func sample(_ count: Int, where fits: (MemberTable.ObservedState) -> Bool) -> [Record] {
+    private mutating func sample(_ count: Int, where fits: (Record) -> Bool) -> [Record] {
         let table = records
         let found =
             table.count > count
-            ? table.draw(count, &rng) { fits(table.observedStates[$0]) }
-            : table.indices.filter { fits(table.observedStates[$0]) }
+            ? table.draw(count, &rng) { fits(table[$0]) }
+            : table.indices.filter { fits(table[$0]) }
         return found.map { table[$0] }
     }
 
@@ -108,10 +108,11 @@ extension Membership {
         var rumors = myRumor + first
         if includesTable {
             let included = Set(rumors.map(\.member.replica))
-            rumors += sample(limits.welcomeDatagrams * datagramBytes / Rumor.minimumSize) { $0.state != .left }.filter {
-                !included.contains($0.member.replica)
-            }
-            .shuffled(using: &rng).map { rumor($0, now: now) }
+            rumors += sample(limits.welcomeDatagrams * datagramBytes / Rumor.minimumSize) { $0.member.state != .left }
+                .filter {
+                    !included.contains($0.member.replica)
+                }
+                .shuffled(using: &rng).map { rumor($0, now: now) }
         }
         var scratch: [UInt8] = []
         var datagrams = 0
@@ -187,9 +188,9 @@ extension Membership {
     /// Whether a member is a gossip target. Recently dead members are included, so that one that is in fact alive
     /// learns of its death and refutes it.
     func receivesGossip(_ at: Int, now: Instant) -> Bool {
-        let observedState = records.observedStates[at]
-        return observedState.isPresent
-            || observedState.state == .dead && now.milliseconds(since: observedState.since) < scaled(30_000)
+        let member = records[at].member
+        return member.isPresent
+            || member.state == .dead && now.milliseconds(since: member.since) < scaled(30_000)
     }
 
     /// Sends new rumors to random members. Sends nothing if there are none.
@@ -229,7 +230,7 @@ extension Membership {
 
     mutating func sendLeaveMessages(now: Instant, into effects: inout Effects) {
         guard case .leaving(let rounds) = phase, now >= nextGossip else { return }
-        let peers = records.draw(Self.leaveFanout, &rng) { [records] in records.observedStates[$0].isPresent }.map {
+        let peers = records.draw(Self.leaveFanout, &rng) { [records] in records[$0].member.isPresent }.map {
             records[$0].member
         }
         for peer in peers { send(.gossip, to: peer.gossip, first: myRumor, now: now, into: &effects) }

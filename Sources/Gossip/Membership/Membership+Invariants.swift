@@ -19,15 +19,15 @@ extension Membership {
         checkSuspicions()
     }
 
-    /// The state of another member, without copying its record.
-    func state(of replica: ReplicaID) -> MemberState? { index(of: replica).map { records.observedStates[$0].state } }
+    /// The state of another member.
+    func state(of replica: ReplicaID) -> MemberState? { index(of: replica).map { records[$0].member.state } }
 
     /// Checks that the probe order (`ring`) contains exactly the alive and suspect members. It compares sums of ids to
     /// avoid building a set.
     private func checkProbes() {
         var difference = ring.order.reduce(0) { $0 &+ $1.rawValue }
-        for at in records.indices where records.observedStates[at].isPresent {
-            difference &-= records.replica(at).rawValue
+        for at in records.indices where records[at].member.isPresent {
+            difference &-= records[at].member.replica.rawValue
         }
         precondition(
             ring.order.count == census.present && difference == 0,

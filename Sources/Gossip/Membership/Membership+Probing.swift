@@ -126,7 +126,7 @@ extension Membership {
         guard let at = index(of: current.target) else { return current.indirectProbesAt = nil }
         let target = records[at].member
         let helpers = records.draw(profile.indirectProbes, &rng) { [records] in
-            $0 != at && records.observedStates[$0].state == .alive
+            $0 != at && records[$0].member.state == .alive
         }.map { records[$0].member }
         // A late tick must not shorten the time for the indirect probes.
         let graceMs = (profile.probeIntervalMs - min(profile.probeTimeoutMs, profile.probeIntervalMs))

@@ -337,9 +337,9 @@ extension Membership {
         }
         guard census.present < records.count else { return }
         let expired = records.indices.filter {
-            !records.observedStates[$0].isPresent && now >= records.observedStates[$0].forgetAt
+            !records[$0].member.isPresent && now >= records[$0].forgetAt
         }
-        for replica in expired.map({ records.replica($0) }) { drop(replica, into: &effects) }
+        for replica in expired.map({ records[$0].member.replica }) { drop(replica, into: &effects) }
     }
 
     private mutating func drop(_ replica: ReplicaID, into effects: inout Effects) {

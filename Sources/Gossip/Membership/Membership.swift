@@ -430,7 +430,7 @@ extension Membership {
 
     /// Whether no member is dead, and every seed is either this node or a present member.
     package var isComplete: Bool {
-        (census.present == records.count || !records.observedStates.contains { $0.state == .dead }) && hasMetSeeds
+        (census.present == records.count || !records.contains { $0.member.state == .dead }) && hasMetSeeds
     }
 
     /// Whether every seed is either this node or a present member.
@@ -472,16 +472,16 @@ extension Membership {
 
     /// The ids of the other present members, in order.
     var presentPeers: [ReplicaID] {
-        records.indices.filter { records.observedStates[$0].isPresent }.map { records.replica($0) }
+        records.indices.filter { records[$0].member.isPresent }.map { records[$0].member.replica }
     }
 
     /// The other members, grouped by whether their entries may still arrive and whether they may still write.
     /// Replication uses this to decide which data it can garbage-collect.
     var others: Replication.Others {
         var (known, writing): ([ReplicaID], [ReplicaID]) = ([], [])
-        for at in records.indices where records.observedStates[at].state != .removed {
+        for at in records.indices where records[at].member.state != .removed {
             var mayWrite = true
-            if !records.observedStates[at].isPresent {
+            if !records[at].member.isPresent {
                 let member = records[at].member
                 mayWrite = member.state != .left || member.isDurable
                 // Skip a dead member whose address another process now uses. It is gone permanently, or will return at
@@ -490,8 +490,8 @@ extension Membership {
                 // A replaced member stays off the roster while its successor is down, so no operator would remove it.
                 if member.isDurable, isReplaced(member) { continue }
             }
-            known.append(records.replica(at))
-            if mayWrite { writing.append(records.replica(at)) }
+            known.append(records[at].member.replica)
+            if mayWrite { writing.append(records[at].member.replica) }
         }
         return Replication.Others(known: known, writing: writing, present: presentPeers)
     }
