@@ -117,11 +117,11 @@ extension Command {
     private static let cost = Command(
         name: "cost", summary: "measure the traffic and the failure detection of clusters on a simulated LAN",
         options: [
-            ("--peers N,…", "the sizes of the clusters (default: 3,10,30,100,300)"),
+            ("--peers N,…", "the sizes of the clusters (default: 3,10,30,100)"),
             ("--parts NAME,…", "the tables: \(CostCommand.Part.allCases.map(\.rawValue).joined(separator: ", "))"),
             ("--write FILE", "write the tables as a Markdown page"),
             ("--soak", "run 100 peers for 24 hours with 1 % loss, and fail on a false death"), seed,
-            ("--kills N", "the kills for each size (default: 200); a quarter of that above 100 peers"),
+            ("--kills N", "the kills for each size (default: 200)"),
             ("--hours N", "the simulated hours for each loss rate at 100 peers (default: 24)"), jobs,
         ]
     ) { (arguments) throws(UsageError) in await (try CostCommand(&arguments)).run() }
