@@ -184,7 +184,6 @@ nav:
           - internals/finished-work.md
           - internals/models.md
           - internals/console.md
-          - internals/large-clusters.md
       - Tests and measurements:
           - internals/simulator.md
           - internals/mutants.md

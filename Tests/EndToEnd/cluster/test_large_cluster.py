@@ -1,7 +1,6 @@
-"""A cluster that is too large for a full mesh is split in half, and heals without any effect on clients.
+"""A cluster of many nodes is split in half, and heals without any effect on clients.
 
-CLUSTER_SIZE sets the number of nodes, and HYPHA_MESH_LIMIT the largest size of a full mesh. With `-s`, pytest prints the
-resource use of each node.
+CLUSTER_SIZE sets the number of nodes. With `-s`, pytest prints the resource use of each node.
 """
 
 import os
@@ -18,7 +17,6 @@ from support.memory import resident_bytes
 from support.readers import EventStream
 
 NODES = int(os.environ.get("CLUSTER_SIZE", "12"))
-MESH_LIMIT = int(os.environ.get("HYPHA_MESH_LIMIT", "5"))
 PATIENCE = 20 + NODES * 2
 
 
@@ -31,7 +29,7 @@ def many(tmp_path):
         for index in range(NODES):
             side = index % 2
             join = [node.gossip_address for node in cluster.nodes[:3]]
-            extra = ("--mesh-limit", str(MESH_LIMIT), "--log-bytes", "16MiB")
+            extra = ("--log-bytes", "16MiB")
             cluster.nodes.append(Node(f"n{index + 1}", hosts.client_addresses[side], free_ports(1), free_ports(1), join, "lan", tmp_path,
                                       extra, hosts.on(side), hosts.peer_addresses[side]))
         try:
@@ -88,10 +86,8 @@ def test_the_halves_of_a_large_cluster_converge(many):
     healed = time.monotonic() - began
     assert len(set(on_all(cluster, ids))) == 1
     poll(lambda: set(on_all(cluster, Node.reachable)) == {NODES}, PATIENCE, "all nodes see each other again", every=0.5)
-    links = [node.metric("hypha_peers_linked") for node in cluster]
+    poll(lambda: all(node.metric("hypha_peers_linked") == NODES - 1 for node in cluster), PATIENCE, "each node has a link to all others")
     memory = [resident_bytes(node.pid) / (1 << 20) for node in cluster]
-    if MESH_LIMIT < NODES:
-        poll(lambda: all(node.metric("hypha_neighbours") >= 2 for node in cluster), 10, "each node has neighbours")
-    print(f"\n| nodes | links, median | MiB, median | MiB, most | idle bytes/s, median | all known after | equal after the cut |\n|{'---:|' * 7}\n"
-          f"| {NODES} | {statistics.median(links):.0f} | {statistics.median(memory):.1f} | {max(memory):.1f} | {statistics.median(idle):.0f} "
+    print(f"\n| nodes | MiB, median | MiB, most | idle bytes/s, median | all known after | equal after the cut |\n|{'---:|' * 6}\n"
+          f"| {NODES} | {statistics.median(memory):.1f} | {max(memory):.1f} | {statistics.median(idle):.0f} "
           f"| {together:.1f} s | {healed:.1f} s |")

@@ -137,8 +137,8 @@ exempt(PEERS, "entries waiting for their causal dependencies", "bytes not yet se
 
 exempt = Section("Nodes and links").exempt
 exempt(PEERS, "known members", "forgotten members on the roster", "replaced members that a node remembers", "time until an absent node is forgotten",
-       "time a node may be behind a linked peer", "nodes in a full mesh", "members in the console, and in `GET /api/cluster/views`",
-       "frames for nodes without a link", "notices about a node's clients, kept for nodes that join later", "peer connections in the handshake",
+       "time a node may be behind a linked peer", "members of a cluster", "members in the console, and in `GET /api/cluster/views`",
+       "peer connections in the handshake",
        "peer connections not yet authenticated by the cluster key", "datagrams of unknown senders, with a key", "connections on which peers fetch blobs",
        "senders of sealed datagrams that are remembered", "one message on a link", "a datagram", "a peer's clock ahead of this one")
 exempt(EVICTION, "evicted members of a cluster", "data keys of a cluster")

@@ -158,8 +158,8 @@ probe.unreachable(
     "It depends on the number of nodes or on their absence.",
     "known members", "forgotten members on the roster", "replaced members that a node remembers",
     "time until an absent node is forgotten",
-    "time a node may be behind a linked peer", "nodes in a full mesh",
-    "members in the console, and in `GET /api/cluster/views`", "frames for nodes without a link",
+    "time a node may be behind a linked peer", "members of a cluster",
+    "members in the console, and in `GET /api/cluster/views`",
 )
 probe.unreachable(
     "It applies to the gossip port, which clients do not use.",
@@ -167,17 +167,6 @@ probe.unreachable(
     "datagrams of unknown senders, with a key", "senders of sealed datagrams that are remembered", "one message on a link",
     "a datagram", "a peer's clock ahead of this one",
 )
-
-
-@probe("notices about a node's clients, kept for nodes that join later", peer=True, slow=True)
-def notices(t):
-    client = t.nats(t.cluster[1])
-    for first in range(0, 10_000, 100):
-        client.exchange("".join(f"SUB {name(number, 1_000)} {number}\r\n" for number in range(first, first + 100)))
-    t.await_metric("nats_peer_interests", 10_000)
-    assert t.metric("notice_bytes") <= 8 * MIB
-
-
 probe.unreachable("Each eviction needs a node of its own. `EvictionTests` covers the list.", "evicted members of a cluster")
 probe.unreachable("No route lists them. `KeysetTests` covers the limit.", "data keys of a cluster")
 
