@@ -172,5 +172,7 @@ def test_data_with_an_unfinished_upgrade_to_version_11_is_refused_with_advice(ma
         done = hypha("data", command, str(node.data), *map(str, target))
         assert done.returncode == 1 and advice in done.stderr, done
     assert advice in node.start().refused()
+    # Every start notes its process in these two files before it reads the data.
+    (node.data / "deciding").unlink()
     lock.write_text(re.sub(r"pid=\d+", "pid=0", lock.read_text()))
     assert files(node.data) == before and not (tmp_path / "copy").exists()
