@@ -115,7 +115,9 @@ package struct Imports: Service {
         return results
     }
 
-    static func affectsLaterLines(_ error: NodeError) -> Bool { [429, 503, 507].contains(error.status) }
+    static func affectsLaterLines(_ error: NodeError) -> Bool {
+        error.category == .notReady || [429, 507].contains(error.status)
+    }
 
     /// Imports lines until the request has done enough work, or an error would affect the later lines too. That error is
     /// thrown only for the first line, so that the results of the others reach the client.
