@@ -16,12 +16,12 @@ from support.callers import Client, event, running
 from support.cluster import ROOT, hypha_binary, poll
 from support.commands import succeeded
 from support.durable import data_command
-from support.edited_exports import PATHS, continue_work, edits, import_line, lines_of
-from support.exports import APPROVAL, PLACE, balances, claim, complete, do_task, export, load, open_chat, outcome, read_chat, send, start, take, without
+from support.edited_exports import PATHS, edits, import_line, lines_of, use_work
+from support.exports import APPROVAL, PLACE, balances, claim, complete, do_task, export, load, open_chat, outcome, read_chat, send, start, take, unread, without
 from support.gateways import HELLO, Gateway
 from support.history import SMALL_LOG, create_group, eventually, publish, segments, stored
+from support.journal import begin
 from support.provider import Provider
-from support.retention import consume
 from support.world import call, compile_preload, exists, respond, settle
 
 # With these flags, finished work with a large result moves to a blob at once.
@@ -31,20 +31,21 @@ TIMES = "created_at", "updated_at", "createdAt", "updatedAt", "lastInteraction"
 # By path: the fields that an import changes.
 READS = {
     "/api/executions/done": (), "/api/executions/small": (), "/api/tasks/paid": ("decided_by",), "/api/tasks/paid/journal": (),
-    "/api/tasks/paid/events": (*PLACE, "cursor", "decided_by"), "/api/context/plans": (), "/api/workflows": (), "/api/schedules": ("last_at", "last_execution"),
-    "/api/agents/ada": TIMES, "/api/agents/ada/attention": (*TIMES, "priority"), "/api/prompt-agents": (), "/api/capabilities": (),
-    "/api/agents/bob/reputation": (), "/api/access/roles": (), "/api/prices": (), "/api/model-limits": (), "/api/costs/summary": (),
-    "/api/budgets": ("shares",), "/api/retention/kept": (), "/api/votes": TIMES, "/api/graph/nodes": TIMES,
+    "/api/tasks/paid/events": (*PLACE, "cursor", "decided_by"), "/api/context/plans": (), "/api/workflows": (),
+    "/api/schedules": ("last_at", "last_execution", "next_at", "paused"),
+    "/api/agents/ada": TIMES, "/api/prompt-agents": (), "/api/capabilities": (),
+    "/api/access/roles": (), "/api/prices": (), "/api/model-limits": (),
+    "/api/retention/kept": (), "/api/votes/closed": TIMES, "/api/graph/nodes": TIMES,
     "/api/events/topic/jobs": PLACE, "/api/bus/history?agent_id=bob": PLACE, "/v1/schemas/order": (), "/v1/events?event_name=asked": (),
     "/v1/memory/working/p/k": TIMES, "/v1/memory/plans": TIMES, "/v1/memory/plan-context/p": TIMES, "/v1/memory/sessions": TIMES,
-    "/v1/memory/task-context/t": TIMES, "/v1/memory/episodic/recent?agent_id=ada": (),
+    "/v1/memory/episodic/recent?agent_id=ada": (),
     "/v1/memory/procedural/context?agent_id=ada&q=go": TIMES,
 }
 
 
 def read_all(node) -> dict:
     found = {path: without(call(node, "GET", path), *changed) for path, changed in READS.items()}
-    return found | {"chat": read_chat(node, "team", "bob"), "balances": balances(node, "ada", "bob")}
+    return found | {"chat": read_chat(node, "team", "bob")}
 
 
 def add_settings_and_memory(cluster):
@@ -72,7 +73,9 @@ def add_settings_and_memory(cluster):
         "/v1/memory/procedural": {"agentId": "ada", "triggerCondition": "go", "procedureType": "system_prompt", "content": "go"},
     }.items():
         call(cluster[0], "POST", path, body)
-    call(cluster[0], "POST", "/api/votes", {"question": "Lunch?", "options": ["soup", "rice"], "voters": ["ada", "bob"]}, "ada")
+    for id in "open", "closed":
+        call(cluster[0], "POST", "/api/votes", {"id": id, "question": "Lunch?", "options": ["soup", "rice"], "voters": ["ada"]}, "ada")
+    call(cluster[0], "POST", "/api/votes/closed/ballots", {"agent_id": "ada", "option": "soup"})
 
 
 def add_work(node, author: Client):
@@ -106,8 +109,7 @@ class Source:
 
     def __init__(self, cluster, directory: Path):
         self.cluster, node = cluster, cluster[0]
-        self.author, self.revoked = cluster.client("olga"), cluster.client("eve")
-        cluster.revoke(self.revoked)
+        self.author = cluster.client("olga")
         open_chat(node, "team", "ada", "bob", "cy")
         add_settings_and_memory(cluster)
         provider = Provider()
@@ -118,17 +120,11 @@ class Source:
         finally:
             gateway.stop()
             provider.stop()
-        for group in "fast", "slow":
-            create_group(node, group, "jobs")
+        create_group(node, "slow", "jobs")
         self.jobs = publish(node, "jobs", 300, size=1)
-        consume(node, "fast", "jobs", 300)
-        create_group(node, "fast", "jobs")
-        self.jobs += publish(node, "jobs", 2, size=1)
-        send(node, "bob", "taken")
-        take(node, "bob")
         send(node, "bob", "waiting")
         add_work(node, self.author)
-        self.claimed = call(node, "POST", "/api/tasks/claimed/claim", {"lease_ms": 600_000}, "bob")
+        call(node, "POST", "/api/tasks/claimed/claim", {"lease_ms": 600_000}, "bob")
         self.state, self.file = read_all(node), export(cluster, directory / "all.ndjson")
 
 
@@ -159,11 +155,11 @@ def test_every_kind_of_document_has_a_rule_a_row_and_an_example(source):
     rows = [re.findall("`(.+?)`", row.split("|")[1]) for row in table.strip().splitlines()]
     assert sorted(kind for row in rows for kind in row) == kinds
     exported = {document["name"].split("/")[0] for line in source.file.read_text().splitlines() for document in json.loads(line).get("documents", [])}
-    # Keys include their expiry, and old costs have a test of their own.
+    # Keys include their expiry, and the sum of old costs takes five weeks.
     assert set(kinds) - exported - set(rows[-1]) == {"context-expiry", "earlier_spend"}, "add an example to `Source`"
 
 
-def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secured, tmp_path):
+def test_the_content_moves_to_a_new_cluster(source, secured, tmp_path):
     target = secured(2, durable=True, flags=SMALL_MEMORY, anonymous="operator")
     lines, part = source.file.read_text().splitlines(keepends=True), tmp_path / "part"
     part.write_text("".join(lines[:len(lines) // 2]))
@@ -173,7 +169,7 @@ def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secur
     assert "hypha.audit" in report and "omitted permit" in report
     for node in target:
         assert read_all(node) == source.state
-    assert load(target, source.file, "--overwrite", "--redeliver", at=1)["imported"] == 0
+    assert load(target, source.file, "--overwrite", at=1)["imported"] == 0
     target.restart()
     node, acme = target[1], Client(target[0], target.operator.token, "acme")
     assert read_all(node) == source.state
@@ -182,24 +178,6 @@ def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secur
     signal = call(node, "GET", "/api/signals/s/p")
     assert 0.25 < signal["strength"] <= 0.3 and signal["lambda"] == 0.995
 
-    assert consume(node, "fast", "jobs", 2) == source.jobs[-2:] and consume(node, "slow", "jobs", 302) == source.jobs
-    assert take(node, "bob") == ["waiting"]
-    assert call(node, "POST", "/api/tasks/claim", {"agent_id": "first"}) == []
-    for agent in "second", "first", "second":
-        complete(node, claim(node, agent), agent)
-    assert outcome(node, "halfway") == outcome(node, "queued") == "completed"
-    do_task(node, "open", "bob")
-    complete(node, source.claimed, "bob")
-    call(node, "POST", "/api/accounts/ada/grants", GRANT)
-    eventually(lambda: balances(node, "ada", "bob"), [84, 16], "each reward is paid once")
-
-    for path in "/api/tasks?id=open", "/api/executions/halfway":
-        poll(lambda path=path: call(node, "DELETE", path), 10, f"{path} is deleted")
-    call(node, "POST", "/api/purges", {"topic": "jobs"})
-    again = load(target, source.file, "--overwrite", at=1)
-    assert again["imported"] == 0 and all(name in again["report"] for name in ("task/open", "execution/halfway", "300 events of jobs"))
-    assert balances(node, "ada", "bob") == [84, 16]
-
     # Imported work keeps its times through another export, also at a node without a disk.
     third = secured()
     load(third, export(target, part))
@@ -207,14 +185,44 @@ def test_everything_moves_to_a_new_cluster_and_work_continues_once(source, secur
         assert without(call(third[0], "GET", path), *READS[path]) == source.state[path]
 
 
-def test_concurrent_imports_at_three_nodes_write_each_line_once(source, secured):
-    target, alone = secured(3, flags=SMALL_MEMORY, anonymous="operator"), secured(flags=SMALL_MEMORY)
+def test_an_import_starts_no_work_creates_no_credits_and_grants_no_login(source, secured):
+    [node] = target = secured(flags=SMALL_MEMORY, anonymous="operator")
+    for flags in [], ["--overwrite"]:
+        advised = [line for line in load(target, source.file, *flags)["report"].splitlines() if "hypha data restore" in line]
+        for name in ("task/open", "task/claimed", "execution/halfway", "execution/queued", "vote/open", "group/slow", "mailbox/bob", "attention/ada",
+                     "task-context/", "account/ada", f"payment/{GRANT['id']}", "reputation/bob", "ledger/total/cluster", "spend/",
+                     f"access/token/{source.author.token_id}", "principal/"):
+            assert any(f"omitted {name}" in line for line in advised), name
+
+    assert [task["id"] for task in call(node, "GET", "/api/tasks") if ":" not in task["id"]] == ["paid"]
+    assert {execution["status"] for execution in call(node, "GET", "/api/executions")} == {"completed"}
+    assert [vote["id"] for vote in call(node, "GET", "/api/votes")] == ["closed"]
+    assert call(node, "GET", "/api/schedules/yearly")["paused"] and call(node, "GET", "/api/groups") == []
+    assert [call(node, "POST", "/api/tasks/claim", {"agent_id": agent}) for agent in ("first", "second", "bob")] == [[], [], []]
+    assert take(node, "bob") == [] and unread(node, "bob") == 0
+
+    assert balances(node, "ada", "bob") == [0, 0] and call(node, "GET", "/api/accounts/ada/statement") == []
+    assert without(call(node, "GET", "/api/agents/bob/reputation"), "agent_id") == without(call(node, "GET", "/api/agents/cy/reputation"), "agent_id")
+    assert call(node, "GET", "/api/budgets/cluster")["tokens_left"] == 1_000 and not call(node, "GET", "/api/costs/summary")["by_model"]
+    assert Client(node, source.author.token).get("/api/access/me").status_code == 401
+
+
+@pytest.mark.parametrize("option", ["redeliver", "tokens"])
+def test_a_request_for_backlogs_or_tokens_is_refused_with_advice(live, option):
+    body = {"format": 1, "kind": "item", "lines": []}
+    assert call(live[0], "POST", "/api/imports", body | {option: False}) == {"results": []}
+    refusal = respond(live[0], "POST", "/api/imports", body | {option: True})
+    assert refusal.status_code == 400 and "hypha data restore" in refusal.text
+
+
+def test_concurrent_imports_at_three_nodes_start_no_work_and_list_each_event_once(source, secured):
+    target = secured(3, flags=SMALL_MEMORY, anonymous="operator")
     with ThreadPoolExecutor() as pool:
-        counts = list(pool.map(lambda at: load(target, source.file, at=at)["imported"], range(3)))
-    assert sum(counts) == load(alone, source.file)["imported"]
+        list(pool.map(lambda at: load(target, source.file, at=at), range(3)))
     for node in target:
-        assert read_all(node) == source.state
-    assert sorted(consume(target[1], "fast", "jobs", 2)) == sorted(source.jobs[-2:]) and take(target[2], "bob") == ["waiting"]
+        assert {execution["status"] for execution in call(node, "GET", "/api/executions")} == {"completed"}
+        assert sorted(stored(node, "jobs")) == sorted(source.jobs) and balances(node, "ada", "bob") == [0, 0]
+        assert call(node, "POST", "/api/tasks/claim", {"agent_id": "first"}) == []
 
 
 @pytest.mark.soak
@@ -232,8 +240,6 @@ def test_an_import_that_is_interrupted_again_and_again_has_the_same_result(sourc
     for node in target:
         assert read_all(node) == source.state
     assert stored(target[0], "jobs") == source.jobs
-    # A group keeps the order only among the events of one node.
-    assert sorted(consume(target[0], "slow", "jobs", 302)) == sorted(source.jobs) and take(target[1], "bob") == ["waiting"]
 
 
 @pytest.mark.parametrize("children", [3, pytest.param(40, marks=pytest.mark.soak)])
@@ -241,12 +247,11 @@ def test_a_large_execution_moves_with_its_descendants_also_after_an_interruption
     old, node, id = secured(durable=True, anonymous="operator"), live[1], f"large{children}"
     call(old[0], "PUT", "/api/workflows/part", {"steps": [{"id": "work", "agent_id": "bulk"}, {"id": "rest", "wait": {"for_ms": 1}, "depends_on": ["work"]}]})
     steps = [{"id": f"own{n}", "agent_id": "bulk"} for n in range(14)] + [{"id": f"child{n}", "workflow": "part"} for n in range(children)]
-    last = {"id": "ask", "approve": {}, "depends_on": [step["id"] for step in steps]}
-    call(old[0], "PUT", f"/api/workflows/{id}", {"steps": [*steps, last]})
+    call(old[0], "PUT", f"/api/workflows/{id}", {"steps": steps})
     start(old[0], id, id, concurrency_key=id)
     for _ in steps:
         complete(old[0], claim(old[0], "bulk"), "bulk", "x" * 1_000_000)
-    poll(lambda: call(old[0], "GET", "/api/approvals"), 20, "only the last step is open")
+    poll(lambda: outcome(old[0], id) == "completed", 20, "the execution has ended")
     load(live, export(old, tmp_path / "workflows", "--only", "workflow"))
     file = export(old, tmp_path / "file", "--only", "execution")
 
@@ -258,16 +263,13 @@ def test_a_large_execution_moves_with_its_descendants_also_after_an_interruption
     paths = [document["name"].replace("execution/", "/api/executions/") for document in documents]
     assert [exists(live[0], path) for path in paths[:3]] == [False, True, False]
 
-    with ThreadPoolExecutor() as pool:
-        assert sorted(pool.map(lambda at: load(live, file, at=at)["imported"], range(2))) == [0, 1]
+    assert [load(live, file, at=at)["imported"] for at in range(2)] == [1, 0]
     if children > 3:
         live.restart()
     for path in paths:
         before = without(call(old[0], "GET", path), "decided_by")
         assert [without(call(peer, "GET", path), "decided_by") == before for peer in live] == [True, True], path
     assert call(node, "POST", "/api/tasks/claim", {"agent_id": "bulk"}) == []
-    call(node, "POST", f"/api/executions/{id}/steps/ask/answer", {"approved": True})
-    assert outcome(node, id) == "completed"
 
 
 # Freezes a node once it has sent 14.5 MB, which is a little more than the first part of a large write.
@@ -283,8 +285,7 @@ ssize_t send(int fd, const void *bytes, size_t count, int flags) {
 """
 
 
-@pytest.mark.parametrize("is_finished", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_a_node_that_dies_while_it_sends_a_large_execution_makes_no_step_run_again(secured, tmp_path, is_finished):
+def test_a_node_that_dies_while_it_sends_a_large_execution_makes_no_step_run_again(secured, tmp_path):
     # With this profile, the link outlasts the pause of a large write.
     old, new, path = secured(durable=True, anonymous="operator"), secured(2, durable=True, anonymous="operator", profile="lan"), "/api/executions/long"
     steps = [{"id": f"s{n}", "agent_id": "bulk"} for n in range(15)]
@@ -293,9 +294,8 @@ def test_a_node_that_dies_while_it_sends_a_large_execution_makes_no_step_run_aga
     for _ in steps:
         complete(old[0], claim(old[0], "bulk"), "bulk", "x" * 1_000_000)
     poll(lambda: call(old[0], "GET", "/api/approvals"), 20, "only the last step is open")
-    if is_finished:
-        call(old[0], "POST", f"{path}/steps/ask/answer", {"approved": True})
-        assert outcome(old[0], "long") == "completed"
+    call(old[0], "POST", f"{path}/steps/ask/answer", {"approved": True})
+    assert outcome(old[0], "long") == "completed"
     file, (peer, importer) = export(old, tmp_path / "file", "--only", "workflow", "--only", "execution"), new
     importer.kill()
     importer.command[:0] = "env", f"LD_PRELOAD={compile_preload(tmp_path, 'freezes', FREEZES_WHILE_SENDING)}"
@@ -310,21 +310,18 @@ def test_a_node_that_dies_while_it_sends_a_large_execution_makes_no_step_run_aga
     assert peer.metric("hypha_documents_bytes") < 15_000_000, "the peer must lack the second part"
     assert call(peer, "POST", "/api/tasks/claim", {"agent_id": "bulk", "wait_ms": 500}) == [] and not exists(peer, path)
 
-    if is_finished:
-        succeeded(data_command("import", file, "--key-file", new.key_file, "--node", peer.url))
+    succeeded(data_command("import", file, "--key-file", new.key_file, "--node", peer.url))
     del importer.command[:2]
     settle([peer, importer.start()])
     load(new, file)
     before = without(call(old[0], "GET", path), "decided_by")
     assert [without(call(node, "GET", path), "decided_by") == before for node in new] == [True, True]
-    if not is_finished:
-        call(peer, "POST", f"{path}/steps/ask/answer", {"approved": True})
     assert outcome(peer, "long") == "completed" and call(peer, "POST", "/api/tasks/claim", {"agent_id": "bulk"}) == []
 
 
-def test_a_large_task_keeps_its_journal_times_and_reward_through_two_moves(secured, tmp_path):
+def test_a_large_task_keeps_its_journal_and_times_through_two_moves_and_pays_nothing(secured, tmp_path):
     clusters = [secured(durable=True, anonymous="operator") for _ in range(3)]
-    first, last, path = clusters[0][0], clusters[2][0], "/api/tasks/big"
+    first, path = clusters[0][0], "/api/tasks/big"
     for agent in "ada", "bob":
         call(first, "PUT", f"/api/agents/{agent}", {})
     call(first, "POST", "/api/accounts/ada/grants", GRANT)
@@ -332,31 +329,13 @@ def test_a_large_task_keeps_its_journal_times_and_reward_through_two_moves(secur
     token, head = call(first, "POST", f"{path}/claim", agent="bob")["token"], None
     for n in range(12):
         head = call(first, "POST", f"{path}/journal", {"token": token, "after": head, "entries": [{"name": f"s{n}", "value": "x" * 200_000}]}, "bob")["head"]
+    call(first, "POST", f"{path}/complete", {"token": token, "result": 1, "journal": head}, "bob")
+    eventually(lambda: balances(first, "ada", "bob"), [90, 10], "the reward is paid")
     for old, new in itertools.pairwise(clusters):
         load(new, export(old, tmp_path / "file"))
-        # Reserving the reward again is an update.
         for read in path, f"{path}/journal":
-            assert without(call(new[0], "GET", read), "decided_by", "updated_at") == without(call(first, "GET", read), "decided_by", "updated_at")
-    call(last, "POST", f"{path}/complete", {"token": token, "result": 1, "journal": head}, "bob")
-    eventually(lambda: balances(last, "ada", "bob"), [90, 10], "the reward is paid once")
-
-
-def test_a_later_version_and_a_return_to_the_origin_are_named_and_add_nothing(live, secured, tmp_path):
-    node, other, file = live[0], secured(durable=True, anonymous="operator"), tmp_path / "file"
-    names = "account/rich", "task/trial"
-    selection = [flag for name in ("agent/rich", *names) for flag in ("--only", name)]
-    call(node, "PUT", "/api/agents/rich", {})
-    call(node, "POST", "/api/accounts/rich/grants", {"amount": 10})
-    call(node, "POST", "/api/tasks", {"id": "trial", "description": "d"}, "rich")
-    load(other, export(live, file, *selection))
-    assert load(other, file)["omitted"] == 0
-    call(node, "POST", "/api/accounts/rich/grants", {"amount": 5})
-    call(node, "DELETE", "/api/tasks/trial", agent="rich")
-    later = load(other, export(live, file, *selection), "--overwrite")["report"]
-    call(node, "DELETE", "/api/tasks?id=trial")
-    back = load(live, export(other, file, *selection), "--overwrite")["report"]
-    assert balances(node, "rich") + balances(other[0], "rich") == [15, 10] and not exists(node, "/api/tasks/trial")
-    assert all(f"omitted {name}" in report for name in names for report in (later, back))
+            assert without(call(new[0], "GET", read), "decided_by") == without(call(first, "GET", read), "decided_by")
+        assert balances(new[0], "ada", "bob") == [0, 0]
 
 
 def test_the_largest_event_comes_back(live, tmp_path):
@@ -368,22 +347,15 @@ def test_the_largest_event_comes_back(live, tmp_path):
     assert load(live, file)["imported"] == 1 and call(live[1], "GET", f"/api/events/{id}")["data"] == body["data"]
 
 
-def test_a_token_logs_in_only_on_request_and_never_after_its_revocation(source, secured, tmp_path):
-    target, file = secured(), export(source.cluster, tmp_path / "tokens", "--only", "access/token/")
-
-    def statuses() -> list[int]:
-        return [Client(target[0], client.token).get("/api/access/me").status_code for client in (source.author, source.revoked)]
-
-    for _ in range(2):
-        assert "--tokens" in load(target, file)["report"] and statuses() == [401, 401]
-    for flags in ["--tokens"], []:
-        assert "--tokens" not in load(target, file, *flags)["report"] and statuses() == [200, 401]
-    target.revoke(source.author)
-    assert "was revoked" in load(target, file, "--tokens", "--overwrite")["report"] and statuses() == [401, 401]
+def test_a_revoked_token_stays_revoked(live, tmp_path):
+    client = live.client("eve")
+    file = export(live, tmp_path / "tokens", "--only", "access/token/")
+    live.revoke(client)
+    assert load(live, file, "--overwrite")["imported"] == 0 and client.get("/api/access/me").status_code == 401
 
 
 def test_an_import_into_the_unchanged_cluster_writes_nothing(source):
-    assert load(source.cluster, source.file, "--overwrite", "--redeliver", "--tokens")["imported"] == 0
+    assert load(source.cluster, source.file, "--overwrite")["imported"] == 0
 
 
 def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
@@ -391,12 +363,12 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     open_chat(node, "room", "ann", "ben", "cat")
     before, chat = read_chat(node, "room", "ben"), export(live, tmp_path / "chat", "--only", "chat/room")
     agent = export(live, tmp_path / "agent", "--only", "agent/ben")
-    for is_purged in False, True, False:
+    for is_purged, expected in (False, 2), (True, 0), (False, 0):
         call(node, "DELETE", "/api/chats/room")
         if is_purged:
             call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
         assert load(live, chat)["imported"] == (4 if is_purged else 1)
-        assert read_chat(live[1], "room", "ben") == before
+        assert read_chat(live[1], "room", "ben") == before and unread(live[1], "ben") == expected
 
     call(node, "PATCH", "/api/chats/room", {"topic": "newer"})
     assert "--overwrite" in load(live, chat)["report"] and call(node, "GET", "/api/chats/room")["topic"] == "newer"
@@ -406,7 +378,7 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     call(node, "DELETE", "/api/agents/ben")
     load(live, agent)
     assert call(live[1], "GET", "/api/agents/ben")["public_profile"] == {"motto": "ben"}
-    assert read_chat(live[1], "room", "ben")[:3] == before[:3]
+    assert read_chat(live[1], "room", "ben")[:2] == before[:2]
 
     call(node, "DELETE", "/api/chats/room")
     call(node, "POST", "/api/purges", {"topic": "hypha.chats.room"})
@@ -414,7 +386,7 @@ def test_a_deleted_chat_and_a_retired_agent_come_back(live, tmp_path):
     assert load(live, chat, "--overwrite")["omitted"] == 4 and call(node, "GET", "/api/chats/room/messages") == []
 
 
-def test_a_deleted_workflow_and_schedule_come_back_with_their_owner(live, tmp_path):
+def test_a_deleted_workflow_and_schedule_come_back_paused_and_with_their_owner(live, tmp_path):
     node, owner, stranger = live[0], live.client("olga"), live.client("mallory")
     owner.ok("PUT", "/api/workflows/tick", {"steps": [{"id": "rest", "wait": {"for_ms": 1}}]})
     owner.ok("PUT", "/api/schedules/tick", {"workflow": "tick", "every_ms": 1_000, "overlap": "allow", "missed": "all"})
@@ -433,9 +405,13 @@ def test_a_deleted_workflow_and_schedule_come_back_with_their_owner(live, tmp_pa
         else:
             poll(lambda: call(node, "GET", "/api/schedules/tick")["stopped"], 10, "the schedule has stopped")
         assert load(live, both)["imported"] == 2
-        due = call(live[1], "GET", "/api/schedules/tick")["next_at"]
+        assert call(live[1], "GET", "/api/schedules/tick")["paused"]
+        due = owner.ok("POST", "/api/schedules/tick/resume")["next_at"]
         poll(lambda due=due: due in runs(), 10, "the schedule runs again")
     assert len(times := runs()) == len(set(times))
+    assert load(live, schedule, "--overwrite")["present"] == 1 and not call(node, "GET", "/api/schedules/tick")["paused"]
+    owner.ok("PUT", "/api/schedules/tick", {"workflow": "tick", "cron": "0 0 1 1 *"})
+    assert load(live, schedule, "--overwrite")["imported"] == 1 and call(node, "GET", "/api/schedules/tick")["paused"]
     stranger.denied("DELETE", "/api/schedules/tick")
     stranger.denied("PUT", "/api/workflows/tick", APPROVAL)
     owner.ok("DELETE", "/api/schedules/tick")
@@ -459,7 +435,7 @@ def test_work_that_has_ended_is_neither_run_nor_paid_again(live, tmp_path):
     call(node, "POST", "/api/tasks", {"id": "job", "description": "d", "reward": 4}, "poster")
     call(node, "PUT", "/api/workflows/approval", APPROVAL)
     start(node, "approval", "run")
-    selection = "--only", "task/job", "--only", "execution/run", "--only", "account"
+    selection = "--only", "task/job", "--only", "execution/run"
     early = export(live, tmp_path / "early", *selection)
     do_task(node, "job", "worker")
     call(node, "POST", "/api/executions/run/steps/ask/answer", {"approved": True})
@@ -470,33 +446,36 @@ def test_work_that_has_ended_is_neither_run_nor_paid_again(live, tmp_path):
     for path in "/api/tasks?id=job", "/api/executions/run":
         call(node, "DELETE", path)
 
-    assert load(live, early, "--overwrite", "--redeliver")["omitted"] == 2 and not any(exists(node, path) for path in before)
+    assert load(live, early, "--overwrite")["omitted"] == 2 and not any(exists(node, path) for path in before)
     assert load(live, late, "--overwrite")["imported"] == 2
     assert {path: without(call(live[1], "GET", path), "decided_by") for path in before} == before and balances(node, "poster", "worker") == [6, 4]
 
 
-@pytest.mark.parametrize("redelivers", [False, True])
-@pytest.mark.parametrize("loss", ["consumers", "events"])
-def test_a_backlog_returns_only_on_request_and_without_finished_events(live, tmp_path, loss, redelivers):
-    node, name = live[0], f"{loss}-{redelivers}"
-    create_group(node, name, name)
-    finished = publish(node, name, 2)
-    consume(node, name, name, 2)
-    create_group(node, name, name)
-    pending = publish(node, name, 2)
-    send(node, name, "taken")
-    take(node, name)
-    send(node, name, "waiting")
-    file, selection = tmp_path / "file", ("--only", f"group/{name}", "--only", f"mailbox/{name}", "--topic", name)
-    eventually(lambda: export(live, file, *selection).read_text().count('"pending"'), 3, "the group has stored its progress")
-    for path, topic in (f"/api/groups/{name}", name), (f"/api/bus/mailbox/{name}", f"hypha.direct_messages.{name}"):
-        call(node, *(("DELETE", path) if loss == "consumers" else ("POST", "/api/purges", {"topic": topic})))
+def test_an_ended_execution_with_an_unfinished_descendant_is_omitted(live, tmp_path):
+    node = live[0]
+    call(node, "PUT", "/api/workflows/starter", {"steps": [{"id": "go", "agent_id": "starter"}]})
+    start(node, "starter", "starter")
+    task = claim(node, "starter")
+    entry = begin("call", "child#1", detached=True, **APPROVAL)
+    head = call(node, "POST", f"/api/tasks/{task['id']}/journal", {"token": task["token"], "entries": [entry]}, "starter")["head"]
+    call(node, "POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"], "result": 1, "journal": head}, "starter")
+    assert outcome(node, "starter") == "completed"
+    file = export(live, tmp_path / "file", "--only", "execution/starter", "--only", "workflow/starter")
+    with running(tmp_path) as target:
+        assert "unfinished" in load(target, file)["report"] and call(target[0], "GET", "/api/executions") == []
 
-    load(live, file, *(["--redeliver"] if redelivers else []))
-    assert stored(node, name)[:2] == finished and exists(node, f"/api/groups/{name}")
-    expected = (pending if redelivers else []) + publish(node, name, 1)
-    assert consume(live[1], name, name, len(expected)) == expected
-    assert take(live[1], name) == (["waiting"] if redelivers else [])
+
+def test_an_event_of_this_cluster_does_not_reopen_an_imported_execution(live, secured, tmp_path):
+    old, node = secured(durable=True, anonymous="operator"), live[0]
+    call(node, "POST", "/api/events", event("signed", correlation_id="deal"))
+    steps = [{"id": "signature", "wait": {"topic": "signed", "correlation_id": "deal", "within_ms": 100}},
+             {"id": "ship", "agent_id": "shipper", "depends_on": ["signature"]}]
+    call(old[0], "PUT", "/api/workflows/deal", {"steps": steps})
+    start(old[0], "deal", "deal")
+    assert outcome(old[0], "deal") == "failed"
+    load(live, export(old, tmp_path / "file", "--only", "workflow", "--only", "execution"))
+    assert call(node, "POST", "/api/tasks/claim", {"agent_id": "shipper", "wait_ms": 1_000}) == []
+    assert call(node, "GET", "/api/executions/deal")["status"] == "failed"
 
 
 def test_a_deleted_policy_and_a_removed_tenant_stay_away(secured, tmp_path):
@@ -515,19 +494,6 @@ def test_a_deleted_policy_and_a_removed_tenant_stay_away(secured, tmp_path):
     assert len(other.events("news")) == 1 and cluster.operator.events("news") == []
 
 
-def test_old_costs_move_once(world, make_cluster, tmp_path):
-    [node], target, file = world.launch("a"), make_cluster(1).start()[0], tmp_path / "file"
-    call(node, "POST", "/api/costs", {"model": "m", "prompt_tokens": 1, "completion_tokens": 1, "agent_id": "ada"})
-    early = succeeded(data_command("export", node.data, "--only", "spend"))
-    world.elapse(36 * 86_400)
-    late = poll(lambda: succeeded(data_command("export", node.data, "--only", "earlier_spend")), 20, "the day is summed up")
-    for text in late, early, late:
-        file.write_text(text)
-        for receiver in node, target:
-            succeeded(data_command("import", file, "--node", receiver.url))
-            assert call(receiver, "GET", "/api/costs/summary")["by_model"]["m"]["tokens"] == 2
-
-
 def test_only_the_clusters_operators_import(source):
     cluster, body = source.cluster, {"format": 1, "kind": "item", "lines": []}
     for client in cluster.nobody, source.author, cluster.client("m", "manage cluster >"), cluster.client("t", role="operator", tenant="acme"):
@@ -535,13 +501,6 @@ def test_only_the_clusters_operators_import(source):
     boss = cluster.client("boss", role="operator")
     boss.ok("POST", "/api/imports", body | {"lines": [{"documents": [{"name": "agent/new", "fields": []}]}]})
     assert [(found["source"], found["data"]["names"]) for found in boss.events("hypha.audit") if found["type"] == "data.imported"] == [("boss", ["agent/new"])]
-
-
-def test_a_task_whose_reward_cannot_be_reserved_leaves_nothing_and_can_follow_later(source, secured, tmp_path):
-    target, task = secured(), export(source.cluster, tmp_path / "task", "--only", "task/open")
-    assert "task/open" in load(target, task, status=1)["report"] and not exists(target[0], "/api/tasks/open")
-    load(target, export(source.cluster, tmp_path / "agent", "--only", "agent/ada"))
-    assert load(target, task)["imported"] == 1 and balances(target[0], "ada") == [85]
 
 
 @pytest.mark.parametrize("number, with_work", [
@@ -560,7 +519,7 @@ def test_an_edited_number_is_refused_or_harmless(source, tmp_path_factory, numbe
                     import_line(node, line)
             replies = [respond(node, "GET", path) for path in (*READS, *PATHS)]
             if with_work:
-                replies += [*continue_work(node), respond(node, "GET", "/api/executions")]
+                replies += [*use_work(node), respond(node, "GET", "/api/executions")]
             problems |= {f"{reply.request.path_url}: {reply.text}" for reply in replies if reply.status_code >= 500}
             if node.metric("hypha_stored_values_unreadable_total"):
                 problems.add("the node has stored an unreadable value")
@@ -579,22 +538,7 @@ def test_mistakes_are_named(source, tmp_path):
 
 
 @pytest.mark.soak
-def test_a_backlog_and_a_chat_move_from_archive_to_archive(secured, tmp_path):
-    old, new = (secured(durable=True, flags=SMALL_LOG, anonymous="operator") for _ in range(2))
-    open_chat(old[0], "team", "ada", "bob", "cy")
-    finished = publish(old[0], "jobs", 600)
-    create_group(old[0], "workers", "jobs")
-    pending = publish(old[0], "jobs", 600)
-    file = export(old, tmp_path / "file")
-    load(new, file)
-    poll(lambda: segments(new[0].data), 20, "the events reach the archive")
-    assert load(new, file)["imported"] == 0 and stored(new[0], "jobs") == finished + pending
-    assert read_chat(new[0], "team", "bob") == read_chat(old[0], "team", "bob")
-    assert consume(new[0], "workers", "jobs", 600) == pending
-
-
-@pytest.mark.soak
-def test_an_archived_chat_keeps_former_members_messages_and_read_marks_in_every_import(secured, tmp_path):
+def test_an_archived_chat_keeps_former_members_messages_in_every_import(secured, tmp_path):
     old, new = (secured(durable=True, flags=SMALL_LOG, anonymous="operator") for _ in range(2))
     open_chat(old[0], "team", "ada", "bob", "cy")
     # Messages leave the reserve only for other messages.
@@ -603,9 +547,8 @@ def test_an_archived_chat_keeps_former_members_messages_and_read_marks_in_every_
     publish(old[0], "filler", 1_200)
     call(old[0], "POST", "/api/chats/team/messages", {"content": "last"}, "ada")
     before, file = read_chat(old[0], "team", "bob"), export(old, tmp_path / "file")
-    assert before[2]["unread"] == 43
     for _ in range(3):
         load(new, file)
         poll(lambda: segments(new[0].data), 20, "the events reach the archive")
-        assert read_chat(new[0], "team", "bob") == before
+        assert read_chat(new[0], "team", "bob") == before and unread(new[0], "bob") == 0
         call(new[0], "DELETE", "/api/chats/team")

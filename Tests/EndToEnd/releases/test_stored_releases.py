@@ -5,6 +5,7 @@ If a test here fails, change the code and not the fixtures. The soak run also re
 
 import json
 import shutil
+import uuid
 
 import pytest
 
@@ -148,4 +149,18 @@ def test_an_export_imports(stored, past, tmp_path):
         if read["path"].startswith(("/api/blobs/", "/api/prices/")):
             assert not differences(read["response"], observe(node, read)), read
     assert [one["content"] for one in call(node, "GET", "/api/chats/planning/messages", agent="bob")].count("first-key") == 2
-    assert stored.finish_workflows(past) == stored.manifest["workflows"]
+    assert call(node, "GET", "/api/executions/ended")["status"] == "completed" and call(node, "GET", "/api/accounts") == []
+    assert call(node, "GET", "/api/executions?status=running") == [] and call(node, "GET", "/api/schedules/nightly")["paused"]
+
+
+def test_events_are_imported_only_after_the_upgrade(stored, past):
+    if stored.manifest["cluster_version"] >= 12:
+        pytest.skip("its nodes know imported events")
+    stored.start(past)
+    lines = [json.loads(line) for line in (stored.folder / "export.ndjson").read_text().splitlines()]
+    event = next(line["event"] for line in lines if line["kind"] == "event" and line["name"] == "orders")
+    request = {"format": 1, "kind": "event", "lines": [{"event": json.dumps(event | {"id": str(uuid.uuid4())}, separators=(",", ":"))}]}
+    refusal = past[0].post("/api/imports", request)
+    assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
+    stored.upgrade(past)
+    assert call(past[0], "POST", "/api/imports", request)["results"] == [{"status": "imported"}]

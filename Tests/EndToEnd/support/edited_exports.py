@@ -9,8 +9,8 @@ from support.world import call, respond
 NUMBER = re.compile(r'(?:^|"(\w+)":"?)(-?\d[\d.]*(?:e-?\d+)?)(?="?(?:[,}]|$))')
 # By kind of field: the numbers that an export leaves out while they have their defaults.
 DEFAULTS = {"terms": ("depth", "timeout_ms"), "end": ("round",), "claim": ("round", "until")}
-PATHS = ["/api/executions", "/api/executions/halfway", "/api/executions/small/trace", "/api/tasks", "/api/workflows/inner", "/api/chats",
-         "/api/chats/team/speaker", "/api/accounts/ada/statement", "/api/access/tokens", "/api/groups", "/metrics"]
+PATHS = ["/api/executions", "/api/executions/small/trace", "/api/tasks", "/api/workflows/inner", "/api/chats",
+         "/api/chats/team/speaker", "/metrics"]
 
 
 def edits(line: dict, number: str) -> dict:
@@ -22,9 +22,8 @@ def edits(line: dict, number: str) -> dict:
         found[place] = json.loads(json.dumps(line))
         holder[key] = old
 
-    texts = [(line, "event", "event")] if "event" in line else []
-    texts += [(field, "text", document["name"].split("/")[0] + "/" + field["name"].split("/")[0])
-              for document in line.get("documents", []) for field in document["fields"] if "text" in field]
+    texts = [(field, "text", document["name"].split("/")[0] + "/" + field["name"].split("/")[0])
+             for document in line["documents"] for field in document["fields"] if "text" in field]
     for holder, key, name in texts:
         text = holder[key]
         for match in NUMBER.finditer(text):
@@ -39,8 +38,7 @@ def edits(line: dict, number: str) -> dict:
 
 def lines_of(text: str, with_work: bool) -> list[dict]:
     lines = itertools.takewhile(lambda line: line["kind"] != "tenant", map(json.loads, text.splitlines()))
-    return [line | ({"event": json.dumps(line["event"], separators=(",", ":"))} if "event" in line else {}) for line in lines
-            if line.get("name") == "hypha.accounts" or line["kind"] == "item" and (with_work or not line["name"].startswith(("task/", "execution/")))]
+    return [line for line in lines if line["kind"] == "item" and (with_work or not line["name"].startswith(("task/", "execution/")))]
 
 
 def import_line(node, line: dict) -> dict:
@@ -48,11 +46,7 @@ def import_line(node, line: dict) -> dict:
     return call(node, "POST", "/api/imports", {"format": 1, "kind": line["kind"], "lines": [fields]})["results"][0]
 
 
-def continue_work(node):
-    yield respond(node, "POST", "/api/tasks/open/claim", {"agent_id": "bob"})
-    for agent in "second", "first":
-        for task in call(node, "POST", "/api/tasks/claim", {"agent_id": agent, "wait_ms": 50}):
-            yield respond(node, "POST", f"/api/tasks/{task['id']}/complete", {"agent_id": agent, "token": task["token"], "result": 1})
+def use_work(node):
     for action in "cancel", "retry":
-        yield respond(node, "POST", f"/api/executions/queued/{action}", {})
-    yield respond(node, "DELETE", "/api/tasks/claimed")
+        yield respond(node, "POST", f"/api/executions/small/{action}", {})
+    yield respond(node, "DELETE", "/api/tasks?id=paid")

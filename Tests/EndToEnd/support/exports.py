@@ -17,11 +17,12 @@ def export(cluster, file: Path, *flags: str) -> Path:
     return file
 
 
-def load(cluster, file: Path, *flags: str, at: int = 0, status: int = 0) -> dict:
+def load(cluster, file: Path, *flags: str, at: int = 0, status: int = 0, settles: bool = True) -> dict:
     """Imports a file. Returns the counts, and the names of the omissions as `report`."""
     done = data_command("import", file, "--json", "--key-file", cluster.key_file, "--node", cluster.url(at), *flags)
     assert done.returncode == status, done.stderr
-    settle(list(cluster))
+    if settles:
+        settle(list(cluster))
     return json.loads(done.stdout) | {"report": done.stderr}
 
 
@@ -92,5 +93,9 @@ def without(value, *fields: str):
 
 
 def read_chat(node, id: str, reader: str) -> list:
-    paths = f"/api/chats/{id}", f"/api/chats/{id}/messages", f"/api/agents/{reader}/unread", f"/api/chats/{id}/speaker"
+    paths = f"/api/chats/{id}", f"/api/chats/{id}/messages", f"/api/chats/{id}/speaker"
     return without([call(node, "GET", path, agent=reader) for path in paths], *PLACE, "status", "last_activity_at", "updated_at", "decided_by")
+
+
+def unread(node, agent: str) -> int:
+    return call(node, "GET", f"/api/agents/{agent}/unread")["unread"]

@@ -10,6 +10,7 @@ from support.durable import ENTRY, HEAD_BYTES, records
 
 PART = 4
 EXEMPT = {
+    "document imported": "no node reads it",
     "record forked": "only a clone of a running process causes it",
     "entry lost": "it has no body, and needs a loss of data",
     "part entries": "its contents are stored as entry records",

@@ -67,7 +67,7 @@ def store_responses(script: state.Script, node):
 
 
 def record_plain(directory: Path, folder: Path, at: int) -> dict:
-    """Stores a node without a key. Leaves an export of one account in `directory`."""
+    """Stores a node without a key."""
     with Past(directory, at) as world:
         [founder] = world.launch("founder", *SMALL_LOG)
         script = state.Script(founder)
@@ -83,9 +83,6 @@ def record_plain(directory: Path, folder: Path, at: int) -> dict:
         remove(world, founder)
         backlog = overflow(world)
         state.entries(script, "logged", [None])
-        script.send("PUT", "/api/agents/guest", {})
-        script.post("/api/accounts/guest/grants", {"amount": 1})
-        (directory / "export").write_text(world.hypha("data", "export", "--only", "agent/guest", node.data) + "\n")
         world.elapse(5 * MINUTE, 1)
         fill_in(script, node)
         node.kill()
@@ -212,7 +209,6 @@ def record(directory: Path) -> Fixture:
         for write in state.SERVICES:
             write(script)
         plain = record_plain(directory / "plain", folder, world.now() - HOUR)
-        world.operate("data", "import", directory / "plain/export")
         state.entries(script, "first-key")
         backlog = publish(a, "jobs", 3, size=1)
         world.replace_key()

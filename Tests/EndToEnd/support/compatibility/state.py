@@ -1,6 +1,5 @@
 """Writes the state of every service, and lists the requests that show it."""
 
-import json
 import uuid
 
 from support.access import bearer
@@ -121,15 +120,6 @@ def spending(script: Script):
         script.put("/api/model-limits/agent/ada", {"concurrency": 2}, headers)
     script.send("PUT", "/api/budgets/agent/bob", {"tokens": 10_000})
     script.send("PUT", "/api/model-limits/agent/bob", {"concurrency": 1})
-    script.put("/api/budgets/agent/moved", {"tokens": 10_000})
-    node = "0123456789abcdef"
-    entry = {"node": node, "since": 1, "changes": [{"node": node, "unit": "tokens", "spent": "100"}]}
-    field = {"name": f"log/{node}/{node}", "text": json.dumps(entry), "stamp": f"{1 << 16:016x}-{node}", "written_at": "1970-01-01T00:00:00.001Z"}
-    script.post("/api/imports", {"format": 1, "kind": "item", "lines": [{"documents": [{"name": "ledger/total/agent/moved", "fields": [field]}]}]})
-    assert script.send("GET", "/api/budgets/agent/moved")["tokens_spent"] == 100
-    credits = field | {"name": "credits", "text": "7"}
-    account = {"name": "account/moved", "fields": [credits], "origins": [field["stamp"]]}
-    script.post("/api/imports", {"format": 1, "kind": "item", "lines": [{"documents": [account]}]})
     script.read("/api/costs/summary")
 
 
