@@ -19,7 +19,7 @@ from support.durable import data_command
 from support.edited_exports import PATHS, edits, import_line, lines_of, use_work
 from support.exports import APPROVAL, PLACE, balances, claim, complete, do_task, export, load, open_chat, outcome, read_chat, send, start, take, unread, without
 from support.gateways import HELLO, Gateway
-from support.history import SMALL_LOG, create_group, eventually, publish, segments, stored
+from support.history import SMALL_LOG, create_group, eventually, items, publish, segments, stored
 from support.journal import begin
 from support.provider import Provider
 from support.world import call, compile_preload, exists, respond, settle
@@ -88,6 +88,10 @@ def add_work(node, author: Client):
         for agent in "first", "second":
             complete(node, claim(node, agent), agent, result)
         assert outcome(node, id) == "completed"
+    start(node, "outer", "cancelled")
+    claim(node, "first")
+    call(node, "POST", "/api/executions/cancelled/cancel", {})
+    assert outcome(node, "cancelled") == "cancelled"
     start(node, "outer", "halfway", concurrency_key="k")
     complete(node, claim(node, "first"), "first")
     start(node, "outer", "queued", concurrency_key="k")
@@ -195,7 +199,7 @@ def test_an_import_starts_no_work_creates_no_credits_and_grants_no_login(source,
             assert any(f"omitted {name}" in line for line in advised), name
 
     assert [task["id"] for task in call(node, "GET", "/api/tasks") if ":" not in task["id"]] == ["paid"]
-    assert {execution["status"] for execution in call(node, "GET", "/api/executions")} == {"completed"}
+    assert {execution["status"] for execution in call(node, "GET", "/api/executions")} == {"completed", "cancelled"}
     assert [vote["id"] for vote in call(node, "GET", "/api/votes")] == ["closed"]
     assert call(node, "GET", "/api/schedules/yearly")["paused"] and call(node, "GET", "/api/groups") == []
     assert [call(node, "POST", "/api/tasks/claim", {"agent_id": agent}) for agent in ("first", "second", "bob")] == [[], [], []]
@@ -205,6 +209,9 @@ def test_an_import_starts_no_work_creates_no_credits_and_grants_no_login(source,
     assert without(call(node, "GET", "/api/agents/bob/reputation"), "agent_id") == without(call(node, "GET", "/api/agents/cy/reputation"), "agent_id")
     assert call(node, "GET", "/api/budgets/cluster")["tokens_left"] == 1_000 and not call(node, "GET", "/api/costs/summary")["by_model"]
     assert Client(node, source.author.token).get("/api/access/me").status_code == 401
+
+    published = [one for topic in ("%3E", "hypha.%3E") for one in items(node, f"/api/events?topic={topic}") if one["origin"] != "data import"]
+    assert {one["topic"] for one in published} - {"hypha.cluster"} == {"hypha.audit"}
 
 
 @pytest.mark.parametrize("option", ["redeliver", "tokens"])
@@ -220,7 +227,7 @@ def test_concurrent_imports_at_three_nodes_start_no_work_and_list_each_event_onc
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda at: load(target, source.file, at=at), range(3)))
     for node in target:
-        assert {execution["status"] for execution in call(node, "GET", "/api/executions")} == {"completed"}
+        assert {execution["status"] for execution in call(node, "GET", "/api/executions")} == {"completed", "cancelled"}
         assert sorted(stored(node, "jobs")) == sorted(source.jobs) and balances(node, "ada", "bob") == [0, 0]
         assert call(node, "POST", "/api/tasks/claim", {"agent_id": "first"}) == []
 

@@ -74,7 +74,7 @@ def test_connected_clients_get_no_imported_event(old, secured):
     filters = {"topic": "approved"}, {"scope": "routes"}, {"topic": "hypha.context.plans"}, {"topic": "Messages"}
     sockets = [Socket(node, filter, agent="bob" if filter == filters[-1] else None) for filter in filters]
     with open_stream(node, {"topic": "approved"}, group="workers") as worker, ThreadPoolExecutor() as pool:
-        reply = pool.submit(call, node, "POST", "/api/requests?timeout_ms=60000", REQUEST)
+        reply = pool.submit(call, node, "POST", "/api/request?timeout_ms=60000", REQUEST)
         expect_stored(node, "questions", [REQUEST["id"]])
         load(cluster, old.file)
 
