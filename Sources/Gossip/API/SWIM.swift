@@ -125,7 +125,7 @@ public struct SWIM: Sendable {
                 effects.append(.left)
             // `SWIM` ignores these effects. They concern TCP links, voting and log replication, which only `Cluster`
             // has.
-            case .pingOverLink, .roll, .forgotten, .rosterChanged, .verified, .resolveSeeds, .visit, .meet, .summary:
+            case .pingOverLink, .forgotten, .rosterChanged, .verified, .resolveSeeds, .visit, .meet, .summary:
                 break
             }
         }
