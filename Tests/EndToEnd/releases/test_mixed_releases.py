@@ -1,0 +1,29 @@
+"""Nodes of the previous release and of this build see each other's clients. That state is not in the log, so no fixture covers it."""
+
+import pytest
+
+from support import releases
+from support.agents import places
+from support.cluster import poll
+from support.nats_wire import Wire, with_nats
+from support.readers import EventStream
+
+pytestmark = pytest.mark.soak
+
+
+def test_sessions_and_subjects_reach_the_other_release(make_cluster):
+    cluster = make_cluster(2, profile="lan")
+    with_nats(cluster)
+    old, new = cluster
+    old.command[0] = releases.previous_binary()
+    cluster.start()
+    for here, there in ((old, new), (new, old)):
+        with EventStream(here, {"topic": here.name}, agent=here.name) as stream:
+            stream.next("subscribed")
+            poll(lambda: places(there, here.name) == [(here.name, "stream")], 10, f"{there.name} lists the session")
+        poll(lambda: not places(there, here.name), 10, f"{there.name} sees the session end")
+        receiver = Wire(here.nats)
+        receiver.exchange(f"SUB {here.name} 1\r\n")
+        poll(lambda: there.metric("hypha_nats_peer_interests") == 1, 10, f"{there.name} knows the subscription")
+        Wire(there.nats).exchange(Wire.publication(here.name, b"hello"))
+        assert receiver.message()[1] == b"hello"
