@@ -174,7 +174,7 @@ struct MembershipWorld {
             case .wake(let at): nodes[i].wakeAt = at.microseconds
             case .left: nodes[i].hasLeft = true
             case .log(_, let text): nodes[i].lines.append(text)
-            case .summary, .verified, .resolveSeeds, .visit, .meet, .rosterChanged, .roll: break
+            case .summary, .verified, .resolveSeeds, .visit, .meet, .rosterChanged: break
             }
         }
     }
