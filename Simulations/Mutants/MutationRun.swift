@@ -3,10 +3,9 @@
 struct MutationRun {
     enum Verdict {
         case caught(seed: UInt64, invariant: String)
-        /// The process crashed or hung.
-        case died(how: String)
+        case crashed(signal: Int32)
         case notCaught(runs: Int)
-        /// The mutant could not be built or run.
+        /// The mutant could not be built or run. That includes a timeout, which a slow machine can cause too.
         case unusable(String)
     }
 
@@ -18,7 +17,7 @@ struct MutationRun {
     /// The directory for the mutated copy of the sources, relative to the root of the repository.
     private static let place = ".build/mutants"
     /// The seconds without a completed run after which a sweep counts as hung.
-    private static let timeoutLimit: Int32 = 90
+    private static let timeoutLimit: Int32 = 300
     /// The corresponding limit for builds, which print nothing while a module compiles.
     private static let buildTimeout: Int32 = 900
 
@@ -64,7 +63,7 @@ struct MutationRun {
             let verdict = try attempt(mutant, seeds: seeds, jobs: jobs)
             Terminal.say("\(mutant.name) (\(mutant.scenario)): \(MutationRun.words(verdict))")
             switch verdict {
-            case .caught, .died: caught += 1
+            case .caught, .crashed: caught += 1
             case .notCaught, .unusable: break
             }
             // Write after each mutant, so that an interrupted run keeps its results.
@@ -135,8 +134,8 @@ struct MutationRun {
         switch end {
         case .exited(0)?: return .notCaught(runs: passed)
         case .exited(let code)?: return .unusable("the sweep ended with \(code): \(last)")
-        case .signalled(let signal)?: return .died(how: "the node crashed (signal \(signal))")
-        case .hung?: return .died(how: "no run ended within \(MutationRun.timeoutLimit) s")
+        case .signalled(let signal)?: return .crashed(signal: signal)
+        case .hung?: return .unusable("no run ended within \(MutationRun.timeoutLimit) s")
         case nil: return .unusable("the sweep could not be started")
         }
     }
@@ -144,7 +143,7 @@ struct MutationRun {
     private static func words(_ verdict: Verdict) -> String {
         switch verdict {
         case .caught(let seed, let invariant): "caught with seed \(seed) by: \(invariant)"
-        case .died(let how): "caught: \(how)"
+        case .crashed(let signal): "caught: the node crashed (signal \(signal))"
         case .notCaught(let runs): "NOT CAUGHT in \(runs) runs"
         case .unusable(let why): "UNUSABLE: \(why)"
         }

@@ -32,7 +32,7 @@ struct ResultsPage {
         let result: [String] =
             switch verdict {
             case .caught(let seed, let invariant): ["\(mutant.scenario) \(seed)", invariant]
-            case .died(let how): [mutant.scenario, how]
+            case .crashed(let signal): [mutant.scenario, "the node crashed (signal \(signal))"]
             case .notCaught(let runs): ["**not caught** in \(runs) runs", ""]
             case .unusable: ["**could not be run**", ""]
             }
