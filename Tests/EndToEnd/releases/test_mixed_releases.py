@@ -18,7 +18,7 @@ def test_sessions_and_subjects_reach_the_other_release(make_cluster):
     old.command[0] = releases.previous_binary()
     cluster.start()
     for here, there in ((old, new), (new, old)):
-        with EventStream(here, {"topic": here.name}, agent=here.name) as stream:
+        with EventStream(here, {"topic": here.name}, agent=here.name, group=here.name) as stream:
             stream.next("subscribed")
             poll(lambda: places(there, here.name) == [(here.name, "stream")], 10, f"{there.name} lists the session")
         poll(lambda: not places(there, here.name), 10, f"{there.name} sees the session end")
