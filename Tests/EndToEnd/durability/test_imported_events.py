@@ -12,7 +12,7 @@ import pytest
 from support.callers import event, running
 from support.cluster import poll
 from support.exports import export, load, outcome, send, start, take, unread
-from support.history import SMALL_LOG, create_group, expect_stored, flood, open_stream, publish, segments_with, stored
+from support.history import SMALL_LOG, create_group, expect_stored, flood, join_group, open_stream, publish, segments, stored
 from support.readers import Socket
 from support.retention import consume
 from support.world import call, respond, settle
@@ -73,7 +73,7 @@ def test_connected_clients_get_no_imported_event(old, secured):
     node = cluster[1]
     filters = {"topic": "approved"}, {"scope": "routes"}, {"topic": "hypha.context.plans"}, {"topic": "Messages"}
     sockets = [Socket(node, filter, agent="bob" if filter == filters[-1] else None) for filter in filters]
-    with open_stream(node, {"topic": "approved"}, group="workers") as worker, ThreadPoolExecutor() as pool:
+    with join_group(node, "workers", "approved") as worker, ThreadPoolExecutor() as pool:
         reply = pool.submit(call, node, "POST", "/api/request?timeout_ms=60000", REQUEST)
         expect_stored(node, "questions", [REQUEST["id"]])
         load(cluster, old.file)
@@ -84,6 +84,8 @@ def test_connected_clients_get_no_imported_event(old, secured):
         message = say(node, "new")
         call(node, "POST", "/api/events", event("answers", "new", correlation_id="q"))
         first = [socket.read()["data"] for socket in sockets]
+        for socket in sockets:
+            socket.close()
         assert [first[0]["id"], first[1]["id"], first[2]["data"]["new_value"], first[3]["id"]] == [approval, proposal, "new", message]
         assert worker.event()["id"] == approval and reply.result()["data"] == "new"
 
@@ -97,7 +99,8 @@ def test_later_consumers_get_no_imported_event_and_lists_show_them(old, secured,
     assert take(node, "bob") == []
     wait_for_approval(node, "earlier")
     call(node, "POST", "/api/tasks", {"id": "job", "description": "d"}, "ada")
-    cursor = Socket(node, {"topic": "approved"}).cursor
+    with Socket(node, {"topic": "approved"}) as socket:
+        cursor = socket.cursor
     settle(list(cluster))
 
     if place == "snapshot":
@@ -109,7 +112,7 @@ def test_later_consumers_get_no_imported_event_and_lists_show_them(old, secured,
         load(cluster, old.file)
     if place == "archive":
         flood(importer, node)
-        poll(lambda: segments_with(node.data, old.approvals[-1]), 60, "the events reach the archive")
+        poll(lambda: segments(node.data), 60, "the events reach the archive")
     if place in ("restart", "archive"):
         cluster.restart()
 
@@ -127,12 +130,13 @@ def test_later_consumers_get_no_imported_event_and_lists_show_them(old, secured,
     assert consume(node, "workers", "approved", 1) == [approval]
     for filter, expected in ({"topic": "approved"}, approval), ({"topic": "Messages"}, message):
         with open_stream(node, filter, cursor=cursor, agent="bob") as stream:
+            stream.next("resumed")
             assert stream.event()["id"] == expected
     assert unread(node, "bob") == 1
 
 
 def test_an_event_that_a_client_posts_with_the_mark_is_delivered(one):
     with open_stream(one, {"topic": "marked"}) as stream:
-        stream.next("subscribed")
+        stream.next("cursor")
         posted = call(one, "POST", "/api/events", event("marked", origin="data import"))
         assert stream.event()["id"] == posted["id"] and posted["origin"] != "data import"
