@@ -112,7 +112,7 @@ func exampleOnThePage() throws {
     func text(_ path: String) throws -> String { try String(contentsOf: root.appending(path: path), encoding: .utf8) }
     let page = try text("docs/internals/services.md")
     let service = try text("Tests/Examples/Services/Polls.swift")
-    let test = try text("Tests/NodeTests/Services/PollsTests.swift")
+    let test = try text("Tests/NodeTests/Services/Swarm/PollsTests.swift")
     #expect(page.contains("```swift\n" + service + "```\n"))
     #expect(page.contains("```swift\n" + test + "```\n"))
 }

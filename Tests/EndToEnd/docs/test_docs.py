@@ -138,8 +138,8 @@ def test_every_security_claim_names_tests_that_exist():
 def test_every_guarantee_names_checks_that_exist():
     """Each section of the guarantees names test files, checkers or scenarios after "Checked by"."""
     known = {path.name for pattern in ("test_*.py", "*Tests.swift") for path in (ROOT / "Tests").rglob(pattern)}
-    known |= {path.stem for path in (ROOT / "Simulations/Checkers").iterdir()}
-    known |= {name for path in (ROOT / "Simulations/Scenarios").iterdir() for name in re.findall(r'static let name = "(.+)"', path.read_text())}
+    known |= {path.stem for path in (ROOT / "Simulations/Checkers").rglob("*.swift")}
+    known |= {name for path in (ROOT / "Simulations/Scenarios").rglob("*.swift") for name in re.findall(r'static let name = "(.+)"', path.read_text())}
     _, _summary, *sections = (ROOT / "docs/reference/guarantees.md").read_text().split("\n## ")
     assert sections
     for claim in sections:
