@@ -16,7 +16,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     container:
       image: swift:6.3.1-bookworm
       # The tests create namespaces, and need a first process that reaps orphans.

@@ -7,7 +7,7 @@ import pytest
 # Failed assertions in helpers show their values too. This must come before the first import of a helper.
 pytest.register_assert_rewrite("support")
 
-from support import netns, schemas
+from support import netns, schemas, selection
 from support.cluster import SOAK, SUITE, Cluster
 
 # The helpers that define fixtures. Tests use these fixtures by name, without an import.
@@ -30,6 +30,11 @@ SHARED = [
 ]
 
 
+def pytest_addoption(parser):
+    parser.addoption("--quick", action="store_true", help="skip the tests in soak_only.txt, as .ci/run does")
+    parser.addoption("--slice", type=selection.parse_slice, default="1/1", metavar="K/N", help="run the Kth of N parts of the files")
+
+
 def pytest_configure(config):
     names = {path.name for path in SUITE.glob("*/test_*.py")}
     if stale := [name for name in LONG + SHARED if name not in names]:
@@ -37,10 +42,18 @@ def pytest_configure(config):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Deselects the `soak` tests unless HYPHA_SOAK=1. For `--dist loadgroup`, groups the tests that share a cluster."""
-    if not SOAK:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
-        items[:] = [item for item in items if not item.get_closest_marker("soak")]
+    """Applies HYPHA_SOAK, `--quick` and `--slice`. For `--dist loadgroup`, groups the tests that share a cluster."""
+    files = set(sorted({item.path for item in items})[config.option.slice])
+    skipped = selection.soak_only() if config.option.quick else set()
+
+    def is_selected(item) -> bool:
+        file = item.path.relative_to(SUITE).as_posix()
+        if item.path not in files or skipped & {file, f"{file}::{item.originalname}"}:
+            return False
+        return SOAK or not item.get_closest_marker("soak")
+
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
     order = {name: place for place, name in enumerate(LONG + SHARED)}
     items.sort(key=lambda item: order.get(item.path.name, len(order)))
     for item in items:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from support import selection
 from support.probes import PROBES, running
 from support.probes.inputs import GET
 from support.rawsocket import Wire
@@ -114,6 +115,7 @@ def main() -> int:
     speed = parser.add_mutually_exclusive_group()
     speed.add_argument("--quick", action="store_true", help="skip the slow probes")
     speed.add_argument("--slow", action="store_true", help="run only the slow probes")
+    parser.add_argument("--slice", type=selection.parse_slice, default="1/1", metavar="K/N", help="run the Kth of N parts of the probes")
     options = parser.parse_args()
     names = {probe.name for probe in PROBES}
 
@@ -124,7 +126,7 @@ def main() -> int:
         probe for probe in PROBES
         if not (options.quick if probe.slow else options.slow)
         and any(is_selected(probe, text) for text in options.texts or [""])
-    ]
+    ][options.slice]
     if not probes:
         parser.error("no probe matches")
     results = []
