@@ -6,27 +6,24 @@ let isIncremental = Context.environment["BUILD_INCREMENTAL"] == "1"
 let isOptimised = Context.environment["BUILD_OPTIMISED"] == "1"
 
 func frontend(_ flags: String...) -> [String] { flags.flatMap { ["-Xfrontend", $0] } }
-
-/// Compiling whole modules, without debug information, takes about half the time of compiling file by file.
-let wholeModuleFlags =
-    ["-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "2"] + frontend("-gnone")
-
-/// The last flags omit the compiler's checks of its own output, and the index of the standard library.
-let debugFlags =
-    (isIncremental ? frontend("-gline-tables-only") : wholeModuleFlags)
-    + frontend("-disable-llvm-verify", "-sil-verify-none") + ["-index-ignore-system-modules"]
+func debug(_ flags: [String]) -> SwiftSetting { .unsafeFlags(flags, .when(configuration: .debug)) }
 
 /// All targets are built in Swift 6 mode, and a file must import each module whose members it uses.
-let strict: [SwiftSetting] = [
+let common: [SwiftSetting] = [
     .swiftLanguageMode(.v6), .enableUpcomingFeature("ExistentialAny"), .enableUpcomingFeature("MemberImportVisibility"),
     // Debug builds check exclusive access at run time. In a release build the checks would cost 5 % of a request.
     .unsafeFlags(["-enforce-exclusivity=unchecked"], .when(configuration: .release)),
-    .unsafeFlags(debugFlags, .when(configuration: .debug)),
+    debug(frontend(isIncremental ? "-gline-tables-only" : "-gnone")),
+    // Omits the compiler's checks of its own output, and the index of the standard library.
+    debug(frontend("-disable-llvm-verify", "-sil-verify-none") + ["-index-ignore-system-modules"]),
 ]
 
+/// Compiling a module as a whole takes much less processor time than compiling it file by file.
+let wholeModule = ["-wmo", "-disable-batch-mode", "-no-emit-module-separately-wmo", "-num-threads", "2"]
+let strict = common + [debug(isIncremental ? [] : wholeModule)]
+
 /// For the three lowest modules, in which the tests spend most of their time. It keeps their assertions.
-let optimised = SwiftSetting.unsafeFlags(
-    isOptimised ? ["-O", "-assert-config", "Debug"] : [], .when(configuration: .debug))
+let optimised = debug(isOptimised ? ["-O", "-assert-config", "Debug"] : [])
 
 /// Lets other modules inline and specialise a library's `package` functions. Cross-module optimisation covers only
 /// symbols with public linkage, which this flag gives to all of them. Without it, an event costs 55 % more instructions.
@@ -159,10 +156,11 @@ let package = Package(
         .testTarget(name: "CRDTTests", dependencies: ["CRDT"], swiftSettings: strict),
         .testTarget(name: "GossipTests", dependencies: ["CRDT", "Gossip"], swiftSettings: strict),
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
+        // Compiled as a whole, it would keep one core busy for minutes after all other modules are done.
         .testTarget(
             name: "NodeTests",
             dependencies: node + programs + ["Server", "Commands", "Transport", "Fuzz", "ExampleServices", "Soak"],
-            swiftSettings: strict),
+            swiftSettings: common),
         // The targets that .ci/soak links with libFuzzer.
         .target(name: "Fuzz", dependencies: node + ["Transport"], path: "Tests/Fuzz", swiftSettings: strict),
         .testTarget(name: "SimulationTests", dependencies: node + ["Simulate", "Soak"], swiftSettings: strict),
