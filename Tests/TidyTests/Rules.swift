@@ -246,6 +246,7 @@ enum Rules {
     static func layers(_ page: SourceFile) -> [Violation] {
         func isIn(_ folders: String...) -> Bool { folders.contains { page.path.hasPrefix("Sources/Node/\($0)/") } }
         guard page.path.hasSuffix(".swift") else { return [] }
+        let isFeature = features.contains { page.path.hasPrefix($0.directory) }
         var found: [Violation] = []
         func refuse(_ line: Int, _ what: String, _ instead: String) {
             found.append(Violation(file: page.path, line: line, found: what, instead: instead))
@@ -254,7 +255,7 @@ enum Rules {
             if !isIn("Engine"), line.text.hasPrefix("extension Engine"), line.text.hasWord("Engine") {
                 refuse(line.number, "extends Engine", "add a member to a view of `Transaction`")
             }
-            guard isIn("Services", "Adapters"), importedModule(line.text) == nil else { continue }
+            guard isFeature, importedModule(line.text) == nil else { continue }
             for type in ["Engine", "Reaction"] where line.text.hasWord(type) {
                 refuse(line.number, "names \(type)", "use the `Transaction` that the core passes in")
             }
