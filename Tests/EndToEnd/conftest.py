@@ -48,7 +48,7 @@ def pytest_collection_modifyitems(config, items):
 
     def is_selected(item) -> bool:
         file = item.path.relative_to(SUITE).as_posix()
-        if item.path not in files or skipped & {file, f"{file}::{item.originalname}"}:
+        if item.path not in files or skipped & {file, f"{file}::{item.originalname}", f"{file}::{item.name}"}:
             return False
         return SOAK or not item.get_closest_marker("soak")
 

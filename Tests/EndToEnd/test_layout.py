@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support import selection
 from support.cluster import SUITE
 
 WITHOUT_TESTS = {"benchmarks", "programs", "requirements", "support"}
@@ -45,3 +46,10 @@ def test_tests_are_in_the_folders_of_their_subjects():
 def test_the_readme_lists_every_folder():
     listed = re.findall(r"^\| `(\w+)` \|", (SUITE / "README.md").read_text(), re.MULTILINE)
     assert sorted(listed) == sorted(folder.name for folder in FOLDERS if any(folder.glob("[!_]*")))
+
+
+def test_soak_only_names_tests_that_exist():
+    for entry in selection.soak_only():
+        file, _, test = entry.partition("::")
+        text = (SUITE / file).read_text()
+        assert not test or f"def {test.partition('[')[0]}(" in text, f"remove {entry} from soak_only.txt"
