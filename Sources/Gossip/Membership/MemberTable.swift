@@ -48,7 +48,8 @@ struct MemberTable: RandomAccessCollection, Sendable {
     var endIndex: Int { records.count }
 
     subscript(at: Int) -> Record {
-        _read { yield records[at] }
+        // With `_read`, a debug build of Swift 6.3 keeps pointing into the array after a caller has changed it.
+        get { records[at] }
         set {
             unlist(records[at].member)
             records[at] = newValue
