@@ -68,9 +68,12 @@ final class MarkerFile: DecisionMarker, @unchecked Sendable {
         action.sa_flags = SA_SIGINFO | SA_ONSTACK
         action.__sigaction_handler.sa_sigaction = { number, info, _ in
             MarkerFile.lastMarked?.storeBytes(of: 0, as: UInt64.self)
+            let code = Int(info?.pointee.si_code ?? 0)
             sigaction(number, MarkerFile.earlierActions + Int(number), nil)
+            // The backtracer of a debug build would let the process continue after a signal from `kill`.
+            if code == SI_USER { signal(number, SIG_DFL) }
             // A fault happens again after the return, with its original context. A signal that was sent does not.
-            if info?.pointee.si_code ?? 0 <= 0 || number == SIGTRAP { raise(number) }
+            if code <= 0 || number == SIGTRAP { raise(number) }
         }
         for number in fatalSignals { sigaction(number, &action, earlierActions + Int(number)) }
     }
