@@ -153,8 +153,8 @@ let package = Package(
         .plugin(name: "EmbedFiles", capability: .buildTool(), path: "Packaging/EmbedFiles"),
         // Chooses between the fast run of the unit tests and the full one.
         .target(name: "Soak", path: "Tests/Soak", swiftSettings: strict),
-        .testTarget(name: "CRDTTests", dependencies: ["CRDT"], swiftSettings: strict),
-        .testTarget(name: "GossipTests", dependencies: ["CRDT", "Gossip"], swiftSettings: strict),
+        .testTarget(name: "CRDTTests", dependencies: ["CRDT", "Soak"], swiftSettings: strict),
+        .testTarget(name: "GossipTests", dependencies: ["CRDT", "Gossip", "Soak"], swiftSettings: strict),
         .testTarget(name: "TransportTests", dependencies: ["Transport"], swiftSettings: strict),
         // Compiled as a whole, it would keep one core busy for minutes after all other modules are done.
         .testTarget(

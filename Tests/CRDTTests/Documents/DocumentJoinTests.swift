@@ -1,3 +1,4 @@
+import Soak
 import Testing
 
 @testable import CRDT
@@ -167,7 +168,7 @@ struct DocumentJoinTests {
 
     @Test("converges without losing or resurrecting a write, despite collected tombstones and old backups")
     func randomHistories() throws {
-        for seed in 0..<300 as Range<UInt64> {
+        for seed in UInt64(0)..<Soak.share(75, of: 300) {
             #expect(try RandomHistory(seed: seed, usesContexts: true).fault() == nil, "seed \(seed)")
         }
     }

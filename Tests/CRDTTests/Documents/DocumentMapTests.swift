@@ -1,3 +1,4 @@
+import Soak
 import Testing
 
 @testable import CRDT
@@ -160,7 +161,7 @@ struct DocumentMapTests {
 
     @Test(
         "match the reference model, and have equal hashes exactly if their contents are equal",
-        arguments: 0..<40 as Range<UInt64>)
+        arguments: UInt64(0)..<Soak.share(10, of: 40))
     func model(seed: UInt64) throws {
         var puts = RandomPuts(seed: seed)
         var (model, it) = (DocumentModel(), DocumentMap())

@@ -1,3 +1,4 @@
+import Soak
 import Testing
 
 @testable import CRDT
@@ -11,7 +12,7 @@ struct SignalChunkTests {
     /// readable time for which it has all operations, each must match the sequential reference model.
     @Test(
         "replicas that fold, delete and join in any order read the same as a single broker",
-        arguments: 1...25 as ClosedRange<UInt64>)
+        arguments: UInt64(1)...Soak.share(6, of: 25))
     func replicas(seed: UInt64) throws {
         var random = SeededGenerator(seed)
         let lambda = [0.95, 0.8, 0.5].randomElement(using: &random)!

@@ -111,7 +111,7 @@ def test_links_from_outside_the_site_resolve():
     links = [(page, (ROOT / page).parent, link) for page in outside
              for link in re.findall(r'(?:\]\(|src(?:set)?=")(?!\w+:)([^)" ]+)', (ROOT / page).read_text())]
     sources = [path for folder in ["Sources", "Clients", "Simulations", "Tests", "Packaging", ".ci"]
-               for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc"]
+               for path in (ROOT / folder).rglob("*") if path.is_file() and path.suffix != ".pyc" and path.name != "soak_only.txt"]
     for path in [*sources, ROOT / "Package.swift", *(ROOT / page for page in PAGES)]:
         found = re.findall(r"(?<![\w-])(?<!\w/)docs/[\w/-]+\.\w+(?:#[\w-]+)?", path.read_text(errors="replace"))
         links += [(path.relative_to(ROOT), ROOT, link) for link in found]

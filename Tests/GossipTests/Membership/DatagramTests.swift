@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 
 @testable import Gossip
@@ -206,7 +207,8 @@ struct DatagramTests {
             seeds.append(encode(.gossip, [Rumor(member: me, accuser: ReplicaID(3), ageMs: .max)]))
         }
         var accepted = 0
-        for round in 0..<100_000 {
+        let rounds = Soak.share(10_000, of: 100_000)
+        for round in 0..<rounds {
             if round % 1_000 == 0 {
                 // Revive the sender, which mutated rumors may have removed. Datagrams from unknown senders reach less
                 // of the code.
@@ -241,8 +243,8 @@ struct DatagramTests {
                 if case .summary = effect { accepted += 1 }
             }
         }
-        #expect(accepted > 1_000, "enough mutated datagrams pass validation: \(accepted)")
-        #expect(one.swim.counters.malformed > 10_000)
+        #expect(accepted > rounds / 100, "enough mutated datagrams pass validation: \(accepted)")
+        #expect(one.swim.counters.malformed > rounds / 10)
         #expect(one.swim.me.state == .alive)
         #expect(one.swim.members.count <= one.swim.limits.members)
         #expect(one.swim.relays.count <= one.swim.limits.relays)

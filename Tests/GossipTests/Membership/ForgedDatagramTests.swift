@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 
 @testable import Gossip
@@ -8,7 +9,7 @@ import Testing
 struct ForgedDatagramTests {
     @Test(
         "cannot exclude a live member for longer than a suspicion, move a clock or force a new identity",
-        arguments: UInt64(1)...12)
+        arguments: UInt64(1)...Soak.share(2, of: 12))
     func forged(seed: UInt64) {
         var world = LinkWorld(0)
         world.hasNetwork = true

@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 
 @testable import Gossip
@@ -7,7 +8,7 @@ import Testing
 struct MembershipClusterTests {
     @Test("All nodes that join through one seed know each other", arguments: [1, 2, 3, 5, 20, 50])
     func join(size: Int) throws {
-        for seed in 1...(size > 20 ? 4 : 10) as ClosedRange<UInt64> {
+        for seed in UInt64(1)...Soak.share(1, of: size > 20 ? 4 : 10) {
             var world = MembershipWorld(size: size, seed: seed, settleMs: 0)
             let ms = try #require(world.run(until: 5_000) { $0.isUnanimous }, "not joined with seed \(seed)")
             #expect(ms <= 4_000, "joined after \(ms) ms")
@@ -29,7 +30,7 @@ struct MembershipClusterTests {
 
     @Test("All members detect a death in time, and report no other", arguments: [2, 3, 5, 20])
     func death(size: Int) throws {
-        for seed in 1...5 as ClosedRange<UInt64> {
+        for seed in UInt64(1)...Soak.share(2, of: 5) {
             var world = MembershipWorld(size: size, seed: seed)
             let victim = size - 1
             world.nodes[victim].isUp = false
