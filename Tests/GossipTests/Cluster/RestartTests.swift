@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 
 @testable import Gossip
@@ -91,7 +92,7 @@ struct RestartTests {
 
     @Test(
         "converges and becomes idle after random writes, partitions, short logs and wrong clocks",
-        arguments: 1...8 as ClosedRange<UInt64>)
+        arguments: UInt64(1)...Soak.share(2, of: 8))
     func randomRun(seed: UInt64) {
         var rng = SeededRandom(seed: seed)
         var settings = Replication.Settings(

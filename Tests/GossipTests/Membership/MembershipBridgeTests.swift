@@ -6,7 +6,9 @@ import Testing
 
 @Suite("Retransmission of active suspicions")
 struct MembershipBridgeTests {
-    @Test("Under 5 % loss no member is declared dead across a bridge in a quarter of an hour", arguments: UInt64(1)...Soak.share(1, of: 6))
+    @Test(
+        "Under 5 % loss no member is declared dead across a bridge in a quarter of an hour",
+        arguments: UInt64(1)...Soak.share(1, of: 6))
     func lossyBridge(seed: UInt64) {
         var world = MembershipWorld(size: 3, seed: seed)
         world.cutDatagrams = [[0, 2], [2, 0]]

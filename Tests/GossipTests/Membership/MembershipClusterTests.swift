@@ -6,7 +6,8 @@ import Testing
 
 @Suite("Membership in a cluster")
 struct MembershipClusterTests {
-    @Test("All nodes that join through one seed know each other", arguments: [1, 2, 3, 5, 20, 50])
+    @Test(
+        "All nodes that join through one seed know each other", arguments: [1, 2, 3, 5, 20] + Soak.share([], of: [50]))
     func join(size: Int) throws {
         for seed in UInt64(1)...Soak.share(1, of: size > 20 ? 4 : 10) {
             var world = MembershipWorld(size: size, seed: seed, settleMs: 0)
@@ -73,7 +74,7 @@ struct MembershipClusterTests {
 
     @Test("Each side of a partition declares the other dead, and the heal revives all", arguments: [2, 3, 5, 20])
     func partitionAndHeal(size: Int) throws {
-        for seed in 1...3 as ClosedRange<UInt64> {
+        for seed in UInt64(1)...Soak.share(1, of: 3) {
             var world = MembershipWorld(size: size, seed: seed)
             let side = Set(0..<(size / 2))
             world.partition(side)
@@ -227,7 +228,7 @@ struct MembershipClusterTests {
 
     @Test(
         "Packet loss kills no member: ten nodes for ten minutes",
-        arguments: [(0.01, false), (0.05, false), (0.05, true), (0.2, false)])
+        arguments: Soak.share([(0.05, false)], of: [(0.01, false), (0.05, false), (0.05, true), (0.2, false)]))
     func loss(rate: Double, links: Bool) {
         var world = MembershipWorld(size: 10, seed: 11)
         world.lossRate = rate
@@ -260,7 +261,9 @@ struct MembershipClusterTests {
         #expect(world.nodes[0].membership.members.count == 2)
     }
 
-    @Test("An idle cluster sends only one ping and one ack per node and second", arguments: [3, 20, 50])
+    @Test(
+        "An idle cluster sends only one ping and one ack per node and second",
+        arguments: [3, 20] + Soak.share([], of: [50]))
     func idle(size: Int) {
         var world = MembershipWorld(size: size, settleMs: 30_000)
         let before = world.nodes.map(\.membership.counters)

@@ -1,4 +1,5 @@
 import CRDT
+import Soak
 import Testing
 
 @testable import Gossip
@@ -102,7 +103,8 @@ struct RequestTests {
         #expect(count == 6)
     }
 
-    @Test("stays whole through repairs, restarts, short logs and snapshots", arguments: 1...4 as ClosedRange<UInt64>)
+    @Test(
+        "stays whole through repairs, restarts, short logs and snapshots", arguments: UInt64(1)...Soak.share(2, of: 4))
     func randomFaults(seed: UInt64) {
         var rng = SeededRandom(seed: seed)
         let settings = Replication.Settings(retention: .init(entries: seed % 2 == 0 ? 60 : .max))

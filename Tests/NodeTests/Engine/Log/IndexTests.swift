@@ -115,7 +115,7 @@ struct EventIndexTests {
         var index = EventIndex()
         var model: [Copy] = []
         let entry = Array(repeating: UInt8(0), count: 4_000)
-        for step in 0..<2_600 {
+        for step in 0..<Soak.share(1_400, of: 2_600) {
             let slot = slots[Int(rng.below(3))]
             let ms = 1_740_000_000_000 + UInt64(step) * 1_000 + UInt64(slot - slots[0]) * 450_000
             log.applyRetention()

@@ -98,7 +98,7 @@ struct ExecutionTests {
 
     @Test(
         "Applying changes one after another gives the same state as reading all fields",
-        arguments: 0..<Soak.share(60, of: 600))
+        arguments: 0..<Soak.share(20, of: 600))
     func updates(seed: UInt64) throws {
         var rng = SeededRandom(seed: seed)
         let (workflow, created) = (try randomWorkflow(&rng), HybridTimestamp(milliseconds: 1, replica: ReplicaID(1)))
