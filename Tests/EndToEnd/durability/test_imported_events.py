@@ -67,6 +67,16 @@ def test_an_approval_from_a_backup_does_not_release_a_later_deployment(secured, 
     assert "today" in awaited(node, "deploy")
 
 
+def test_an_imported_event_does_not_swallow_one_that_is_sent_again(secured, tmp_path):
+    [node] = cluster = secured(durable=True, anonymous="operator")
+    job = event("jobs", id=str(uuid.uuid4()))
+    call(node, "POST", "/api/events", job)
+    [other] = new = secured(anonymous="operator")
+    assert load(new, export(cluster, tmp_path / "file", "--topic", "jobs"))["imported"] == 1
+    reply = respond(other, "POST", "/api/events", job)
+    assert reply.status_code == 409 and "new id" in reply.text
+
+
 def test_connected_clients_get_no_imported_event(old, secured):
     cluster = secured(2, anonymous="operator")
     load(cluster, old.chat)

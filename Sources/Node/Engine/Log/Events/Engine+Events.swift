@@ -206,6 +206,9 @@ extension Engine {
             if index.isDeleted(known) { index.forgetCopies(of: key, through: stamp.time, log: cluster.log) }
             return nil
         }
+        guard !isHeld || !index.isImported(known) else {
+            throw .conflict("event \(id.text) was imported as history, which is never delivered; send it with a new id")
+        }
         let origin = cluster.membership.member(writer(of: stamp))?.name ?? stamp.replica.description
         // Render the client's event with the stored event's metadata. The result is compared with the stored event, or
         // returned in its place if retention has dropped it.
