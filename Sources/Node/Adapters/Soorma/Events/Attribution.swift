@@ -72,7 +72,7 @@ extension Attribution {
         guard max(held.count, archived.events.count) < maximumRelated, archived.next == nil else { return nil }
         let events = held.map { FoundEvent(at: $0, tx.events) } + archived.events.map { FoundEvent($0) }
         return events.sorted { $0.stamp < $1.stamp }.map { event in
-            tx.events.read(event, for: .node) { json -> Attribution? in
+            tx.events.readHistory(event, for: .node) { json -> Attribution? in
                 guard let view = EventView(json), json.extracting(view.correlation).isEqual(to: correlation) else {
                     return nil
                 }
