@@ -26,8 +26,7 @@ struct Suspicion: Sendable {
     func deadline(_ times: [UInt64]) -> Instant { startedAt.advanced(milliseconds: times[confirmations]) }
 }
 
-/// The active suspicions, ordered by member id. There can be thousands when part of a large cluster fails, so the
-/// earliest deadline is cached.
+/// The active suspicions, ordered by member id. The earliest deadline is cached.
 struct Suspicions: RandomAccessCollection, Sendable {
     private var all: [Suspicion] = []
     /// For each number of confirmations, the earliest start time among the suspicions with that many.

@@ -153,7 +153,7 @@ struct ServeCommand: Command, Equatable {
                 "cluster", "NAME", \.cluster, "Cluster name; peers with another name are refused", default: "hypha",
                 Read.name),
             .count(
-                "cluster-size", \.clusterSize, "Minimum cluster size, for founding and majorities", 1...16_384),
+                "cluster-size", \.clusterSize, "Minimum cluster size, for founding and majorities", 1...128),
             .value(
                 "decay", "FACTOR", \.decay, "Signal decay factor per minute; same on all nodes", default: "0.95",
                 Read.decimal("a number above 0 and at most 0.995") { $0 > 0 && $0 <= 0.995 }),
