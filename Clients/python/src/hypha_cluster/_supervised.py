@@ -1,4 +1,7 @@
-"""The process that `hypha run` starts for a Python file. Sources/Node/Tools/Runner/PythonFile.swift describes the protocol."""
+"""The process that `hypha run` starts for a Python file.
+
+Sources/Node/Tools/Runner/PythonFile.swift describes the protocol.
+"""
 
 from __future__ import annotations
 
