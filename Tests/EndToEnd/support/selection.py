@@ -7,7 +7,7 @@ from support.cluster import SUITE
 
 
 def soak_only() -> set[str]:
-    """The entries of soak_only.txt, each of the form `folder/file.py` or `folder/file.py::test`."""
+    """The entries of soak_only.txt, each of the form `folder/file.py`, `folder/file.py::test` or `folder/file.py::test[case]`."""
     lines = (SUITE / "soak_only.txt").read_text().splitlines()
     return {line for line in lines if line and not line.startswith("#")}
 
