@@ -171,7 +171,8 @@ def test_all_searches_count_it_as_alive_without_heartbeats(make_cluster, gateway
     shift.write_text("400 400")
     poll(lambda: node.alive() and node.get("/v1/agents").json()["count"] == 0, 10, "all are offline")
     gateways(cluster, providers={"p": providers()})
-    [gateway] = [it["agent_id"] for it in node.get("/api/agents?capability=llm").json()]
+    # The gateway registers as an agent separately from offering its models.
+    [gateway] = poll(lambda: [it["agent_id"] for it in node.get("/api/agents?capability=llm").json()], 10, "the gateway has registered")
     with WebSocketWire(node.host, node.http, "/ws?agent=a9").socket:
         for alive in (["a7", "a9", gateway], ["a9", gateway]):
             poll(lambda: [it["agentId"] for it in node.get("/v1/agents").json()["agents"]] == alive, 10, f"{alive} are alive")
