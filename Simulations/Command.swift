@@ -77,6 +77,7 @@ extension Command {
             ("--seeds N", "the number of random runs (default: 100)"), ("--from N", "their first seed (default: 1)"),
             ("--scenario NAME", "run only this scenario, with each of those seeds"), jobs,
             ("--quick", "skip the pinned random runs that have no stored plan"),
+            ("--pinned", "with --scenario, also run its pinned seeds"),
             ("--first", "stop at the first violation, and print machine-readable output"),
             ("--report FILE", "write the first failing run as an HTML page"), noShrink,
         ]
@@ -86,6 +87,7 @@ extension Command {
             from: try arguments.number("--from") ?? 1, jobs: try arguments.jobs())
         sweep.shrinks = !arguments.flag("--no-shrink")
         sweep.isQuick = arguments.flag("--quick")
+        sweep.includesPinned = arguments.flag("--pinned")
         sweep.page = try arguments.text("--report")
         let isFirst = arguments.flag("--first")
         try arguments.end()

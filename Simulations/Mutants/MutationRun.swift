@@ -53,7 +53,8 @@ struct MutationRun {
         return mutants.sorted { $0.name < $1.name }
     }
 
-    /// Tests each selected mutant with up to `seeds` runs of its scenario. Returns true if all were caught.
+    /// Tests each selected mutant with the pinned seeds of its scenario, and up to `seeds` others. Returns true if all
+    /// were caught.
     func run(seeds: UInt64, jobs: Int) throws(Mutant.Problem) -> Bool {
         let commit = MutationRun.commit()
         try copySources()
@@ -119,8 +120,8 @@ struct MutationRun {
         var broken: Sweep.Line?
         var last = ""
         let words = [
-            ".build/release/simulate", "sweep", "--first", "--scenario", scenario, "--seeds", "\(seeds)", "--jobs",
-            "\(jobs)",
+            ".build/release/simulate", "sweep", "--first", "--pinned", "--scenario", scenario, "--seeds", "\(seeds)",
+            "--jobs", "\(jobs)",
         ]
         let end = Subprocess.run(words, in: MutationRun.place, silence: MutationRun.timeoutLimit, isBounded: true) {
             line in

@@ -10,6 +10,8 @@ struct Sweep: Sendable {
     /// Whether to skip the pinned random runs that have no stored plan. They take most of the time, and their faults
     /// change with the plan generator.
     var isQuick = false
+    /// Whether a sweep of one scenario begins with the pinned seeds of that scenario.
+    var includesPinned = false
     /// The path for the HTML report of the first failure, if any.
     var page: String?
     /// The file of pinned seeds, which are regression tests. Each line has a scenario, a seed, an optional plan, and
@@ -93,9 +95,17 @@ struct Sweep: Sendable {
     }
 
     func plan() throws(UsageError) -> [Run] {
+        let seeds = from..<from + count
         if let scenario {
-            return (from..<from + count).map { Run(scenario: scenario.name, seed: $0, why: "scenarios") }
+            let pinned = includesPinned ? try pinnedRuns().filter { $0.scenario == scenario.name } : []
+            return pinned + seeds.map { Run(scenario: scenario.name, seed: $0, why: "scenarios") }
         }
+        let scenarios = Scenarios.all.filter { $0.name != RandomRun.name && !$0.isLong }
+        return try pinnedRuns() + scenarios.map { Run(scenario: $0.name, seed: from, why: "scenarios") }
+            + seeds.map { Run(scenario: RandomRun.name, seed: $0, why: "random runs") }
+    }
+
+    private func pinnedRuns() throws(UsageError) -> [Run] {
         var runs: [Run] = []
         for line in Terminal.lines(of: Sweep.seedsFile) ?? [] {
             let words = line.prefix { $0 != "#" }.split(separator: " ")
@@ -109,10 +119,6 @@ struct Sweep: Sendable {
             if isQuick, keep == nil, scenario.init().plan != nil { continue }
             runs.append(Run(scenario: scenario.name, seed: seed, keep: keep, why: "pinned seeds"))
         }
-        for scenario in Scenarios.all where scenario.name != RandomRun.name && !scenario.isLong {
-            runs.append(Run(scenario: scenario.name, seed: from, why: "scenarios"))
-        }
-        for seed in from..<from + count { runs.append(Run(scenario: RandomRun.name, seed: seed, why: "random runs")) }
         return runs
     }
 }
