@@ -3,10 +3,15 @@
 import pytest
 
 from support.cluster import poll
+from support.commands import hypha
 
-pytestmark = pytest.mark.soak
+
+def test_a_cluster_size_above_the_limit_is_refused():
+    refused = hypha("serve", "--cluster-size", "129")
+    assert refused.returncode == 2 and "--cluster-size" in refused.stderr and "128" in refused.stderr
 
 
+@pytest.mark.soak
 def test_the_129th_member_is_refused_until_a_former_one_is_removed(make_cluster):
     cluster = make_cluster(1, durable=True).start()
     first = cluster[0]

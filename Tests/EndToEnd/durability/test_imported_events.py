@@ -13,6 +13,7 @@ from support.callers import event, running
 from support.cluster import poll
 from support.exports import export, load, outcome, send, start, take, unread
 from support.history import SMALL_LOG, create_group, expect_stored, flood, join_group, open_stream, publish, segments, stored
+from support.nats_wire import Wire, token
 from support.readers import Socket
 from support.retention import consume
 from support.world import call, respond, settle
@@ -83,12 +84,14 @@ def test_connected_clients_get_no_imported_event(old, secured):
     node = cluster[1]
     filters = {"topic": "approved"}, {"scope": "routes"}, {"topic": "hypha.context.plans"}, {"topic": "Messages"}
     sockets = [Socket(node, filter, agent="bob" if filter == filters[-1] else None) for filter in filters]
+    nats = Wire(node.nats, token(node.session.headers))
+    nats.exchange("SUB approved 1\r\n")
     with join_group(node, "workers", "approved") as worker, ThreadPoolExecutor() as pool:
         reply = pool.submit(call, node, "POST", "/api/request?timeout_ms=60000", REQUEST)
         expect_stored(node, "questions", [REQUEST["id"]])
         load(cluster, old.file)
 
-        [approval] = publish(node, "approved", 1, size=1)
+        [approval] = publish(node, "approved", 1, data="new")
         proposal = call(node, "POST", "/api/events", PROPOSAL)["id"]
         call(node, "PUT", "/api/context/plans/goal", {"value": "new"})
         message = say(node, "new")
@@ -98,6 +101,7 @@ def test_connected_clients_get_no_imported_event(old, secured):
             socket.close()
         assert [first[0]["id"], first[1]["id"], first[2]["data"]["new_value"], first[3]["id"]] == [approval, proposal, "new", message]
         assert worker.event()["id"] == approval and reply.result()["data"] == "new"
+        assert b"new" in nats.message()[1]
 
 
 @pytest.mark.parametrize("place", ["memory", "restart", "archive", "snapshot"])

@@ -56,7 +56,7 @@ def example(tmp_path_factory):
         run(*git, *command, cwd=repository)
 
     shutil.copytree(EXAMPLE, package, ignore=shutil.ignore_patterns(".build", ".swiftpm", "Package.resolved"))
-    # .ci/run sets SWIFTPM_BUILD_DIR for the main package.
+    # A contributor may have set SWIFTPM_BUILD_DIR for the main package.
     env = {name: value for name, value in clean_environment().items() if name != "SWIFTPM_BUILD_DIR"}
     run("swift", "package", "config", "set-mirror", "--original", URL, "--mirror", repository.as_uri(),
         cwd=package, env=env)

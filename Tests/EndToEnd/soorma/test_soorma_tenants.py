@@ -12,6 +12,7 @@ from websockets.sync.client import connect
 
 from support.access import Guarded, bearer, fetch, status
 from support.cluster import poll
+from support.exports import export, load
 from support.history import SMALL_LOG, flood
 
 
@@ -132,6 +133,19 @@ def test_an_event_belongs_to_the_tenant_of_its_archived_request(tmp_path):
             assert {next(mine)["type"] for _ in range(3)} == {"late", "private", "public"}
     finally:
         cluster.stop()
+
+
+def test_an_event_belongs_to_the_tenant_of_its_imported_request(secured, tmp_path):
+    [node] = cluster = secured(durable=True)
+    one, other = Tenant(node), Tenant(node)
+    one.publish("client", "action-requests", "look", correlation_id="old")
+    file = export(cluster, tmp_path / "file", "--topic", "action-requests")
+    node.post("/api/purges", {"topic": "action-requests"}).raise_for_status()
+    assert load(cluster, file)["imported"] == 1
+    with other.listen("business-facts", "client") as theirs:
+        for type, correlation in ("private", "old"), ("public", "nobody"):
+            node.emit({"topic": "business-facts", "type": type, "source": "shared", "correlation_id": correlation})
+        assert next(theirs)["type"] == "public"
 
 
 def test_a_tenant_captures_no_response_by_reusing_or_flooding_a_correlation_id(cluster):
