@@ -5,6 +5,7 @@ import pytest
 from support import releases
 from support.agents import places
 from support.cluster import poll
+from support.commands import hypha
 from support.nats_wire import Wire, with_nats
 from support.readers import EventStream
 
@@ -27,3 +28,13 @@ def test_sessions_and_subjects_reach_the_other_release(make_cluster):
         poll(lambda: there.metric("hypha_nats_peer_interests") == 1, 10, f"{there.name} knows the subscription")
         Wire(there.nats).exchange(Wire.publication(here.name, b"hello"))
         assert receiver.message()[1] == b"hello"
+
+
+def test_the_previous_release_gets_no_import(make_cluster, tmp_path):
+    """0.3.0 would import credits and unfinished work."""
+    cluster = make_cluster(1, profile="lan")
+    cluster[0].command[0] = releases.previous_binary()
+    cluster.start()
+    (file := tmp_path / "export.ndjson").write_text('{"kind":"header","format":1}\n{"kind":"end","complete":true}\n')
+    refusal = hypha("data", "import", str(file), "--node", cluster[0].url)
+    assert refusal.returncode == 1 and "hypha upgrade finish" in refusal.stderr

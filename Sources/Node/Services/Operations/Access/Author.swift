@@ -104,7 +104,8 @@ package struct Authors: Sendable {
             guard try !Self.isRevoked(author, tx) else {
                 throw NodeError(
                     .forbidden,
-                    "the access of its author \(author.name.shown) was revoked; put the workflow or schedule again with a valid token"
+                    "the access of its author \(author.name.shown) was revoked, or its token is of another cluster; "
+                        + "put the workflow or schedule again with a valid token"
                 )
             }
             let rights = try Access.rights(
