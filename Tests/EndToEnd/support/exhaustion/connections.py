@@ -1,5 +1,6 @@
 """Cases for connections, their buffers, rates and waiting requests."""
 
+import itertools
 import select
 import time
 
@@ -135,12 +136,23 @@ def freeze_peer(t):
     t.cleanup.enter_context(t.frozen_peer())
 
 
-def find_remote_key(c):
-    """Sets the caller's place to a key that the peer coordinates. The first caller is prepared last."""
-    before = c.t.metric("forwards_total")
-    c.place = next(key for key in map(c.item, range(64)) if c.t.send(conditional_write(key)) and c.t.metric("forwards_total") > before)
+def find_remote_place(c, use):
+    """Sets the caller's place to one that the peer coordinates. The first caller is prepared last."""
+    before, places = c.t.metric("forwards_total"), map(c.item, itertools.count())
+
+    def is_forwarded() -> bool:
+        c.place = next(places)
+        use()
+        return c.t.metric("forwards_total") > before
+
+    # A peer coordinates nothing until gossip has reported that it is ready.
+    poll(is_forwarded, PATIENCE_S, "the peer coordinates a key", every=0.02)
     if c.name == "first":
         freeze_peer(c.t)
+
+
+def find_remote_key(c):
+    find_remote_place(c, lambda: c.t.send(conditional_write(c.place)))
 
 
 def take_mail(c) -> bytes:
@@ -148,15 +160,11 @@ def take_mail(c) -> bytes:
 
 
 def find_remote_mailbox(c):
-    before = c.t.metric("forwards_total")
-    for agent in map(c.item, range(64)):
-        c.place = agent
-        c.t.send(mail(agent))
+    def use():
+        c.t.send(mail(c.place))
         c.must(take_mail(c))
-        if c.t.metric("forwards_total") > before:
-            break
-    if c.name == "first":
-        freeze_peer(c.t)
+
+    find_remote_place(c, use)
 
 
 def join_processed_chat(c):
