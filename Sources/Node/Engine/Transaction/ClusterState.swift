@@ -31,6 +31,17 @@ package struct ClusterState: ~Copyable, EngineView {
     package func checkReadable() throws(NodeError) { try engine.checkReadable() }
     package func checkWritable() throws(NodeError) { try engine.checkWritable() }
 
+    /// Whether the formats and replicated rules of a cluster version are in force (docs/internals/versions.md).
+    package func hasVersion(_ version: UInt8) -> Bool { engine.cluster.version.active >= version }
+
+    /// Throws 409 until an upgrade to a cluster version is finished. `feature` is the singular subject of the message, such
+    /// as "importing events".
+    package func checkVersion(_ version: UInt8, for feature: String) throws(NodeError) {
+        guard !hasVersion(version) else { return }
+        throw .conflict(
+            "\(feature) needs cluster version \(version); upgrade all nodes, and run `hypha upgrade finish`")
+    }
+
     // MARK: - Members
 
     /// All members that this node knows, including itself and absent ones.

@@ -73,18 +73,13 @@ package struct Imports: Service {
         }
     }
 
-    /// A node of an earlier release would deliver imported events as new ones.
-    private static func checkVersion(_ tx: borrowing Transaction) throws(NodeError) {
-        guard tx.cluster.member(tx.cluster.me)?.version.active ?? 0 < ImportedEvent.firstVersion else { return }
-        throw .conflict(
-            "importing events and signals needs cluster version \(ImportedEvent.firstVersion); upgrade all nodes, and run "
-                + "`hypha upgrade finish`")
-    }
-
     private mutating func run(_ request: ImportRequest, _ tx: inout Transaction) throws -> Response<ImportResults> {
         try Self.checkCaller(tx)
         try request.checkOptions()
-        if request.kind != .item { try Self.checkVersion(tx) }
+        if request.kind != .item {
+            // A node of an earlier release would deliver imported events as new ones.
+            try tx.cluster.checkVersion(ImportedEvent.firstVersion, for: "importing events and signals")
+        }
         try tx.checkMemory()
         var audit = Audit()
         defer { audit.publish(request.kind, request.options, &tx) }
