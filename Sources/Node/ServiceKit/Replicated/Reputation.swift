@@ -129,7 +129,7 @@ extension Reputation {
         package var about: Name = ""
         var by: Name?
         var note: String?
-        var atMs: UInt64 = 0
+        package var atMs: UInt64 = 0
 
         package static let schemaName: String? = "ReputationReason"
         package static let fields: [JSONField<Self>] = [

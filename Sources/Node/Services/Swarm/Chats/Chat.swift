@@ -101,6 +101,7 @@ struct Chat: Sendable {
     mutating func file(_ entry: ChatTimeline.Entry, _ log: borrowing LogReader) {
         let sender = Int(entry.sender)
         participants.values[sender].firstMessage = min(self[sender].firstMessage, entry.time)
+        if !entry.isImported { participants.values[sender].lastMessage = max(self[sender].lastMessage, entry.time) }
         timeline.insert(entry, log)
         timeline.sumFull(log, isHidden)
     }

@@ -204,8 +204,9 @@ extension Chats {
         let membership = ChatMembership(
             isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, lastRole: absence == .retired ? role : nil,
             away: index[chat].membership(of: agent)?.away ?? [])
+        let isPenalized = absence == .removed ? try counts(.removed, of: agent, in: id, tx) : false
         let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
-        if absence == .removed { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
+        if isPenalized { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,
             absence == .retired ? [("reason", .string(absence.rawValue))] : [], &tx)

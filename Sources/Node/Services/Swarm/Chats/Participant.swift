@@ -20,6 +20,8 @@ struct Participant: Sendable {
     var isAgent = false
     /// The hybrid clock time of the agent's earliest message in the chat.
     var firstMessage = UInt64.max
+    /// The same for its latest message that is not imported; 0 if this node has indexed none.
+    var lastMessage: UInt64 = 0
     /// The hybrid clock time up to which the agent has marked messages as read.
     var read: UInt64 = 0
     /// The hybrid clock time up to which messages were delivered to the agent.

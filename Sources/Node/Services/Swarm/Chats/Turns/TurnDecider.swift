@@ -227,6 +227,7 @@ struct TurnDecider: Sendable {
             node: cluster.me, agent: agent,
             token: state.rules.strict ? state.grants.proposalToken(nextToken, by: cluster.me) : nextToken,
             lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
+        grant.isRequested = state.position(of: agent) != nil || state.proposal?.isRequested == true
         if state.rules.strict { (grant.isProposal, grant.proposer) = (true, by) }
         write(grant, into: &effects)
         if state.position(of: agent) != nil { dequeue(agent, into: &effects) }
@@ -242,6 +243,7 @@ struct TurnDecider: Sendable {
         var grant = TurnGrant(
             node: cluster.me, agent: proposal.agent, token: proposal.node == cluster.me ? proposal.token : nextToken,
             lease: Lease(untilMs: cluster.nowMs + state.rules.slotMs), state: .granted, seen: seen)
+        grant.isRequested = proposal.isRequested
         if state.rules.strict { grant.confirmed = grant.grant }
         write(grant, into: &effects)
         publish("speaker_granted", grant.agent, by: proposal.proposer, grant: grant, into: &effects)

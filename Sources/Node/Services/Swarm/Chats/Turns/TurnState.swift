@@ -50,6 +50,8 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     var isProposal = false
     /// For a proposal: the moderator or operator that made it.
     var proposer: Name?
+    /// Whether the agent has asked for this turn. A moderator can also grant one unasked.
+    var isRequested = false
     var ending: Ending?
     var confirmed: GrantVersion?
     /// The time of the write, in milliseconds since the Unix epoch; 0 if not yet written.
@@ -71,6 +73,7 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
             JSONType<UInt64>.integer(0...1 << 48 - 1).converting(read: { Lease(untilMs: $0) }, write: { $0.untilMs })),
         .required("state", \.state, .choice), .field("at", \.atMs, .count), .field("seen", \.seen, .record),
         .field("proposal", \.proposal, .optional(.either(.anyName, .bool))).omittingNull,
+        .field("requested", \.isRequested, .bool).omitting(json: "false"),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull,
     ]

@@ -228,16 +228,25 @@ package struct Turns: Service {
             try Chats.publishUpdate(
                 of: decider.chat, event.change, event.agent, by: event.by ?? Name(tx.settings.name), more, &tx)
             published[event.change, default: 0] += 1
-            // Update the agent's reputation. Penalize an expired turn only if the expiry is certain: the agent may have
-            // released the turn in time on the other side of a partition, and a penalty cannot be undone.
-            let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
-            let hasYielded = event.change == "speaker_released" && event.grant != nil
-            guard hasYielded || event.change == "speaker_expired" && isCertain, let agent = event.agent else {
-                continue
-            }
-            try Reputation.count(hasYielded ? .yielded : .overran, of: agent, about: decider.chat, &tx)
+            try Self.updateReputation(after: event, of: decider, &tx)
         }
         return stamp
+    }
+
+    /// Rewards a released turn and penalizes an expired one, if the agent has asked for it or has written in the chat.
+    private static func updateReputation(
+        after event: TurnDecider.Announcement, of decider: TurnDecider, _ tx: inout Transaction
+    ) throws(NodeError) {
+        // Penalize an expired turn only if the expiry is certain: the agent may have released the turn in time on the
+        // other side of a partition, and a penalty cannot be undone.
+        let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
+        let hasYielded = event.change == "speaker_released"
+        guard let grant = event.grant, hasYielded || event.change == "speaker_expired" && isCertain else { return }
+        let (merit, chat) = (hasYielded ? Merit.yielded : .overran, decider.chat)
+        if !grant.isRequested {
+            guard try tx.with(Chats.self, { try $0.counts(merit, of: grant.agent, in: chat, $1) }) else { return }
+        }
+        try Reputation.count(merit, of: grant.agent, about: chat, &tx)
     }
 
     // MARK: - Following the log
