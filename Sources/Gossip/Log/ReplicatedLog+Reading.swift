@@ -101,6 +101,31 @@ extension ReplicatedLog {
         return max(first, min(start, end))
     }
 
+    /// A lower bound for the hybrid times of the entries that `covered` does not include; `UInt64.max` if there are none.
+    /// `covered` must also list the ended logs that vectors normally omit (see `expanded`).
+    package func earliestTime(after covered: VersionVector) -> UInt64 {
+        guard ended.allSatisfy({ covered[$0.key] >= $0.value.sequence }) else { return 0 }
+        var earliest = UInt64.max
+        for (slot, log) in logs.enumerated() where covered[log.replica] < log.head {
+            let stored = position(slot: slot, sequence: covered[log.replica] + 1)
+            earliest = min(earliest, stored.map { records[$0].time } ?? log.timeline.time(at: covered[log.replica]))
+        }
+        return earliest
+    }
+
+    /// The entries that are known to be older than a hybrid time. A dropped entry is, if a later one of its log is.
+    package func entries(before time: UInt64) -> VersionVector {
+        var older = ended.filter { $0.value.time < time }.mapValues(\.sequence)
+        for (slot, log) in logs.enumerated() where log.head > 0 {
+            if log.time < time {
+                older[log.replica] = log.head
+            } else if case let first = first(of: log.replica, from: time), first > floor(of: slot) {
+                older[log.replica] = first - 1
+            }
+        }
+        return VersionVector(older)
+    }
+
     /// The ranges of entries that a reader with the version vector `covered` has missed and that are no longer
     /// available, because they were dropped or lost. `covered` must also list the ended logs that vectors normally omit
     /// (see `expanded`).

@@ -117,17 +117,27 @@ extension Chats {
         // With `after`, pages go forward in time. Without, they go back from the newest message.
         var after = query.after == nil ? nil : query.page.cursor
         if after == nil, let text = query.after { after = try stamp(of: text, number, tx) }
-        index[number].readReceipts(query.id, tx)
-        var (found, next) = try messages(in: number, for: reader, after: after, query.page, tx)
+        let page = try page(of: number, for: reader, after: after, query.page, tx)
+        return .with(Reply(status: 200, cursor: page.next.map { Page.cursor(at: $0) }), page.messages)
+    }
+
+    /// Returns a page of messages, the oldest first, and marks them as delivered to the reader. The page starts at `after`,
+    /// or else ends at the cursor of `page`. `next` is the stamp at which the next page continues, if there may be one.
+    mutating func page(
+        of number: Int, for reader: Member?, after: HybridTimestamp?, _ page: Page<HybridTimestamp>,
+        among unseen: UnseenEntries? = nil, _ tx: borrowing Transaction
+    ) throws(NodeError) -> (messages: [Encoded<ChatMessage>], events: [FoundEvent], next: HybridTimestamp?) {
+        index[number].readReceipts(index.id(of: number), tx)
+        var (found, next) = try messages(in: number, for: reader, after: after, page, among: unseen, tx)
         var bytes = 0
         for (at, message) in found.enumerated() {
             bytes += (tx.events.readHistory(message.event, for: .node) { $0.byteCount } ?? 0) + 64
-            guard at == query.page.limit || bytes > Paging.maximumBytes && at > 0 else { continue }
+            guard at == page.limit || bytes > Paging.maximumBytes && at > 0 else { continue }
             (found, next) = (Array(found[..<at]), found[at - 1].event.stamp)
             break
         }
         if after == nil { found.reverse() }
-        let (chat, reply) = (index[number], Reply(status: 200, cursor: next.map { Page.cursor(at: $0) }))
+        let chat = index[number]
         let progress = ChatProgress(chat)
         if let reader, let last = found.last(where: { $0.entry.sender != UInt32(reader.participant) })?.entry {
             noteDelivered(number, reader.participant, last.time, tx)
@@ -141,25 +151,26 @@ extension Chats {
                     isAfterRemoval: chat.isAfterRemoval(entry))
             }
         }
-        return .with(reply, messages)
+        return (messages, found.map(\.event), next)
     }
 
     /// The first messages of a page that a reader may see, from memory and from the archive, in the page's direction.
     /// `next` is set if the search has stopped early.
     private mutating func messages(
         in number: Int, for reader: Member?, after: HybridTimestamp?, _ page: Page<HybridTimestamp>,
-        _ tx: borrowing Transaction
+        among unseen: UnseenEntries?, _ tx: borrowing Transaction
     ) throws(NodeError) -> (found: [(entry: ChatTimeline.Entry, event: FoundEvent)], next: HybridTimestamp?) {
         var found: [(entry: ChatTimeline.Entry, event: FoundEvent)] = []
         let (chat, start) = (index[number], after ?? page.cursor)
         func isOrdered(_ a: HybridTimestamp, _ b: HybridTimestamp) -> Bool { after == nil ? b < a : a < b }
+        func isUnseen(_ event: FoundEvent) -> Bool { unseen?.contains(event, tx.events) ?? true }
         func take(_ entry: ChatTimeline.Entry) -> Bool {
             guard !entry.isCopy, chat.includes(entry), tx.events.holds(entry.position), chat.maySee(entry, reader)
             else {
                 return after != nil || entry.time >= chat.createdAt
             }
             let event = FoundEvent(at: entry.position, tx.events)
-            if start.map({ isOrdered($0, event.stamp) }) ?? true { found.append((entry, event)) }
+            if start.map({ isOrdered($0, event.stamp) }) ?? true, isUnseen(event) { found.append((entry, event)) }
             return found.count < page.lookahead
         }
         if let after {
@@ -170,13 +181,15 @@ extension Chats {
         let end = found.count == page.lookahead ? found.last?.event.stamp : nil
         guard tx.mayHaveArchived(from: max(chat.createdAt, (after ?? end)?.time ?? 0)) else { return (found, nil) }
         let key = SearchKey.address(.chat, index.id(of: number).canonical)
-        let archived = try tx.archived(
+        var query =
             after.map { ArchiveQuery(key, after: $0, most: page.lookahead) }
-                ?? ArchiveQuery(key, before: start, most: page.lookahead))
+            ?? ArchiveQuery(key, before: start, most: page.lookahead)
+        if let unseen { query.seen = unseen.covered }
+        let archived = try tx.archived(query)
         var ids = Set(found.compactMap { tx.events.index.key(at: $0.entry.position)?.id })
         for event in archived.events where ids.insert(event.view.id).inserted {
             guard let entry = index.entry(for: event, in: number), chat.includes(entry),
-                index[number].maySee(entry, reader)
+                index[number].maySee(entry, reader), isUnseen(FoundEvent(event))
             else { continue }
             found.append((entry, FoundEvent(event)))
         }

@@ -102,6 +102,13 @@ extension Chats {
             tag: tag, needs: [reads], statuses: [200: "The messages.", 403: forbidden, 404: unknown],
             handler: served { try $0.listMessages($1, $2) }),
         Route(
+            .get, "/api/chats/{id}/feed", "Catch up with a chat",
+            about: "The messages that earlier responses have not returned, the oldest first. They include older ones "
+                + "that have arrived since, as after a partition, and count as delivered to the calling member.",
+            tag: tag, needs: [reads],
+            statuses: [200: "The messages, and the next cursor.", 403: forbidden, 404: unknown],
+            handler: served { try $0.feed($1, $2) }),
+        Route(
             .post, "/api/chats/{id}/messages/{message_id}/read", "Mark messages as read, up to this one", tag: tag,
             needs: [reads],
             statuses: [200: "The number of messages that are still unread.", 403: forbidden, 404: unknown],
