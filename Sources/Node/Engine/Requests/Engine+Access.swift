@@ -181,6 +181,7 @@ extension Engine {
         case .bus:
             guard grants.allows(.read, .topic, address) else { return false }
             if event.isDeadLetter(json), !mayRead(contentOfDeadLetter: json, with: grants) { return false }
+            if event.isChatReview(json), !grants.allowsActing(asAnyOf: ChatReview.reviewers(of: json)) { return false }
             return declarations.report(on: address)?.isReadable(event, json, with: grants) ?? true
         case .message:
             // A broadcast is delivered to every agent's mailbox, so any caller who can act as an agent may read it.
@@ -199,8 +200,8 @@ extension Engine {
     private static let audit = Array("audit".utf8)
     private static let broadcastName = Array("broadcast".utf8)
 
-    /// Refuses a filter that can match an address that the caller may not read. Dead letters need another check on
-    /// delivery (`EnclosedEvent`).
+    /// Refuses a filter that can match an address that the caller may not read. Some events need another check on
+    /// delivery (`EnclosedEvent`, `ChatReview`).
     func checkMayRead(all filter: Filter) throws(NodeError) {
         let (kind, pattern) = (filter.kind == .semp ? Grant.Kind.scope : .topic, filter.address ?? .everything)
         try check(.read, kind, all: pattern)

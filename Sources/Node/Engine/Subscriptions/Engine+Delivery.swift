@@ -9,12 +9,16 @@ extension Engine {
         guard fanOut.stoppedAt == nil, holds(event.position) else { return }
         var channels: [ChannelID] = []
         swap(&channels, &fanOut.channels)
-        let steps = findChannels(for: event, into: &channels)
+        let (steps, isReview) = findChannels(for: event, into: &channels)
         let bytes = Int(cluster.log.record(at: event.position).length)
         if fanOut.admit(eventAt: event.position, bytes: bytes, channels: channels.count, matchingSteps: steps),
             !channels.isEmpty
         {
-            broadcast(event.position, on: channels, &reaction)
+            if isReview {
+                send(review: event, on: channels, &reaction)
+            } else {
+                broadcast(event.position, on: channels, &reaction)
+            }
         }
         channels.removeAll(keepingCapacity: true)
         swap(&channels, &fanOut.channels)
@@ -22,16 +26,21 @@ extension Engine {
 
     /// Finds the channels that match an event and may read it, and returns the cost in steps. Within a mutating method,
     /// the compiler would copy `sessions` for each event.
-    @inline(never) private func findChannels(for event: AppliedEvent, into channels: inout [ChannelID]) -> Int {
+    ///
+    /// For a `ChatReview`, it finds all channels that match, because the sessions of one channel act as different agents.
+    @inline(never) private func findChannels(
+        for event: AppliedEvent, into channels: inout [ChannelID]
+    ) -> (steps: Int, isReview: Bool) {
         readEvent(at: event.position) { json in
             var steps = sessions.channels(for: event.view, json, into: &channels)
-            guard sessions.restrictedChannels > 0 else { return steps }
+            if !channels.isEmpty, event.view.isChatReview(json) { return (steps + sessions.count / 16, true) }
+            guard sessions.restrictedChannels > 0 else { return (steps, false) }
             channels.removeAll { channel in
                 guard let grants = sessions.subscription(of: channel).grants else { return false }
                 steps += 2 + grants.all.count / 8
                 return !mayRead(event.view, json, with: grants)
             }
-            return steps
+            return (steps, false)
         }
     }
 
@@ -45,6 +54,26 @@ extension Engine {
             reaction.effects.append(.broadcast(channel, frame, mark: UInt64(position) + 1))
         }
         counters.delivered += channels.count
+    }
+
+    /// Sends a `ChatReview` to those sessions of the channels that may read it.
+    private mutating func send(review event: AppliedEvent, on channels: [ChannelID], _ reaction: inout Reaction) {
+        let readers = readEvent(at: event.position) { json in
+            let reviewers = ChatReview.reviewers(of: json)
+            return sessions.ids(on: Set(channels)) { caller in
+                // The first test spares parsing the event for most sessions.
+                caller.grants?.allowsActing(asAnyOf: reviewers) ?? true && mayRead(event.view, json, for: caller)
+            }
+        }
+        var frames = readEvent(at: event.position) { BroadcastFrames($0, into: &reaction.bytes) }
+        for id in readers {
+            guard let session = sessions[id] else { continue }
+            let frame = frames.frame(
+                session.form, wantsCursors: session.wantsCursors, cursor: cursorText(through: event.position),
+                into: &reaction.bytes)
+            reaction.effects.append(.send(id, frame))
+        }
+        counters.delivered += readers.count
     }
 
     /// Ends the delivery of an input. If it has stopped, the subscribers become resuming clients.

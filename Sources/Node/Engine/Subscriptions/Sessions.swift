@@ -99,6 +99,11 @@ package struct Sessions: Sendable {
     /// An agent's sessions at this node, sorted.
     package func ids(of agent: Name) -> [SessionID] { agents[agent]?.sorted() ?? [] }
 
+    /// The sessions on some channels whose caller satisfies `isWanted`, sorted. It scans all sessions.
+    func ids(on channels: Set<ChannelID>, where isWanted: (Caller) -> Bool) -> [SessionID] {
+        sessions.filter { $0.value.channel.map(channels.contains) == true && isWanted($0.value.caller) }.keys.sorted()
+    }
+
     package func subscription(of channel: ChannelID) -> Subscription {
         channels[Int(channel.rawValue)]?.subscription ?? .standard
     }

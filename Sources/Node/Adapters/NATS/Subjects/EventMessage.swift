@@ -47,7 +47,7 @@ struct EventMessage {
         let extras = Extras(fields, json)
         bytes += extras.originalHeaders(of: view, json) ?? extras.headers(describing: view, fields, json).encoded()
         finish(subject) { EventPayload.restore(fields, json, into: &$0) }
-        parts.isDeadLetter = view.isDeadLetter(json)
+        parts.restriction = view.isChatReview(json) ? .chatReview : view.isDeadLetter(json) ? .deadLetter : nil
     }
 
     /// The current reading of a signal, as the API shows it.

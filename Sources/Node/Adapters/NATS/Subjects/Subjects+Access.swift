@@ -6,7 +6,7 @@ import ServiceKit
 /// The grants that NATS clients need (docs/guides/nats.md). Subjects count as topics, except for inboxes and `$HYPHA.`.
 ///
 /// A subscription is checked against every subject that its pattern can match, both when it is created and whenever the
-/// client's rights change. Delivery therefore needs no check, except for dead letters (`EnclosedEvent`).
+/// client's rights change. Delivery therefore needs no check, except for a `SubjectMessage.Restriction`.
 extension Subjects {
     static let hypha = Array("$HYPHA".utf8)
     static let nodePrefix = Array("$HYPHA.".utf8)

@@ -11,8 +11,14 @@ struct SubjectMessage {
     /// The header block, from `NATS/1.0` through the empty line.
     let headers: Range<Int>
     let payload: Range<Int>
-    /// The payload is the `data` of a dead letter, which not every subscriber may read.
-    var isDeadLetter = false
+    var restriction: Restriction?
+
+    /// The payload is the `data` of an event that not every subscriber may read. The values are flags of a forwarded message.
+    enum Restriction: UInt8 {
+        case deadLetter = 4, chatReview = 8
+
+        static let mask: UInt8 = 12
+    }
 }
 
 /// The subscriptions and peers that match a subject.
@@ -131,14 +137,20 @@ extension Subjects {
         route.queues.removeAll { $0.members.isEmpty }
     }
 
-    /// Removes the clients of this node that may not read the event in a dead letter.
+    /// Removes the clients of this node that may not read a restricted message.
     private func hide(
-        _ letter: SubjectMessage, _ bytes: RawSpan, from route: inout SubjectReceivers, _ tx: borrowing Transaction
+        _ message: SubjectMessage, _ bytes: RawSpan, from route: inout SubjectReceivers, _ tx: borrowing Transaction
     ) {
-        let data = bytes.extracting(letter.payload)
-        guard let event = EnclosedEvent(in: data) else { return }
-        removeClients(from: &route) { session in
-            !tx.events.mayRead(enclosed: event, in: data, for: clients[session]?.caller ?? Caller.nobody)
+        func caller(_ session: SessionID) -> Caller { clients[session]?.caller ?? Caller.nobody }
+        let data = bytes.extracting(message.payload)
+        switch message.restriction {
+        case nil: break
+        case .deadLetter:
+            guard let event = EnclosedEvent(in: data) else { return }
+            removeClients(from: &route) { !tx.events.mayRead(enclosed: event, in: data, for: caller($0)) }
+        case .chatReview:
+            let reviewers = ChatReview.reviewers(in: data)
+            removeClients(from: &route) { caller($0).grants?.allowsActing(asAnyOf: reviewers) == false }
         }
     }
 
@@ -210,7 +222,7 @@ extension Subjects {
         guard tx.cluster.unsentBytes(to: peer) < Self.maximumUnsent else { return counters.dropped += 1 }
         let isSent = tx.cluster.send(.subjects, to: peer) { out in
             out += [1, (forEverybody ? 1 : 0) | (isSecond ? 2 : 0)]
-            if message.isDeadLetter { out[out.count - 1] |= 4 }
+            if let restriction = message.restriction { out[out.count - 1] |= restriction.rawValue }
             out.append(varint: UInt64(queues.count))
             for queue in queues { SubjectFrame.append(queue, to: &out) }
             for range in [message.subject, message.reply, message.headers] {
@@ -241,8 +253,8 @@ extension Subjects {
         let others = route.peerQueues.filter { queues.contains($0.name) }
         route.queues.removeAll { !queues.contains($0.name) }
         var message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
-        message.isDeadLetter = kind & 4 != 0
-        if message.isDeadLetter { hide(message, bytes, from: &route, tx) }
+        message.restriction = SubjectMessage.Restriction(rawValue: kind & SubjectMessage.Restriction.mask)
+        hide(message, bytes, from: &route, tx)
         var written = WrittenMessage(message)
         _ = deliver(&written, bytes, to: route, except: nil, &tx)
         guard kind & 2 == 0, !others.isEmpty else { return }
@@ -308,7 +320,7 @@ extension Subjects {
         route.peers = []
         if tx.events.name(ofEntryAt: position).log != tx.cluster.myLog { (route.queues, route.peerQueues) = ([], []) }
         guard !route.isEmpty else { return }
-        if event.parts.isDeadLetter { hide(event.parts, bytes, from: &route, tx) }
+        hide(event.parts, bytes, from: &route, tx)
         var written = WrittenMessage(event.parts)
         _ = deliver(&written, bytes, to: route, except: publisher, &tx)
         for (peer, queues) in choose(route.peerQueues).sorted(by: { $0.key < $1.key }) {

@@ -4,7 +4,7 @@ import JSON
 /// The event that a dead letter encloses.
 ///
 /// A dead letter copies an event to another topic, so the grants for that topic are not enough to read it: the reader
-/// also needs the grants for the enclosed event. It is the only kind of event whose visibility depends on more than its
+/// also needs the grants for the enclosed event. Its visibility thus depends on more than its
 /// address. Services that check a pattern once, when a client subscribes, must check dead letters on each delivery.
 package struct EnclosedEvent {
     let view: EventView

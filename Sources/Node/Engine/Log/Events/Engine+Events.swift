@@ -52,6 +52,7 @@ extension Engine {
         guard !JSONText.withCanonical(draft.topic, bytes, { declarations.isReserved($0) }) else {
             throw .invalid(field: "topic", "only nodes may publish on system topics; choose another topic")
         }
+        try checkIsNoForgedReview(draft, bytes)
         if !payloadRules.isEmpty { try draft.check(payloadRules, bytes, meter) }
         return draft
     }

@@ -10,17 +10,34 @@ struct ChatProcessor: JSONRecord, Equatable {
 
     enum Policy: String, CaseIterable { case store, refuse }
 
-    private(set) var topic = "", timeoutMs = 5_000, otherwise = Policy.store
+    /// A node of an earlier cluster version would ignore `agent`.
+    private static let firstVersionWithAgent: UInt8 = 12
+
+    private(set) var topic = "", agent: Name?, timeoutMs = 5_000, otherwise = Policy.store
 
     static let about = "An agent that replies to events on this topic may change messages before they are stored."
     static let fields: [JSONField<Self>] = [
-        .required("topic", \.topic, .shortText), .field("timeout_ms", \.timeoutMs, .integer(10...60_000)),
+        .required("topic", \.topic, .shortText),
+        .field(
+            "agent_id", \.agent, .optional(.name),
+            "The only agent whose reply counts. Without it, that of the owner, an admin or an operator does."
+        ).omittingNull,
+        .field("timeout_ms", \.timeoutMs, .integer(10...60_000)),
         .field("otherwise", \.otherwise, .choice, "How to handle a message if no reply arrives in time."),
     ]
 
     /// Throws unless the caller may publish on the processor's topic, because the node will publish there for each
-    /// sender.
-    func checkRights(_ tx: borrowing Transaction) throws(NodeError) { try tx.posting.checkMayPublish(on: topic) }
+    /// sender. Naming an agent also needs its cluster version.
+    func checkRights(_ tx: borrowing Transaction) throws(NodeError) {
+        try tx.posting.checkMayPublish(on: topic)
+        if agent != nil { try tx.cluster.checkVersion(Self.firstVersionWithAgent, for: "processor.agent_id") }
+    }
+
+    /// The agents that may read the messages and reply (`ChatReview`).
+    func reviewers(in chat: Chat) -> [Name] {
+        if let agent { return [agent] }
+        return chat.members.filter { chat.role(of: $0) ?? .guest >= .admin }.map(chat.name)
+    }
 }
 
 /// Tracks the number and size of the messages that wait for a processor, in order to limit them. The messages
@@ -65,7 +82,7 @@ extension Chats {
     private struct Pending: Sendable {
         let event: UUID, chat: Name, body: [UInt8], processor: ChatProcessor, due: Instant
 
-        var replyTopic: String { SystemTopic.replies(to: event) }
+        var replyTopic: String { ChatReview.replyTopic(of: event) }
     }
 
     /// The fields that a processor cannot change.
@@ -80,11 +97,13 @@ extension Chats {
         }
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(processor.timeoutMs))
         let message = Pending(event: tx.newID(), chat: chat, body: body, processor: processor, due: due)
+        let reviewers = processor.reviewers(in: index[try self.chat(chat)])
         let data: JSONValue = [
             "chat_id": .name(chat), "from": .name(sender), "message": try JSONValue(request: body.span.bytes),
+            "reviewers": .array(reviewers.map { .name($0) }),
         ]
         try tx.publish(
-            topic: processor.topic, "ChatMessage", source: sender, correlation: Name(message.event.text),
+            topic: processor.topic, ChatReview.requestType, source: sender, correlation: Name(message.event.text),
             replies: message.replyTopic, id: message.event, as: .content, data)
         if let request = tx.call.request { processing.add(request, of: tx.caller.owner, bytes: body.count, due: due) }
         return Self.awaitReply(to: message)
@@ -117,21 +136,20 @@ extension Chats {
         return try store(draft, in: message.chat, body.span.bytes, &tx)
     }
 
-    /// The `data` of the processor's latest reply.
+    /// The `data` of the processor's first reply. Nodes accept replies only from reviewers and operators (`ChatReview`).
     private static func reply(to message: Pending, _ tx: borrowing Transaction) -> JSONValue? {
-        let topic = Array(message.replyTopic.utf8)
-        var reply: JSONValue?
-        tx.events.index.descending(.bus, address: topic.span.bytes) { position in
-            reply = tx.events.read(at: position, for: .node) { json -> JSONValue? in
-                guard let view = EventView(json), view.id != message.event,
-                    json.extracting(view.address).isEqual(to: topic),
+        let (topic, agent) = (Array(message.replyTopic.utf8), message.processor.agent?.canonical)
+        for position in tx.events.index.candidates(.bus, address: topic.span.bytes).reversed() {
+            let reply = tx.events.read(at: position, for: .node) { json -> JSONValue? in
+                guard let view = EventView(json), json.extracting(view.address).isEqual(to: topic),
                     UUID(json.extracting(view.correlation)) == message.event
                 else { return nil }
+                if let agent, !json.extracting(view.agent).isEqual(to: agent) { return nil }
                 return (try? JSONValue(json))?["data"] ?? .null
             }
-            return reply == nil
+            if let reply { return reply }
         }
-        return reply
+        return nil
     }
 
     private static func silence(of processor: ChatProcessor) -> NodeError {
