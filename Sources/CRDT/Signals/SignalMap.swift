@@ -145,19 +145,29 @@ package struct SignalMap: Sendable {
     /// The number of signals in a scope, including faded ones that are not deleted yet.
     package func count(scope: RawSpan) -> Int { scopes.index(of: scope).map { scopes.values[$0].count } ?? 0 }
 
-    /// Returns the matching signals that exist at `atMs`, sorted by scope and pattern. `atMs` must not be before
-    /// `oldestReadableMs`. If more than `limit` match, the selection is arbitrary.
+    /// The order of a list of signals.
+    package enum Order: Sendable {
+        /// By scope and pattern, optionally only after the given ones.
+        case names(after: (scope: [UInt8], pattern: [UInt8])? = nil)
+        /// The strongest first, and equal ones by scope and pattern.
+        case strength
+    }
+
+    /// Returns the first `limit` matching signals that exist at `atMs`, which must not be before `oldestReadableMs`. The
+    /// signals of a scope that fails `isVisible` are not examined.
     package func entries(
-        scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64, atMost limit: Int = .max
+        scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64, by order: Order = .names(),
+        atMost limit: Int = .max, inScopes isVisible: (RawSpan) -> Bool = { _ in true }
     ) -> [Entry] {
-        var found: [Entry] = []
+        var found = Selection(by: order, atMost: limit)
         func collect(_ slot: Int32) {
-            guard found.count < limit else { return }
             let stored = slots[Int(slot)]!
             guard let reading = stored.signal.reading(atMs: atMs), reading.strength >= minimumStrength else { return }
-            found.append(Entry(scope: stored.scope, pattern: stored.pattern, reading: reading))
+            found.offer(Entry(scope: stored.scope, pattern: stored.pattern, reading: reading))
         }
         func collect(scope s: Int) {
+            let name = scopes.keys[s]
+            guard isVisible(name.span.bytes) else { return }
             if let pattern {
                 if let p = scopes.values[s].index(of: pattern.span.bytes) { collect(scopes.values[s].values[p]) }
             } else {
@@ -169,35 +179,15 @@ package struct SignalMap: Sendable {
         } else {
             for s in 0..<scopes.count { collect(scope: s) }
         }
-        return found.sorted {
-            $0.scope == $1.scope
-                ? $0.pattern.lexicographicallyPrecedes($1.pattern) : $0.scope.lexicographicallyPrecedes($1.scope)
-        }
+        return found.finish()
     }
 
     /// Returns the `limit` strongest signals of a scope at `atMs`, strongest first, with ties sorted by pattern. `atMs`
     /// must not be before `oldestReadableMs`.
     package func strongest(_ limit: Int, scope: RawSpan, atMs: UInt64) -> [Entry] {
-        guard limit > 0, let s = scopes.index(of: scope) else { return [] }
-        let scope = scope.withUnsafeBytes { Array($0) }
-        var found: [(reading: Signal.Reading, slot: Int)] = []
-        func precedes(_ a: (reading: Signal.Reading, slot: Int), _ b: (reading: Signal.Reading, slot: Int)) -> Bool {
-            a.reading.strength == b.reading.strength
-                ? slots[a.slot]!.pattern.lexicographicallyPrecedes(slots[b.slot]!.pattern)
-                : a.reading.strength > b.reading.strength
-        }
-        for slot in scopes.values[s].values {
-            guard let reading = slots[Int(slot)]!.signal.reading(atMs: atMs) else { continue }
-            found.append((reading, Int(slot)))
-            // Keep the top `limit` by sorting and truncating whenever the list has doubled, which limits memory in a
-            // large scope.
-            guard found.count >= 2 * limit else { continue }
-            found.sort(by: precedes)
-            found.removeLast(found.count - limit)
-        }
-        return found.sorted(by: precedes).prefix(limit).map {
-            Entry(scope: scope, pattern: slots[$0.slot]!.pattern, reading: $0.reading)
-        }
+        guard let s = scopes.index(of: scope) else { return [] }
+        return entries(
+            scope: scopes.keys[s], pattern: nil, minimumStrength: 0, atMs: atMs, by: .strength, atMost: limit)
     }
 
     /// Returns a hash of the operations in each minute, in ascending order. Only minutes entirely after the hybrid

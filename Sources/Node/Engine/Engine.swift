@@ -18,7 +18,8 @@ import JSON
 /// - A node has *read* an entry once it has received and applied it, and *holds* it until retention drops it.
 /// - A member is *present* if it is alive or suspect. The *roster* lists the members that majorities are computed from,
 ///   including absent ones that may return.
-/// - A *signal* is a score that decays over time. SEMP events reward or penalize it (`SignalState`).
+/// - A *signal* is a score that decays over time. SEMP events reward or penalize it (`SignalState`). The same events
+///   count as successes and failures in the *ranking* of their scope (`RankingTable`).
 package struct Engine: ~Copyable, Sendable {
     package var settings: NodeSettings
     /// The topics that services reserve, and the conflicts that they want reported.
@@ -33,6 +34,7 @@ package struct Engine: ~Copyable, Sendable {
     package var cluster: Cluster
     package internal(set) var index = EventIndex()
     package internal(set) var signals: SignalState
+    var rankings = RankingTable()
     package internal(set) var documents: DocumentMap
     /// The clients subscribed at this node.
     package internal(set) var sessions = Sessions()
@@ -90,8 +92,8 @@ package struct Engine: ~Copyable, Sendable {
     private var wasReadable = true
     /// Tombstones whose hybrid timestamp is at most this value may be garbage-collected.
     var tombstonesThrough: UInt64 = 0
-    /// When to search for orphaned fields again.
-    var orphanSearchDue = Instant(microseconds: 0)
+    /// When to search for orphaned fields and expired rankings again.
+    var sweepDue = Instant(microseconds: 0)
 
     /// The write-ahead log of a durable node; nil for an in-memory node.
     var wal: WriteAheadLog?
@@ -192,7 +194,7 @@ package struct Engine: ~Copyable, Sendable {
         wakes.noteTick()
         receive(.tick, RawSpan(), &reaction)
         wakes.compaction = compact(now: reaction.now) ? reaction.now.advanced(milliseconds: 2) : nil
-        removeOrphans(&reaction)
+        sweep(&reaction)
         if !declarations.evictsBlocks { history.blobs.follow(cluster.log, in: &blobs) }
         countDocumentReferences()
         signals.growth.advance(toMs: cluster.stampMs(reaction.now))
@@ -438,9 +440,7 @@ package struct Engine: ~Copyable, Sendable {
                     apply(event: position, body, at: stamp, &reaction)
                 }
             } else {
-                if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
-                if kind == .deletion { apply(deletion: position, body) }
-                if kind == .blobErasure { apply(blobErasure: position, body, at: stamp) }
+                apply(kind, position, body, at: stamp)
                 index.skip()
             }
         }
@@ -459,6 +459,14 @@ package struct Engine: ~Copyable, Sendable {
     func isInSnapshot(_ position: Int) -> Bool {
         let record = cluster.log.record(at: position)
         return cluster.log.isHistory(cluster.log.replica(in: Int(record.slot)), record.sequence)
+    }
+
+    /// Applies an entry that is not an event.
+    private mutating func apply(_ kind: EntryKind, _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
+        if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
+        if kind == .ranking, !isInSnapshot(position) { apply(ranking: position, body, at: stamp) }
+        if kind == .deletion { apply(deletion: position, body) }
+        if kind == .blobErasure { apply(blobErasure: position, body, at: stamp) }
     }
 
     private mutating func apply(put position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
@@ -482,9 +490,7 @@ package struct Engine: ~Copyable, Sendable {
             if cluster.log.holds(position) {
                 let (stamp, (kind, body)) = (cluster.log.stamp(at: position), head(of: position))
                 if EventKind(kind) == nil {
-                    if kind == .put, !isInSnapshot(position) { apply(put: position, body, at: stamp) }
-                    if kind == .deletion { apply(deletion: position, body) }
-                    if kind == .blobErasure { apply(blobErasure: position, body, at: stamp) }
+                    apply(kind, position, body, at: stamp)
                 } else if isInSnapshot(position) {
                     indexOnly(position, body, at: stamp)
                 } else {

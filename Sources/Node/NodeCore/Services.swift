@@ -10,7 +10,7 @@ enum Services {
         Quarantine.self,
         Imports.self,
         Events.self,
-        Signals.self,
+        Signals.self, Rankings.self,
         SoormaEvents.self,
         Queues.self,
         SoormaIdentity.self,

@@ -48,12 +48,17 @@ extension Engine {
         return hasMore
     }
 
+    /// Runs the deletions that have to scan all documents or scopes, once a minute.
+    mutating func sweep(_ reaction: inout Reaction) {
+        guard sweepDue <= reaction.now, allows(.decide), allows(.delete) else { return }
+        sweepDue = reaction.now.advanced(milliseconds: 60_000)
+        removeOrphans(&reaction)
+        expireRankings(&reaction)
+    }
+
     /// Deletes the fields that were written to a document concurrently with its removal, once all members have applied
-    /// them. No reader sees them, but they keep their blobs. The search scans all documents, so it runs only once a
-    /// minute.
-    mutating func removeOrphans(_ reaction: inout Reaction) {
-        guard orphanSearchDue <= reaction.now, allows(.decide), allows(.delete) else { return }
-        orphanSearchDue = reaction.now.advanced(milliseconds: 60_000)
+    /// them. No reader sees them, but they keep their blobs.
+    private mutating func removeOrphans(_ reaction: inout Reaction) {
         let through = cluster.settledMs << 16
         for (name, last) in documents.orphans(through: through, atMost: Self.compactionsPerTurn)
         where coordinator(of: Array(name.utf8), preferred: nil) == replica {

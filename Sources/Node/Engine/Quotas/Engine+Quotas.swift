@@ -100,8 +100,8 @@ extension Engine {
 
     // MARK: - Memory
 
-    /// The memory that this core's documents and signals use.
-    package var documentsBytes: Int { documents.usedBytes + signals.map.byteCount }
+    /// The memory that this core's documents, signals and rankings use.
+    package var documentsBytes: Int { documents.usedBytes + signals.map.byteCount + rankings.byteCount }
 
     package mutating func setNeighbourBytes(_ bytes: Int, ofBlobs blobBytes: Int) {
         (quotas.neighbourBytes, quotas.neighbourBlobBytes) = (bytes, blobBytes)
@@ -244,12 +244,12 @@ extension Engine {
             return limit.level(used: isNear ? liveCounts(limit, of: .operator).total : all, settings)
         }
         return [Level(name: Self.memoryName, used: memory.used, limit: memory.limit, remedy: Self.memoryRemedy)]
-            + counted + blobLevels
+            + [rankingsLevel] + counted + blobLevels
     }
 
     func writeQuotaMetrics(into out: inout MetricsWriter) {
         out.family("limit_refused_total", .counter, "Writes refused at a limit, or at their owner's share of it.")
-        for name in [Self.memoryName, Self.blobBytesName] + declarations.limits.map(\.name) {
+        for name in [Self.memoryName, Self.rankingsLimitName, Self.blobBytesName] + declarations.limits.map(\.name) {
             out.sample(["limit": name], quotas.refusals[name] ?? 0)
         }
     }

@@ -39,6 +39,11 @@ package struct UsageReport: Sendable {
             signalBytes -= min(growth, signalBytes)
         }
         add(Amount(count: engine.signals.map.count, memoryBytes: signalBytes), "signal", Owner.operator.name)
+        let charges = engine.rankings.charges
+        for (owner, bytes) in charges.held { add(Amount(memoryBytes: bytes), "ranking", owner.name) }
+        let uncharged = Amount(
+            count: engine.rankings.patternCount, memoryBytes: engine.rankings.byteCount - charges.total)
+        add(uncharged, "ranking", Owner.operator.name)
         let log = engine.cluster.log
         add(entries: log.start..<log.end, of: log, as: "log-entry")
         add(entries: log.keptOrder.prefix { $0 < log.start }, of: log, as: "kept-event")
@@ -59,7 +64,8 @@ package struct UsageReport: Sendable {
         let (live, garbage) = (engine.blobs.table.live, engine.blobs.table.garbage)
         let blobs = Amount(count: live.count + garbage.count, diskBytes: live.bytes + garbage.bytes)
         return Amount(
-            count: engine.documents.count + engine.signals.map.count + engine.cluster.log.heldEntries
+            count: engine.documents.count + engine.signals.map.count + engine.rankings.patternCount
+                + engine.cluster.log.heldEntries
                 + (archive?.events ?? 0),
             memoryBytes: engine.documentsBytes + engine.cluster.log.heldBytes,
             diskBytes: storeBytes + (archive?.bytes ?? 0)) + blobs

@@ -49,11 +49,15 @@ extension Engine {
             guard let view = known ?? EventView(json) else { return 0 }
             return signals.apply(view, json, at: stamp)
         }
+        signals.growth.add(addedBytes, to: owner(ofEventAt: position), atMs: stamp.milliseconds)
+    }
+
+    /// The owner that is charged for the effects of an event that is being applied.
+    func owner(ofEventAt position: Int) -> Owner {
         // An entry has no role, and no name without a credential, so the current caller is the better source.
-        let isOfCaller = stamp.replica == cluster.log.me && !currentRequest.caller.isNode
-        if isOfCaller, currentRequest.caller.isOperator { return }
-        let owner = isOfCaller ? currentRequest.caller.owner : Owner(writer: cluster.log.writer(at: position))
-        signals.growth.add(addedBytes, to: owner, atMs: stamp.milliseconds)
+        let isOfCaller = cluster.log.stamp(at: position).replica == cluster.log.me && !currentRequest.caller.isNode
+        guard isOfCaller else { return Owner(writer: cluster.log.writer(at: position)) }
+        return currentRequest.caller.isOperator ? .operator : currentRequest.caller.owner
     }
 
     /// Undoes the effect of a non-canonical copy of an event on the signals.

@@ -41,14 +41,18 @@ extension Connections {
 }
 
 extension EventWriter {
-    /// Strengthens a signal in the node's name, or weakens it if `amount` is negative. `trace` names the cause.
-    package mutating func adjustSignal(
-        _ pattern: String, in scope: String, by amount: Double, trace: String
+    /// Publishes a SEMP event for a signal in the node's name. `value` is the amount by which a reward or penalty changes the
+    /// strength, and `trace` names the cause.
+    package mutating func emit(
+        _ type: SEMPType, for pattern: String, in scope: String, value: Double, trace: String
     ) throws(NodeError) {
+        var payload: JSONValue = ["pattern": .string(pattern)]
+        if type.adjustsSignals {
+            payload = payload.overwritten(by: ["value": .number("\(value)"), "alpha": .number(1)])
+        }
         let event = JSONValue.members([
-            "type": amount < 0 ? "penalty" : "reward", "scope": .string(scope), "trace_id": .string(trace),
-            "agent_id": .string(engine.settings.name),
-            "payload": ["pattern": .string(pattern), "value": .number("\(abs(amount))"), "alpha": .number(1)],
+            "type": .string(type.word.description), "scope": .string(scope), "trace_id": .string(trace),
+            "agent_id": .string(engine.settings.name), "payload": payload,
         ]).encoded()
         let draft = try SEMPDraft(try SEMPFields(event.span.bytes), event.span.bytes)
         let id = engine.newID()

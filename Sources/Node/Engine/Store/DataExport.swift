@@ -14,6 +14,7 @@ package final class DataExport {
 
     package var documents: DocumentMap { engine.documents }
     package var signals: SignalMap { engine.signals.map }
+    package var rankings: RankingTable { engine.rankings }
     /// The hybrid time of the latest entry, in milliseconds.
     package var lastWriteMs: UInt64 { engine.cluster.log.heads.lastTime >> 16 }
 

@@ -101,7 +101,7 @@ package struct Redaction {
         return header.redacted(entry, keeping: event.updatesSignals ? Self.signalEffect(of: json) : [])
     }
 
-    /// A SEMP event that changes the same signals by the same amounts, and has no other content.
+    /// A SEMP event that changes the same signals and counts by the same amounts, and has no other content.
     private static func signalEffect(of json: RawSpan) -> [UInt8] {
         guard let event = try? SEMPFields(json) else { return [] }
         func value(_ found: JSONScanner.Value?) -> JSONValue? {
@@ -116,6 +116,7 @@ package struct Redaction {
                 "value": number(payload.value), "alpha": number(payload.alpha), "lambda": number(payload.lambda),
             ]),
             "timestamp": value(event[.timestamp]), "signals": value(event[.signals]), "alpha": number(event[.alpha]),
+            "ranking_clock": event.rankingClock(json) > 0 ? value(event[.rankingClock]) : nil,
         ]).encoded()
     }
 }

@@ -1,12 +1,12 @@
 import CRDT
 import Gossip
 
-/// Anti-entropy for derived state. Peers with equal logs must have the same documents and signals. They can differ
+/// Anti-entropy for derived state. Peers with equal logs must have the same documents, signals and rankings. They can differ
 /// after a write that arrived once its tombstone was collected, after data loss on a disk, or because of a bug. Peers
 /// therefore exchange hashes, and on a mismatch each merges the other's snapshot.
 ///
 /// A frame starts with one byte. 1 reports a mismatch. 0 is followed by the digest of the logs (8 bytes), the hash of
-/// the documents (8 bytes), and a `SignalDigest`.
+/// the documents (8 bytes), a `SignalDigest`, and the hash of the rankings (8 bytes), which release 0.3.0 omits and ignores.
 extension Engine {
     /// Sends the hashes of this node's state to a peer whose logs are equal.
     mutating func compareState(with link: LinkID, _ reaction: inout Reaction) {
@@ -14,12 +14,13 @@ extension Engine {
         applyNewEntries(&reaction)
         let digest = cluster.log.digest
         let signalDigest = SignalDigest(signals.map)
-        let hash = documents.hash
+        let (hash, rankingDigest) = (documents.hash, rankings.digest())
         cluster.sendState(.stateHashes, on: link, now: reaction.now, into: &clusterEffects, &reaction.bytes) { out in
             out.append(0)
             out.append(littleEndian: digest)
             out.append(littleEndian: hash)
             signalDigest.encode(into: &out)
+            out.append(littleEndian: rankingDigest)
         }
     }
 
@@ -31,13 +32,15 @@ extension Engine {
         guard try cursor.u64(bytes) == cluster.log.digest, allows(.read) else { return }
         let isSame = try cursor.u64(bytes) == documents.hash
         let minutes = try SignalDigest(&cursor, bytes).minutes(differingFrom: signals.map)
+        let rankingsDiffer = cursor.remaining > 0 ? try cursor.u64(bytes) != rankings.digest() : false
         counters.comparisons += 1
-        guard !isSame || !minutes.isEmpty else { return }
+        guard !isSame || !minutes.isEmpty || rankingsDiffer else { return }
         counters.mismatches += 1
         reaction.log(
             .warning,
             "this node and a peer have equal logs but different states, so they merge their states (documents differ: "
-                + "\(!isSame), differing minutes of signal operations: \(minutes.count))")
+                + "\(!isSame), rankings differ: \(rankingsDiffer), differing minutes of signal operations: \(minutes.count))"
+        )
         requestState(on: link, reaction)
         cluster.sendState(.stateHashes, on: link, now: reaction.now, into: &clusterEffects, &reaction.bytes) {
             $0.append(1)

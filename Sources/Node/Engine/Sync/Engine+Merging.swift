@@ -85,6 +85,7 @@ extension Engine {
         case .documents: try documents.merge(chunk: bytes, &merge.documents)
         case .signals: try signals.map.merge(chunk: bytes, &merge.signals)
         case .signalGrowth: try signals.growth.merge(rows: bytes)
+        case .rankings: try rankings.merge(chunk: bytes)
         case .ids:
             while cursor.remaining > 0 {
                 let id = UUID(high: try cursor.u64(bytes), low: try cursor.u64(bytes))

@@ -13,8 +13,9 @@ import JSON
 /// | 4 unserved | held events below their log's floor, such as pinned ones, in the format of `entries` |
 /// | 5 entries | the stored entries that the receiver lacks, as `EntryWriter` writes them |
 /// | 6 signal growth | per `SignalGrowth.Row`: window (varint), owner (varint length and UTF-8), bytes (varint) |
+/// | 7 rankings | a chunk of `RankingTable.encodeChunk`; only from cluster version 12 on |
 struct SnapshotPart: Sendable {
-    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, unserved, entries, signalGrowth }
+    enum Kind: UInt8, Sendable { case begin, documents, signals, ids, unserved, entries, signalGrowth, rankings }
 
     /// The target size of a part, in bytes.
     static let byteCount = 64 << 10
@@ -56,6 +57,7 @@ struct Snapshot: Sendable {
     private var documents: (map: DocumentMap, walk: DocumentMap.Walk)?
     private var signals: (map: SignalMap, walk: SignalMap.Walk)?
     private var signalGrowth: [SignalGrowth.Row]
+    private var rankings: (table: RankingTable, walk: RankingTable.Walk)?
     private let log: ReplicatedLog
     /// The next positions to scan for ids, for unserved events and for entries.
     private var next: (id: Int, unserved: Int, entry: Int)
@@ -65,6 +67,7 @@ struct Snapshot: Sendable {
     init(_ engine: borrowing Engine, for base: VersionVector?) {
         (documents, signals) = ((engine.documents, DocumentMap.Walk()), (engine.signals.map, SignalMap.Walk()))
         signalGrowth = engine.signals.growth.rows
+        rankings = engine.rankings.isEmpty ? nil : (engine.rankings, RankingTable.Walk())
         (heads, self.base) = (engine.cluster.log.heads, base)
         log = base == nil ? engine.cluster.log.withoutServedBodies : engine.cluster.log
         next = (log.remembered, log.nextStored(from: 0), base == nil ? log.end : log.start)
@@ -99,7 +102,11 @@ struct Snapshot: Sendable {
             return SnapshotPart(kind: .entries, bytes: out)
         }
         while out.count < SnapshotPart.byteCount, let row = signalGrowth.popLast() { row.encode(into: &out) }
-        return out.isEmpty ? nil : SnapshotPart(kind: .signalGrowth, bytes: out)
+        if !out.isEmpty { return SnapshotPart(kind: .signalGrowth, bytes: out) }
+        guard let (table, start) = rankings.take() else { return nil }
+        var walk = start
+        if table.encodeChunk(&walk, atMost: SnapshotPart.byteCount, into: &out) { rankings = (table, walk) }
+        return SnapshotPart(kind: .rankings, bytes: out)
     }
 
     private func isNew(_ position: Int) -> Bool {

@@ -33,6 +33,9 @@ package struct Transaction: ~Copyable {
 
     package mutating func newID() -> UUID { engine.newID() }
 
+    /// A random generator for the choices of one request.
+    package mutating func newGenerator() -> SeededRandom { SeededRandom(seed: engine.rng.next()) }
+
     package var settings: NodeSettings { _read { yield engine.settings } }
 
     /// Limits the work of one request and of one event loop iteration.

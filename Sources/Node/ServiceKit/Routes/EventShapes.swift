@@ -24,7 +24,7 @@ package struct AcceptedFields: JSONRecord {
 
 package struct SEMPEvent: JSONView {
     private let id: UUID, type: String, scope: Name, trace: Name, agent: Name, parents: [String], payload: JSONValue
-    private let accepted: AcceptedFields, signals: [String]
+    private let accepted: AcceptedFields, signals: [String], rankingClock: Int
 
     package static let schemaName: String? = "Event"
     package static let fields: [JSONField<Self>] = [
@@ -34,6 +34,10 @@ package struct SEMPEvent: JSONView {
         .computed("agent_id", \.agent, .name), .computed("parent_ids", \.parents, .list(of: .text)),
         .computed("payload", \.payload, .object), .inline(computed: \.accepted),
         .computed("signals", \.signals, .list(of: .text), "The patterns of the signals that the event changed."),
+        .computed(
+            "ranking_clock", \.rankingClock, .count,
+            "The reading of the scope's clock, in billionths, if the event counts in the scope's ranking."
+        ).omitting(json: "0"),
     ]
 }
 

@@ -7,7 +7,9 @@ import JSON
 /// the duplicate.
 enum BridgedEvent {
     /// The fields that nodes add to an event.
-    private static let ownMembers: Set<String> = ["timestamp", "origin", "replica", "seq", "stamp", "signals"]
+    private static let ownMembers: Set<String> = [
+        "timestamp", "origin", "replica", "seq", "stamp", "signals", "ranking_clock",
+    ]
     private static let member = "cell"
 
     /// The event to publish in the cluster `target`; nil if it originated there.

@@ -148,6 +148,7 @@ extension Engine {
         var acceptance = nextAcceptance(signals: patterns, reaction)
         if !patterns.isEmpty {
             acceptance.alpha = draft.ownAlpha(bytes, signals.map, atMs: acceptance.stamp.milliseconds)
+            acceptance.rankingClock = rankingClock(for: draft, bytes, patterns: patterns)
         }
         let view = draft.render(bytes, id: id, accepted: acceptance, into: &scratch)
         return (view, acceptance.stamp)
@@ -263,7 +264,7 @@ extension Engine {
         // The bytes differ, but the client may only have reordered fields or formatted a number differently.
         func said(_ bytes: RawSpan) -> JSONValue? {
             guard case .object(let members)? = try? JSONValue(bytes) else { return nil }
-            let ours = ["timestamp", "origin", "replica", "seq", "stamp", "signals", "alpha"]
+            let ours = ["timestamp", "origin", "replica", "seq", "stamp", "signals", "alpha", "ranking_clock"]
             return .object(members.filter { !ours.contains($0.key) })
         }
         guard let mine = said(a), let theirs = said(b) else { return false }
@@ -279,7 +280,7 @@ extension Engine {
         apply(view, at: position, outcome, &reaction)
     }
 
-    /// Applies an indexed event to the signals, delivers it to subscribers, and reports it to the services.
+    /// Applies an indexed event to the signals and rankings, delivers it to subscribers, and reports it to the services.
     private mutating func apply(
         _ view: EventView, at position: Int, _ outcome: EventIndex.Outcome?, _ reaction: inout Reaction
     ) {
@@ -289,6 +290,7 @@ extension Engine {
         } else if view.updatesSignals {
             applyToSignals(position, view)
         }
+        applyToRankings(position, view)
         let isLive = outcome?.sibling == nil && !view.isImported
         var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
         if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(event, &reaction) }
@@ -308,11 +310,12 @@ extension Engine {
         if !index.isCanonical(position) { retractFromSignals(position, mayBeAbsent: true) }
     }
 
-    /// Indexes an event and applies it to the signals, without delivering it to clients.
+    /// Indexes an event and applies it to the signals and rankings, without delivering it to clients.
     mutating func indexAndFold(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         if let outcome { settle(outcome, with: position) } else { applyToSignals(position, view) }
+        applyToRankings(position, view)
     }
 
     /// Adds an event from the log to the index. Returns nil if the entry holds no valid event.

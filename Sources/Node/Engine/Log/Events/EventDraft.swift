@@ -10,6 +10,8 @@ package protocol EventDraft: Sendable {
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8])
     /// For a reward that specifies no alpha: the reward factor that is configured on its signal.
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double?
+    /// The scope in whose ranking the event counts as an outcome, if any.
+    var rankedScope: JSONScanner.Value? { get }
     /// Writes the stored form of the event into an empty buffer, and returns the view that parsing it would produce.
     /// The client's fields come first and are contiguous, so that two copies can be compared as bytes.
     func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView
@@ -17,6 +19,7 @@ package protocol EventDraft: Sendable {
 
 extension EventDraft {
     package func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double? { nil }
+    package var rankedScope: JSONScanner.Value? { nil }
 }
 
 extension [UInt8] {
@@ -48,6 +51,8 @@ package struct Acceptance {
     package let signals: [[UInt8]]
     /// The reward factor configured on the signal, for a reward that specifies none.
     package var alpha: Double?
+    /// The reading of the scope's clock, for an event that counts in its ranking.
+    var rankingClock: UInt64?
 
     /// The encoded fields that all events of one node and one millisecond share.
     package struct Opening: Sendable {
@@ -74,9 +79,9 @@ package struct Acceptance {
         (self.stamp, self.sequence, self.opening, self.signals) = (stamp, sequence, opening, signals)
     }
 
-    /// An upper bound on the bytes that `finish` appends. The field names, sequence number, stamp and `alpha` take less
-    /// than 128.
-    var maximumBytes: Int { signals.reduce(opening.text.count + 128) { $0 + $1.count + 3 } }
+    /// An upper bound on the bytes that `finish` appends. The field names, sequence number, stamp, `alpha` and
+    /// `ranking_clock` take less than 176.
+    var maximumBytes: Int { signals.reduce(opening.text.count + 176) { $0 + $1.count + 3 } }
 
     /// Appends the node's fields for an event of this kind, and the closing brace.
     package func finish(_ kind: EventKind, into out: inout [UInt8]) {
@@ -107,6 +112,10 @@ package struct Acceptance {
         }
         out.append(UInt8(ascii: "]"))
         let end = out.count
+        if let rankingClock {
+            out.append(constant: ",\"ranking_clock\":")
+            out.append(json: rankingClock)
+        }
         if let alpha {
             out.append(constant: ",\"alpha\":")
             for byte in alpha.description.utf8 { out.append(byte) }

@@ -28,6 +28,8 @@ package struct EventView: Equatable {
     @Narrow package var signals: Range<Int>
     /// The operation that the event applies to each signal in `signals`.
     package let operation: SignalOperation
+    /// The reading with which the event counts in its scope's ranking; 0 if it does not count.
+    let rankingClock: UInt64
 
     /// The offset of `content`, after `{"id":"…"`.
     package static let contentStart = 44
@@ -53,7 +55,7 @@ package struct EventView: Equatable {
         trace: Range<Int> = 0..<0, agent: Range<Int> = 0..<0, correlation: Range<Int> = 0..<0,
         receiver: Range<Int> = 0..<0, isPrivate: Bool = false, isImported: Bool = false, content: Range<Int> = 0..<0,
         signals: Range<Int> = 0..<0,
-        operation: SignalOperation = .touch
+        operation: SignalOperation = .touch, rankingClock: UInt64 = 0
     ) {
         self.id = id
         self.kind = kind
@@ -68,6 +70,7 @@ package struct EventView: Equatable {
         self.content = content
         self.signals = signals
         self.operation = operation
+        self.rankingClock = rankingClock
     }
 
     /// Parses a stored event. Returns nil for a malformed one, which only a faulty peer can write.
@@ -95,7 +98,8 @@ package struct EventView: Equatable {
             operation: signalsValue.inner.isEmpty
                 ? .touch
                 : fields.payload.operation(
-                    of: type, json, own: fields[.alpha].flatMap { JSONText.double(json, $0.range) }))
+                    of: type, json, own: fields[.alpha].flatMap { JSONText.double(json, $0.range) }),
+            rankingClock: fields.rankingClock(json))
     }
 
     private init?(bus json: RawSpan) {
@@ -137,6 +141,16 @@ package struct EventView: Equatable {
 
     /// Whether `signals` is longer than the empty array, `[]`.
     var updatesSignals: Bool { signals.count > 2 }
+
+    /// The outcome that the event adds to its scope's ranking, for each of its patterns.
+    var outcome: TrialOutcome? {
+        guard rankingClock > 0 else { return nil }
+        return switch operation {
+        case .reward: .success
+        case .penalty: .failure
+        case .touch, .tune: nil
+        }
+    }
 
     /// Calls `body` with the canonical text of each pattern, in order.
     func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {

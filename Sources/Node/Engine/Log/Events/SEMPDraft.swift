@@ -103,6 +103,10 @@ struct SEMPDraft: EventDraft {
         }
     }
 
+    /// A reward or penalty counts for the patterns that it names, itself or through its parents. One that falls back on the
+    /// strongest signals of its scope says nothing about any of them.
+    var rankedScope: JSONScanner.Value? { type.adjustsSignals && (pattern != nil || parents != nil) ? scope : nil }
+
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
         (.scope, JSONText.canonical(scope, bytes), JSONText.canonical(agent, bytes))
     }
@@ -111,7 +115,7 @@ struct SEMPDraft: EventDraft {
         _ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]
     ) -> EventView {
         let operation = accepted.signals.isEmpty ? .touch : details.operation(of: type, bytes, own: accepted.alpha)
-        var view = EventView(id: id, kind: .semp, operation: operation)
+        var view = EventView(id: id, kind: .semp, operation: operation, rankingClock: accepted.rankingClock ?? 0)
         out.appendEvent(&view, from: bytes, accepted) { out, view in
             out.append(constant: ",\"type\":\"")
             let typeStart = out.count

@@ -46,6 +46,7 @@ struct SEMPFields: ~Copyable {
         case timestamp, origin, replica, seq, stamp, signals
         /// The reward factor configured on the signal, if a reward specifies none.
         case alpha
+        case rankingClock
 
         @inline(__always) var word: StaticString {
             switch self {
@@ -63,6 +64,7 @@ struct SEMPFields: ~Copyable {
             case .stamp: "stamp"
             case .signals: "signals"
             case .alpha: "alpha"
+            case .rankingClock: "ranking_clock"
             }
         }
     }
@@ -107,7 +109,7 @@ struct SEMPFields: ~Copyable {
         }
     }
 
-    private var known: InlineArray<14, JSONScanner.Value?> = .init(repeating: nil)
+    private var known: InlineArray<15, JSONScanner.Value?> = .init(repeating: nil)
     /// The offset of the key `timestamp`, which ends the client's fields in a stored event.
     private(set) var timestampKey = 0
     private(set) var payload = Payload()
@@ -126,6 +128,21 @@ struct SEMPFields: ~Copyable {
 
     /// The list `parent_ids`; nil if it is missing or empty.
     var parents: JSONScanner.Value? { parentCount > 0 ? self[.parentIDs] : nil }
+
+    /// The reading that the accepting node has stored; 0 if there is none. Release 0.3.0 kept a client's field of this name,
+    /// which then precedes `timestamp`.
+    func rankingClock(_ bytes: RawSpan) -> UInt64 {
+        guard let value = self[.rankingClock], value.range.lowerBound > timestampKey, value.range.count < 20 else {
+            return 0
+        }
+        var reading: UInt64 = 0
+        for offset in value.range {
+            let digit = bytes.unsafeLoad(fromByteOffset: offset, as: UInt8.self) &- UInt8(ascii: "0")
+            guard digit < 10 else { return 0 }
+            reading = reading &* 10 &+ UInt64(digit)
+        }
+        return reading <= OutcomeCounter.maximumReading ? reading : 0
+    }
 
     /// The ids in a list of parents, with nil for each string that is not a valid id.
     static func ids(in parents: JSONScanner.Value, _ bytes: RawSpan) -> [UUID?] {
@@ -157,6 +174,7 @@ struct SEMPFields: ~Copyable {
             try expect(.seq, &scanner, bytes)
             try expect(.stamp, &scanner, bytes)
             try expect(.signals, &scanner, bytes)
+            try expect(.rankingClock, &scanner, bytes)
         }
         while let key = try scanner.nextKey(bytes) {
             guard let name = Self.name(key, bytes) else {
@@ -267,6 +285,7 @@ struct SEMPFields: ~Copyable {
             return JSONText.matches(key, "agent_id", bytes) ? .agentID : nil
         case 9: return JSONText.matches(key, "timestamp", bytes) ? .timestamp : nil
         case 10: return JSONText.matches(key, "parent_ids", bytes) ? .parentIDs : nil
+        case 13: return JSONText.matches(key, "ranking_clock", bytes) ? .rankingClock : nil
         default: return nil
         }
     }

@@ -71,6 +71,15 @@ package struct Exporter {
         where selection.includes(.semp, signal.scope) {
             try output.add(Self.line("signal", "signal/\(signal.scope)/\(signal.pattern)", signal.encoded()), blobs: [])
         }
+        let rankings = data.rankings.names.count { selection.includes(.semp, $0) }
+        try Self.noteOmitted(rankings, "ranking", because: "agents learn them again from new outcomes", to: &output)
+    }
+
+    private static func noteOmitted(
+        _ count: Int, _ kind: String, because reason: String, to output: inout some ExportOutput
+    ) throws {
+        let fields: JSONValue = ["count": .number(count), "reason": .string(reason)]
+        if count > 0 { try output.add(line("omitted", kind, fields.encoded()), blobs: []) }
     }
 
     /// Puts `kind` and `name` before the fields of a JSON object.
@@ -112,9 +121,7 @@ package struct Exporter {
     private func writeItems(of rule: ExportRule, to output: inout some ExportOutput) throws {
         let roots = (names[rule.kind] ?? []).filter { parents[Name($0)] == nil && isSelected($0, rule) }
         if case .omitted(let reason) = rule.handling {
-            let fields: JSONValue = ["count": .number(roots.count), "reason": .string(reason)]
-            if !roots.isEmpty { try output.add(Self.line("omitted", rule.kind.rawValue, fields.encoded()), blobs: []) }
-            return
+            return try Self.noteOmitted(roots.count, rule.kind.rawValue, because: reason, to: &output)
         }
         // Lists and queues are ordered by creation.
         for (_, root) in roots.map({ (data.documents.created($0) ?? .never, $0) }).sorted(by: <) {

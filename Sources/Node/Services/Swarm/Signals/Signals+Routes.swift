@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import ServiceKit
@@ -8,9 +9,10 @@ extension Signals {
 
     package static let routes: [Route<Self>] = [
         Route(
-            .get, "/api/signals", "Signals", about: "Ordered by scope and pattern.", tag: tag,
+            .get, "/api/signals", "Signals", about: "Ordered by scope and pattern, unless `strongest` is set.",
+            tag: tag,
             needs: [.read(.scope)],
-            statuses: [200: "The signals.", 410: tooOld, 422: "More than 100,000 signals, or 16 MiB of names, match."]
+            statuses: [200: "The signals.", 410: tooOld]
         ) { (_, query: SignalQuery, tx) in try list(query, tx) }.with { $0.headers = ["Hypha-Tick"] },
         Route(
             .get, "/api/signals/{scope}/{pattern}", "Get a signal", tag: tag, needs: [.read(.scope, "{scope}")],
@@ -22,13 +24,42 @@ extension Signals {
 // MARK: - Queries
 
 struct SignalQuery: JSONRecord {
-    var scope: Name?, pattern: Name?, minimumStrength = 0.0, atMs: UInt64?
+    /// So many signals fit into one page, whatever the length of their names.
+    private static let maximumStrongest = 1_000
+
+    var scope: Name?, pattern: Name?, minimumStrength = 0.0, atMs: UInt64?, strongest: Int?
+    var page = Page<SignalPosition>(limit: Paging.maximumLimit)
     static let fields: [JSONField<Self>] = [
         .field("scope", \.scope, .optional(.anyName), "Only signals of this scope."),
         .field("pattern", \.pattern, .optional(.anyName), "Only signals of this pattern."),
         .field("min_strength", \.minimumStrength, .number(0...1), "Only signals of at least this strength."),
-        .moment(\.atMs),
+        .field(
+            "strongest", \.strongest, .optional(.integer(1...maximumStrongest)),
+            "Only this many of the strongest matching signals, with the strongest first. The result is a single page."),
+        .moment(\.atMs), .inline(\.page),
     ]
+
+    func validate() throws(NodeError) {
+        guard strongest != nil, page.cursor != nil || page.limit != Paging.maximumLimit else { return }
+        throw .invalid(field: "strongest", "the result is a single page; leave limit and cursor out")
+    }
+
+    var order: SignalMap.Order {
+        strongest == nil ? .names(after: page.cursor.map { ($0.scope.canonical, $0.pattern.canonical) }) : .strength
+    }
+}
+
+/// The last signal of a page.
+struct SignalPosition: JSONRecord {
+    var scope: Name = "", pattern: Name = ""
+    static let fields: [JSONField<Self>] = [.required("scope", \.scope, .name), .required("pattern", \.pattern, .name)]
+}
+
+extension SignalPosition {
+    init(_ signal: SignalMap.Entry) {
+        let (scope, pattern) = (signal.scope, signal.pattern)
+        self.init(scope: Name(canonical: scope.span.bytes) ?? "", pattern: Name(canonical: pattern.span.bytes) ?? "")
+    }
 }
 
 struct SignalPath: JSONRecord {

@@ -12,31 +12,34 @@ import ServiceKit
 package struct Signals: Service {
     package init() {}
 
-    /// Lists the signals that match a query. The list is not paginated, so a result that is too long is refused.
+    /// Lists a page of the signals that match a query and that the caller may read.
+    ///
+    /// SEMP's clients expect the whole list, so a page is as long as possible by default. The work is charged, but never
+    /// refused, because any writer could otherwise take the list from all readers.
     static func list(
         _ query: SignalQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Encoded<[SignalView]>> {
-        let (atMs, scope) = (try moment(query.atMs, tx), query.scope?.canonical)
-        var scanned = tx.events.signals.count
-        if let scope { scanned = query.pattern == nil ? tx.events.signals.count(scope: scope.span.bytes) : 1 }
-        try tx.meter.require(steps: scanned, for: "reading all these signals")
+        let (atMs, caller) = (try moment(query.atMs, tx), tx.caller)
         let found = tx.events.signals.entries(
-            scope: scope, pattern: query.pattern?.canonical, minimumStrength: query.minimumStrength, atMs: atMs,
-            atMost: Paging.maximumLimit + 1)
-        let bytes = found.reduce(0) { $0 + $1.scope.count + $1.pattern.count }
-        guard found.count <= Paging.maximumLimit, bytes <= Paging.maximumBytes else {
-            throw NodeError(
-                .tooMuchWork, "too many signals for one response; narrow it with scope, pattern or min_strength"
-            )
+            scope: query.scope?.canonical, pattern: query.pattern?.canonical, minimumStrength: query.minimumStrength,
+            atMs: atMs, by: query.order, atMost: query.strongest ?? query.page.lookahead
+        ) { scope in
+            let isReadable = caller.may(.read, .scope, scope)
+            tx.meter.charge(steps: isReadable && query.pattern == nil ? tx.events.signals.count(scope: scope) : 1)
+            return isReadable
         }
-        tx.meter.charge(steps: 20 * found.count, bytes: bytes)
-        var out = [UInt8(ascii: "[")]
-        for signal in found where tx.caller.may(.read, .scope, signal.scope.span.bytes) {
-            if out.count > 1 { out.append(UInt8(ascii: ",")) }
+        var (out, count, nameBytes) = ([UInt8(ascii: "[")], 0, 0)
+        for signal in found.prefix(query.page.limit) where nameBytes < Paging.maximumBytes {
+            if count > 0 { out.append(UInt8(ascii: ",")) }
             tx.events.append(signal: signal.pattern, in: signal.scope, signal.reading, atMs: atMs, into: &out)
+            count += 1
+            nameBytes += signal.scope.count + signal.pattern.count
         }
         out.append(UInt8(ascii: "]"))
-        return .with(Reply(status: 200, tick: atMs), Encoded(bytes: out))
+        tx.meter.charge(steps: 20 * count, bytes: nameBytes)
+        var head = Reply(status: 200, tick: atMs)
+        if count < found.count { head.cursor = Page.cursor(at: SignalPosition(found[count - 1])) }
+        return .with(head, Encoded(bytes: out))
     }
 
     static func read(

@@ -145,20 +145,37 @@ extension Tasks {
             scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: tx.cluster.stampMs)?.strength
     }
 
-    /// An agent's recent success with the task's skills, from 0 to 1.
+    /// Draws an agent's success rate from the ranking of each of the task's skills, and returns the lowest.
+    static func sampleSuccessRate(of agent: Name, for terms: TaskTerms, seed: UInt64, _ tx: borrowing Transaction)
+        -> Double
+    {
+        let pattern = agent.canonical
+        var generator = SeededRandom(seed: XXH64.hash(pattern.span.bytes, seed: seed))
+        let counts = terms.skills.map { tx.events.ranking(of: scope($0)).counts(of: pattern.span.bytes) }
+        return counts.map { $0.sample(using: &generator) }.min() ?? OutcomeCounts().sample(using: &generator)
+    }
+
+    /// An agent's recent success with the task's skills, from 0 to 1. It decides until the cluster has rankings.
     static func strength(of agent: Name, for terms: TaskTerms, _ tx: borrowing Transaction) -> Double {
         terms.skills.map { path(from: $0, to: agent, tx) ?? unknownStrength }.min() ?? 1
     }
 
-    /// Strengthens or weakens the paths to an agent after an attempt, for tasks with `choose: signals`.
+    /// Rewards or penalizes the paths to an agent after an attempt, for tasks with `choose: signals`.
     static func mark(_ merit: Merit, of agent: Name, _ terms: TaskTerms, _ tx: inout Transaction) throws(NodeError) {
         guard terms.choice == .signals else { return }
         for skill in terms.skills {
+            func emit(_ type: SEMPType, _ value: Double, _ tx: inout Transaction) throws(NodeError) {
+                try tx.posting.emit(type, for: agent.text, in: scope(skill).text, value: value, trace: terms.id.text)
+            }
             let known = path(from: skill, to: agent, tx)
             let strength = known ?? unknownStrength
-            let wanted = merit == .completed ? min(1, strength + reward) : max(weakest, strength * punishment)
-            try tx.posting.adjustSignal(
-                agent.text, in: scope(skill).text, by: wanted - (known ?? 0), trace: terms.id.text)
+            if merit == .completed {
+                try emit(.reward, min(1, strength + reward) - (known ?? 0), &tx)
+            } else {
+                // A penalty creates no signal.
+                if known == nil { try emit(.proposal, 0, &tx) }
+                try emit(.penalty, max(0, strength - max(weakest, strength * punishment)), &tx)
+            }
         }
     }
 }

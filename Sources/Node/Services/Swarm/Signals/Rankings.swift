@@ -1,0 +1,121 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+import ServiceKit
+
+/// The API for rankings, which estimate how often each pattern of a scope succeeds (docs/reference/rankings.md).
+///
+/// Agents report outcomes as rewards and penalties through `Events`, and the engine counts them (`RankingTable`), so this
+/// service has no state.
+package struct Rankings: Service {
+    private static let tag = Tag("Events and signals", label: "signals", readsAgent: false)
+    private static let notUpgraded = "The upgrade from release 0.3.0 is not finished."
+    private static let maximumPatterns = 1_000
+
+    package init() {}
+
+    package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/rankings/{scope}", "Rank the patterns of a scope",
+            about: "The highest success rate comes first, and equal ones are ordered by pattern.", tag: tag,
+            needs: [.read(.scope, "{scope}")], statuses: [200: "The patterns that have counts.", 409: notUpgraded]
+        ) { (_, query: Query, tx) in try list(query, tx) },
+        Route(
+            .post, "/api/rankings/{scope}/choose", "Choose a pattern",
+            about: """
+                Chooses by Thompson sampling: each pattern wins with the probability that it is the best one. The request \
+                changes nothing. Report the outcome as a `reward` or a `penalty`.
+                """, tag: tag, needs: [.read(.scope, "{scope}")], traits: .read,
+            statuses: [200: "The pattern to try.", 409: notUpgraded]
+        ) { (_, request: ChoiceRequest, tx) in try choose(request, &tx) }.example(#"{"patterns":["regex","parser"]}"#),
+        Route(
+            .delete, "/api/rankings/{scope}", "Forget the outcomes of a scope",
+            about: "Also forgets those that other nodes accept at the same time. The scope's signals remain.", tag: tag,
+            needs: [.manage("rankings")], traits: .end, statuses: [204: "The scope has no counts.", 409: notUpgraded],
+            audit: "ranking.deleted"
+        ) { (_, target: Target, tx) -> Response<NoContent> in
+            try checkVersion(tx)
+            return .noContent(stamp: tx.posting.forgetRanking(of: target.scope))
+        },
+    ]
+
+    private static func checkVersion(_ tx: borrowing Transaction) throws(NodeError) {
+        try tx.cluster.checkVersion(RankingTable.firstVersion, for: "ranking patterns")
+    }
+
+    private static func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Standing]> {
+        try checkVersion(tx)
+        let ranking = tx.events.ranking(of: query.target.scope)
+        let response = try query.page.response(ranking: ranking.order, tx.meter) { index in
+            let pattern = ranking.counters.keys[index]
+            return Name(canonical: pattern.span.bytes).map {
+                Standing(pattern: $0, counts: ranking.counts(of: pattern.span.bytes))
+            }
+        }
+        // Charged afterwards, so that the patterns of one writer cannot use up the budget of a reader's page.
+        tx.meter.charge(steps: 4 * ranking.counters.count)
+        return response
+    }
+
+    private static func choose(_ request: ChoiceRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Choice>
+    {
+        try checkVersion(tx)
+        tx.meter.charge(steps: 8 * request.patterns.count)
+        var generator = tx.newGenerator()
+        let ranking = tx.events.ranking(of: request.target.scope)
+        guard let pattern = ranking.choose(among: request.patterns, named: \.canonical, using: &generator) else {
+            throw .invalid(field: "patterns", "expected at least one pattern")
+        }
+        return .ok(Choice(pattern: pattern))
+    }
+
+    // MARK: - Shapes
+
+    private struct Target: JSONRecord {
+        var scope: Name = ""
+        static let fields: [JSONField<Self>] = [
+            .required("scope", \.scope, .name, "The scope, with slashes percent-encoded.")
+        ]
+    }
+
+    private struct Query: JSONRecord {
+        var target = Target(), page = Page<Int>()
+        static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.page)]
+    }
+
+    private struct ChoiceRequest: JSONRecord {
+        var target = Target(), patterns: [Name] = []
+        static let fields: [JSONField<Self>] = [
+            .inline(\.target),
+            .required(
+                "patterns", \.patterns, .distinct(.name, count: 1...maximumPatterns),
+                "The patterns to choose from. They need no counts yet."),
+        ]
+    }
+
+    private struct Choice: JSONView {
+        let pattern: Name
+        static let fields: [JSONField<Self>] = [.computed("pattern", \.pattern, .name)]
+    }
+
+    private struct Standing: JSONView {
+        let pattern: Name, counts: OutcomeCounts
+
+        static let schemaName: String? = "RankedPattern"
+        static let fields: [JSONField<Self>] = [
+            .computed("pattern", \.pattern, .name),
+            .computed(
+                "successes", \.counts.successes, .number, "Its rewards. The newest weighs 1, and older ones less."),
+            .computed("failures", \.counts.failures, .number, "Its penalties, weighted in the same way."),
+            .computed(
+                "success_rate", \.counts.successRate, .number(0...1), "(1 + successes) / (2 + successes + failures)."),
+            .computed(
+                "success_rate_low", \.counts.successRateInterval.lowerBound, .number(0...1),
+                "The lower end of a 95 % interval for the success rate."),
+            .computed(
+                "success_rate_high", \.counts.successRateInterval.upperBound, .number(0...1),
+                "The upper end of that interval."),
+        ]
+    }
+}
