@@ -416,6 +416,7 @@ def chats_and_turns(walk, ada, bob):
     claim = walk("POST", "/api/chats/{id}/messages", chat, body={"content": "hello"}, by=ada)["id"]
     walk("POST", "/api/chats/{id}/messages", chat, body={"content": 1, "to": ada, "is_private": True}, by=bob)
     assert len(walk("GET", "/api/chats/{id}/messages", chat, by=bob)) == 2
+    assert len(walk("GET", "/api/chats/{id}/feed", chat, by=bob)["messages"]) == 2
     walk("GET", "/api/agents/{agent_id}/unread", bob, by=bob)
     walk("POST", "/api/chats/{id}/messages/{message_id}/read", chat, claim, by=bob)
     walk("GET", "/api/chats", by=bob)

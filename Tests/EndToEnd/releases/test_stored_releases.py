@@ -153,6 +153,17 @@ def test_an_export_imports(stored, past, tmp_path):
     assert call(node, "GET", "/api/executions?status=running") == [] and call(node, "GET", "/api/schedules/nightly")["paused"]
 
 
+def test_a_processor_is_named_only_after_the_upgrade(stored, past):
+    if stored.manifest["cluster_version"] >= 12:
+        pytest.skip("its nodes know named processors")
+    stored.start(past)
+    patch = {"processor": {"topic": "review", "agent_id": "bob"}}
+    refusal = past[0].request("PATCH", "/api/chats/planning", json=patch)
+    assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
+    stored.upgrade(past)
+    assert call(past[0], "PATCH", "/api/chats/planning", patch)["processor"]["agent_id"] == "bob"
+
+
 def test_events_are_imported_only_after_the_upgrade(stored, past):
     if stored.manifest["cluster_version"] >= 12:
         pytest.skip("its nodes know imported events")

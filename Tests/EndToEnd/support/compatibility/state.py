@@ -57,6 +57,7 @@ def agents(script: Script):
     script.post(f"/api/chats/planning/messages/{first['id']}/read", None, BOB)
     script.send("PATCH", "/api/chats/planning/speaker", {"moderator": "ada", "order": "priority"}, ADA)
     script.post("/api/chats/planning/speaker/request", {"priority": 7}, BOB)
+    script.post("/api/chats", {"id": "reviewed", "processor": {"topic": "review", "agent_id": "bob"}}, ADA)
     vote = script.post_with_key("/api/votes", {"question": "Lunch?", "options": ["pizza", "soup"], "voters": ["ada", "bob"]})
     script.post(f"/api/votes/{vote['id']}/ballots", {"option": "soup"}, BOB)
     script.post("/api/votes", {"id": "in-chat", "chat_id": "planning", "question": "When?", "options": ["now", "later"]}, ADA)
