@@ -422,6 +422,16 @@ def test_a_reward_at_one_node_moves_the_signal_on_the_page_of_another(page, thre
     expect(page.get_by_role("list", name="Events")).to_contain_text("eve sent a reward: passkeys 0.5")
 
 
+def test_the_ranking_puts_the_better_approach_first_although_both_signals_are_full(page, make_cluster):
+    node = make_cluster(1).start()[0]
+    for pattern, failures in ("often", 4), ("nearly always", 1):
+        kinds = ["penalty"] * failures + ["reward"] * (10 - failures)
+        call(node, "POST", "/api/events", [event(kind, "dates", {"pattern": pattern, "value": 1}) for kind in kinds])
+    visit(page, f"{node.url}/#/signals")
+    rows = region(page, "Ranking of dates").get_by_role("listitem")
+    expect(rows).to_contain_text([re.compile("nearly always 9 of 10.*83%"), re.compile("often 6 of 9.*58%")])
+
+
 def expect_views(page: Page, *rows: str):
     """Waits for these rows in the card "Who sees whom". Each is a node's name, and then its view of each member."""
     found = region(page, "Who sees whom").locator("tbody").get_by_role("row")

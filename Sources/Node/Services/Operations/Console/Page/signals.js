@@ -1,48 +1,34 @@
-// Signals with their trails: the strength of each over the last five minutes.
+// Signals with their trails: the strength of each over the last five minutes. Beside them, the rankings of their scopes.
 
-import { api, request } from "./api.js";
+import { api } from "./api.js";
 import { meter } from "./charts.js";
 import { h } from "./dom.js";
 import { eventList } from "./events.js";
-import { count, line, percent } from "./format.js";
+import { line, percent } from "./format.js";
 import { useTopology } from "./health.js";
-import { use, useList, useResource } from "./store.js";
+import { use, useList } from "./store.js";
 import { card, empty, facts, filters, heading, link, show, staleNote, table, when } from "./ui.js";
 
 const [SPAN_MS, STEP_MS, MAX_SHOWN] = [300_000, 15_000, 100];
 /** The number of signals on the overview. */
 const STRONGEST = 5;
+/** The number of scopes whose rankings are shown without a filter, and of the patterns in each. */
+const [RANKED_SCOPES, RANKED_PATTERNS] = [3, 10];
 const keyOf = ({ scope, pattern }) => JSON.stringify([scope, pattern]);
 /** The strengths in a response by signal, so that each response is indexed only once. */
 const indexes = new WeakMap();
 
-const strongest = (signals, limit) => signals.toSorted((a, b) => b.strength - a.strength).slice(0, limit);
 const signalLink = ({ scope, pattern }) => link(["signals", scope, pattern], [h("span.muted", {}, line(scope, 60)), " ", line(pattern, 60)]);
 const noSignals = () =>
   empty("There are no signals.", "A signal is a shared score for an approach. Rewards raise it, and it fades with time. Send one:",
     "hypha emit --type reward --scope ui.login --agent ada --pattern fast --value 0.5");
 
-/** The `min_strength` of the overview's next request. */
-let threshold = 0;
-
-/**
- * The API cannot sort by strength, and a cluster may have many signals. So this requests only those that are nearly as
- * strong as the last result, and all of them if that returns too few.
- */
-async function fetchStrongest() {
-  const atLeast = async (strength) => (await request("GET", api`/api/signals`.with({ min_strength: strength }))).data;
-  const found = await atLeast(threshold);
-  const data = strongest(found.length < STRONGEST && threshold > 0 ? await atLeast(0) : found, STRONGEST);
-  threshold = data.length < STRONGEST ? 0 : 0.95 * data.at(-1).strength;
-  return { data };
-}
-
 /** The overview's card. It names its node, because the sides of a partition have different strengths. */
 export function strongestSignals() {
-  const [signals, node] = [useResource("strongest signals", fetchStrongest, 1_000), useTopology().data?.name];
+  const [signals, node] = [use(api`/api/signals`.with({ strongest: STRONGEST }), { everyMs: 1_000 }), useTopology().data?.name];
   const ranking = (all) => [
     h("ol.ranking", {}, all.map((signal) => h("li", { key: keyOf(signal) }, signalLink(signal), meter(signal.strength, 1), h("span.number", {}, signal.strength.toFixed(2))))),
-    node && h("p.caption", {}, `Strengths from 0 to 1, as ${line(node, 60)} sees them.`),
+    node && h("p.caption", {}, `Strengths from 0 to 1, as ${line(node, 60)} sees them. They show recent activity; the rankings under Signals show success rates.`),
   ];
   return card("Strongest signals", [staleNote(signals), show(signals, ranking, noSignals())], link(["signals"], "Show all"));
 }
@@ -64,6 +50,19 @@ function useTrails(path) {
   };
 }
 
+/** The patterns of a scope by their estimated success rates. */
+function rankingCard(scope) {
+  const ranking = use(api`/api/rankings/${scope}`.with({ limit: RANKED_PATTERNS }));
+  const row = ({ pattern, successes, failures, success_rate, success_rate_low, success_rate_high }) =>
+    h("li", { key: pattern },
+      h("span.name", {}, line(pattern, 60), " ",
+        h("span.muted", {}, `${successes.toFixed(0)} of ${(successes + failures).toFixed(0)}, likely ${percent(success_rate_low)} to ${percent(success_rate_high)}`)),
+      meter(success_rate, 1), h("span.number", {}, percent(success_rate)));
+  const rows = (all) => [h("ol.ranking", {}, all.map(row)), h("p.caption", {}, "Estimated success rates. Older outcomes weigh less.")];
+  const none = empty("This scope has no outcomes.", "A reward counts as a success of its pattern, and a penalty as a failure.");
+  return card(`Ranking of ${line(scope, 60)}`, show(ranking, rows, none));
+}
+
 function signalView(scope, pattern) {
   const path = api`/api/signals`.with({ scope, pattern });
   const [signals, trail] = [use(path, { everyMs: 1_000 }), useTrails(path)];
@@ -71,23 +70,27 @@ function signalView(scope, pattern) {
   return [
     heading(line(pattern, 120), { section: [link(["signals"], "Signals"), link(["signals"], line(scope, 80), { scope })] }),
     card("The last five minutes", h("div.stack.large", {}, show(signals, detail, empty("This signal has faded.", "A reward brings it back.")))),
+    rankingCard(scope),
     card("Newest events of the scope", show(useList(api`/api/events`.with({ scope }), { limit: 20 }), eventList, empty("The scope's events are no longer kept."))),
   ];
 }
 
 export function signalsView({ segments: [scope, pattern], query }) {
   if (pattern) return signalView(scope, pattern);
-  const path = api`/api/signals`.with({ scope: query.scope });
-  const [signals, trail] = [use(path, { everyMs: 1_000 }), useTrails(path)];
+  const path = api`/api/signals`.with({ scope: query.scope, strongest: MAX_SHOWN + 1 });
+  // A signal that is strong now may have been weaker than many others.
+  const [signals, trail] = [use(path, { everyMs: 1_000 }), useTrails(api`/api/signals`.with({ scope: query.scope, strongest: 1_000 }))];
+  const byName = (a, b) => (keyOf(a) < keyOf(b) ? -1 : 1);
   const signalTable = (all) => [
-    // The rows keep the order of their names, so that they do not move while the strengths change.
-    table(all.filter(Set.prototype.has, new Set(strongest(all, MAX_SHOWN))), keyOf, {
+    // The rows are ordered by name, so that they do not move while the strengths change.
+    table(all.slice(0, MAX_SHOWN).sort(byName), keyOf, {
       "Signal.name": signalLink,
       "Last five minutes.fill": trail,
       "Strength.number": ({ strength }) => strength.toFixed(2),
     }),
-    all.length > MAX_SHOWN && h("p.muted", {}, `${count(all.length - MAX_SHOWN)} weaker signals are not shown.`),
+    all.length > MAX_SHOWN && h("p.muted", {}, `Only the ${MAX_SHOWN} strongest signals are shown.`),
   ];
   const none = query.scope ? empty("No signal matches.", "Change or clear the filter.") : noSignals();
-  return [heading("Signals"), filters({ scope: ["Scope", "its exact name"] }), h("div.card", {}, show(signals, signalTable, none))];
+  const ranked = query.scope ? [query.scope] : [...new Set(signals.data?.map((signal) => signal.scope))].slice(0, RANKED_SCOPES).sort();
+  return [heading("Signals"), filters({ scope: ["Scope", "its exact name"] }), h("div.card", {}, show(signals, signalTable, none)), ...ranked.map(rankingCard)];
 }
