@@ -174,8 +174,8 @@ class AsyncClient(WorkClient, ScheduleClient):
         self, scope: str | None = None, *, pattern: str | None = None, min_strength: float | None = None
     ) -> list[Signal]:
         """Returns the matching signals that have not decayed away."""
-        found = await self._transport.json("GET", "/api/signals", scope=scope, pattern=pattern, min_strength=min_strength)
-        return [Signal.model_validate(signal) for signal in found]
+        found = self._transport.stored_items("/api/signals", scope=scope, pattern=pattern, min_strength=min_strength)
+        return [Signal.model_validate(signal) async for signal in found]
 
     # Agents and direct messages
 

@@ -652,8 +652,10 @@ export class Client {
     return this.#reinforce("penalty", scope, pattern, value);
   }
 
-  signals(scope, { pattern, minStrength } = {}) {
-    return this.#transport.get("/api/signals", { scope, pattern, min_strength: minStrength });
+  async signals(scope, { pattern, minStrength } = {}) {
+    const found = [];
+    for await (const signal of this.paginate("/api/signals", { scope, pattern, min_strength: minStrength })) found.push(signal);
+    return found;
   }
 
   async send(to, content, { messageType = "notification", correlationId, priority } = {}) {

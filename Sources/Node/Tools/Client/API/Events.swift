@@ -126,11 +126,14 @@ extension Client {
 
     /// Returns the current signals, of one scope or of all.
     public func signals(in scope: String? = nil) async throws -> [Signal] {
-        (try await request(.get, Path("/api/signals").query(["scope": scope])).elements ?? []).map {
-            Signal(
-                scope: $0["scope"]?.string ?? "", pattern: $0["pattern"]?.string ?? "",
-                strength: $0["strength"]?.double ?? 0)
+        var found: [Signal] = []
+        for try await signal in list(Path("/api/signals").query(["scope": scope])) {
+            found.append(
+                Signal(
+                    scope: signal["scope"]?.string ?? "", pattern: signal["pattern"]?.string ?? "",
+                    strength: signal["strength"]?.double ?? 0))
         }
+        return found
     }
 
     /// Subscribes to the events that match any of the filters, and returns once a node has confirmed the subscription.
