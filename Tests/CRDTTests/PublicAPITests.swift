@@ -26,6 +26,25 @@ struct PublicAPITests {
         #expect(!hasMore && isComplete && copy == maps[0])
     }
 
+    @Test("Two replicas learn together which approach works")
+    func ranking() throws {
+        var (here, there, generator) = (Ranking(), Ranking(), SeededGenerator(1))
+        for time: UInt64 in 1...20 {
+            here.record(
+                .success, of: "parser", reading: here.nextReading,
+                at: HybridTimestamp(milliseconds: time, replica: first))
+            there.record(
+                .failure, of: "regex", reading: there.nextReading,
+                at: HybridTimestamp(milliseconds: time, replica: second))
+        }
+        var bytes: [UInt8] = []
+        there.encode(into: &bytes)
+        var cursor = ByteCursor(bytes.span.bytes)
+        here.merge(try Ranking(&cursor, bytes.span.bytes))
+        #expect(here.standings.map(\.pattern) == ["parser", "regex"] && here.counts(of: "regex").successRate < 0.1)
+        #expect(here.choose(among: ["regex", "parser"], using: &generator) == "parser")
+    }
+
     @Test("A counter and a version vector survive encoding")
     func encoding() throws {
         var counter = PNCounter()

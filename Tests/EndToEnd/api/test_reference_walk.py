@@ -323,6 +323,9 @@ def events(walk):
     assert walk("GET", "/api/events/{id}", event["id"]) == event
     assert len(walk("GET", "/api/signals", query={"scope": scope})) == 1
     walk("GET", "/api/signals/{scope}/{pattern}", scope, "go")
+    assert len(walk("GET", "/api/rankings/{scope}", scope)) == 1
+    walk("POST", "/api/rankings/{scope}/choose", scope, body={"patterns": ["go", "stay"]})
+    walk("DELETE", "/api/rankings/{scope}", scope)
     # A retry with the same id returns the reply that has arrived in the meantime.
     request = {"id": str(uuid.uuid4()), "topic": scope, "type": "ask", "source": "ada", "correlation_id": scope,
                "response_topic": f"{scope}.reply"}

@@ -63,6 +63,7 @@ def test_a_backup_without_erased_events_rejoins_and_serves_a_peer_that_is_behind
     assert cluster.same_signals(int(time.time() * 1_000))[0]["strength"] > 0
     for node in cluster:
         expect_stored(node, "people", kept)
+        assert call(node, "GET", f"/api/rankings/{reward['scope']}")[0]["successes"] == 1
         assert node.events() == [] and node.get(f"/api/events/{letter['id']}").status_code == 404
         for counter in "log_forks", "state_mismatches", "events_malformed":
             assert node.metric(f"hypha_{counter}_total") == 0

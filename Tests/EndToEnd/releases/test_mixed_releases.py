@@ -2,12 +2,14 @@
 
 import pytest
 
-from support import releases
+from support import rankings, releases
 from support.agents import places
 from support.cluster import poll
-from support.commands import hypha
+from support.commands import hypha, succeeded
 from support.nats_wire import Wire, with_nats
+from support.rankings import outcome
 from support.readers import EventStream
+from support.world import call, settle
 
 pytestmark = pytest.mark.soak
 
@@ -38,3 +40,26 @@ def test_the_previous_release_gets_no_import(make_cluster, tmp_path):
     (file := tmp_path / "export.ndjson").write_text('{"kind":"header","format":1}\n{"kind":"end","complete":true}\n')
     refusal = hypha("data", "import", str(file), "--node", cluster[0].url)
     assert refusal.returncode == 1 and "hypha upgrade finish" in refusal.stderr
+
+
+def test_outcomes_count_once_the_upgrade_is_finished(make_cluster):
+    old, new = cluster = make_cluster(2, durable=True)
+    current, old.command[0] = old.command[0], releases.previous_binary()
+    cluster.start()
+    # The previous release stores this field like any unknown one.
+    assert old.emit(outcome("dates", "forged", ranking_clock=10**12))["ranking_clock"] == 10**12
+    assert "ranking_clock" not in new.emit(outcome("dates", "early"))
+    for method, path, body in ("GET", "", None), ("POST", "/choose", {"patterns": ["a"]}), ("DELETE", "", None):
+        refusal = new.request(method, f"/api/rankings/dates{path}", json=body)
+        assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
+    poll(lambda: min(node.metric("hypha_state_comparisons_total") for node in cluster) > 0, 60, "the nodes compare their states")
+    assert [node.metric("hypha_state_mismatches_total") for node in cluster] == [0, 0]
+
+    old.end()
+    old.command[0] = current
+    settle([old.start(), new])
+    succeeded(hypha("upgrade", "finish", "--node", new.url))
+    poll(lambda: all(node.get("/api/rankings/dates").ok for node in cluster), 20, "both nodes have rankings")
+    counted = call(new, "POST", "/api/events?ack=2", outcome("dates", "late"))
+    for node in cluster:
+        rankings.check(call(node, "GET", "/api/rankings/dates"), [counted])

@@ -65,7 +65,7 @@ struct ConventionTests {
 
     @Test("Every list is an array with limit and cursor")
     func lists() {
-        for operation in operations where operation.method == .get && operation.path != "/api/signals" {
+        for operation in operations where operation.method == .get {
             let (names, place): (_, Comment) = (operation.parameters.map(\.name), "\(operation.path)")
             #expect(Set(names).isDisjoint(with: ["offset", "page", "max", "since"]), place)
             #expect(!names.contains("before") || Self.isFixedBySEMP(operation), place)

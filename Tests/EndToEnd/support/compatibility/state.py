@@ -169,6 +169,8 @@ def entries(script: Script, label: str, tenants=(None, ACME)):
         script.post("/api/events", bus("capped", data="x" * 500))
     agent = bearer(script.post("/api/access/tokens", {"subject": "ada", "roles": ["agent"]})["token"])
     script.post("/api/events", {"type": "reward", "scope": "routes", "agent_id": "ada", "trace_id": label, "payload": {"pattern": label, "value": 1}}, agent)
+    script.send("DELETE", "/api/rankings/forgotten")
+    script.read("/api/rankings/routes")
     kept, erased = (script.post("/api/events", bus("orders", data=data)) for data in (label, script.upload(f"erased {label}")))
     script.send("DELETE", f"/api/events/{erased['id']}")
     script.read(f"/api/events/{kept['id']}")

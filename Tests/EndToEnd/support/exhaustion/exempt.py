@@ -27,7 +27,8 @@ exempt(PACING, "history sent at once to a client that resumes", "delivering the 
 exempt(EVICTION, "deduplication window of event ids", "ids of dropped events kept for deduplication")
 
 exempt = Section("Signals").exempt
-exempt(REQUEST, "signals in one list")
+exempt(REQUEST, "signals in one page", "signals that `strongest` selects", "patterns in one choice")
+exempt("No request is refused. agents/test_rankings.py tests that one writer leaves space for the others.", "counts of rankings")
 exempt(EVICTION, "uncompacted operations of one signal", "readable history of signals")
 
 exempt = Section("Models and programs").exempt

@@ -264,13 +264,33 @@ def signal_history(t):
     poll(lambda: t.send(moment, 410), PATIENCE_S, "the operations are compacted")
 
 
-@probe("signals in one list", slow=True)
+@probe("signals in one page", slow=True)
 def signal_list(t):
     t.publish_all(100_000, lambda number: proposal(number, 150))
-    assert len(t.get("/api/signals")) == 100_000
+    assert "link" not in t.exchange(GET("/api/signals")).headers
     t.send(publish(proposal(0) | {"scope": "other"}))
-    t.send(GET("/api/signals"), 422)
-    assert len(t.get("/api/signals?scope=other")) == 1
+    assert len(t.get("/api/signals")) == 100_000 and "link" in t.exchange(GET("/api/signals")).headers
+
+
+@probe("signals that `strongest` selects")
+def strongest_signals(t):
+    t.publish_all(1_001, lambda number: proposal(number, 1_024))
+    assert len(t.boundary(1_000, lambda count: GET(f"/api/signals?strongest={count}"), 400)) == 1_000
+
+
+@probe("patterns in one choice")
+def patterns_in_a_choice(t):
+    t.boundary(1_000, lambda count: POST("/api/rankings/probe/choose", {"patterns": names(count, 1_000)}), 400)
+
+
+@probe("counts of rankings", flags=("--documents-bytes", "16MiB"))
+def ranking_counts(t):
+    def reward(number: int) -> dict:
+        return semp("reward", {"pattern": name(number, 900), "value": 1})
+
+    t.publish_all(1_100, reward)
+    assert 900 < len(t.get("/api/rankings/probe?limit=2000")) < 1_100
+    assert ["ranking_clock" in t.send(publish(reward(number))) for number in (0, 1_100)] == [True, False]
 
 
 probe = Section("Graph")

@@ -152,7 +152,8 @@ struct AcceptTests {
             #"{"id":"\#(id(0xab))","type":"reward","scope":"ui.\"x\"","trace_id":"träce","agent_id":"ada/1","#
             + #""parent_ids":[],"payload":{"value":0.50,"pattern":"de\u0070loy","deep":[1,{"k":"a b\" c"}]},"#
             + #""later":null,"mood":"c\u0061lm\n","timestamp":"2025-02-19T21:20:30.123Z","origin":"n0","#
-            + #""replica":"00000000000000a1","seq":1,"stamp":"\#(stamp)","signals":["deploy"]}"#
+            + #""replica":"00000000000000a1","seq":1,"stamp":"\#(stamp)","signals":["deploy"],"#
+            + #""ranking_clock":5555555}"#
         #expect(response.status == 201)
         #expect(response.text == expected)
         #expect(world.send(0, .get("/api/events/\(id(0xab))")).text == expected)

@@ -73,8 +73,26 @@ struct MarketTests {
         return first
     }
 
-    @Test("Signals keep work away from a failing agent, and give it work again after a while")
+    @Test("Rankings keep work away from a failing agent, and count each of its attempts")
+    mutating func rankedPaths() throws {
+        for i in 0..<5 { world.employ("w\(i)", UInt64(i + 1), with: ["sums"]) }
+        _ = work(0..<50, isBroken: true)
+        // The signals fade meanwhile.
+        world.run(milliseconds: 120 * 60_000)
+        let late = work(50..<100, isBroken: true)
+        #expect(late < 5, "\(late) of the last 50")
+        let ranking = world.send(0, .get("/api/rankings/paths.sums")).list
+        #expect(ranking.count == 5)
+        for row in ranking {
+            #expect((try #require(row["failures"] as? Double) > 0) == (row["pattern"] as? String == "w0"))
+        }
+    }
+
+    @Test("Until the upgrade, signals keep work away from a failing agent, and give it work again after a while")
     mutating func paths() {
+        world = NodeWorld(clocksAheadMs: [])
+        world.add { $0.supportedVersions = 11...11 }
+        world.registerAgent("boss", at: 0)
         for i in 0..<5 { world.employ("w\(i)", UInt64(i + 1), with: ["sums"]) }
         _ = work(0..<50, isBroken: true)
         let late = work(50..<100, isBroken: true)
