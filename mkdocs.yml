@@ -135,6 +135,7 @@ nav:
           - reference/topics.md
       - Core features:
           - reference/signals.md
+          - reference/rankings.md
           - reference/agents.md
           - reference/chats.md
           - reference/events.md
