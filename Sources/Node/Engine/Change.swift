@@ -45,6 +45,8 @@ package enum Occurrence: Sendable {
     case closed(SessionID, agent: Name?)
     /// An agent's node is gone, and the agent has not reconnected to any node.
     case departed(agent: Name)
+    /// An agent has connected to some node, or its time to reconnect is over. Nil if any agent's presence may have changed.
+    case presenceChanged(agent: Name?)
     /// All output for a session has left this process, as requested with `Effect.notify`.
     case emptied(SessionID)
     /// A session read too slowly, and its pending output was dropped.

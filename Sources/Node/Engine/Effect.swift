@@ -12,6 +12,9 @@ package struct SessionID: Hashable, Comparable, Sendable {
     package let rawValue: UInt64
     package init(_ rawValue: UInt64) { self.rawValue = rawValue }
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
+
+    /// Whether this is no connection but a worker's long poll, which `Presence` also lists.
+    package var isPoll: Bool { rawValue >> 63 == 1 }
 }
 
 /// Identifies a group of sessions that subscribe to exactly the same events, so that a frame is encoded once for all of

@@ -177,7 +177,7 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Makes the services reload their state after a snapshot has changed documents or events.
     package mutating func noteEverything() {
-        skills.follow(.everything)
+        skills.follow(.everything, documents)
         countDocumentReferences()
         readRemovals()
         readRetentionRules()
@@ -273,6 +273,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(cursors.heartbeatDue)
         consider(fanOut.stoppedAt == nil ? fanOut.wake : reaction.now)
         consider(presence.wake)
+        consider(presence.reconnections.wake)
         consider(lease.wake)
         if !isLeaving { consider(joining.linksUntil) }
         consider(handover.wake)

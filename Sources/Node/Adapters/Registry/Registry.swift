@@ -74,7 +74,7 @@ package struct Registry: Service {
         if let description = draft.description { changes.set(.description, .string(description)) }
         if let capabilities = draft.capabilities { changes.replace(capabilities: capabilities) }
         if let metadata = draft.metadata { try changes.replace(.metadata, with: metadata, in: "metadata") }
-        changes.set(.registered, .number(Int(tx.nowMs)))
+        changes.noteAlive(in: .registered, tx)
         return try respond(&tx) { agents, tx in
             var (view, reply) = try agents.write(changes, by: tx.caller, &tx)
             if changes.view?.value(.registered) == nil { reply.status = 201 }
@@ -85,12 +85,10 @@ package struct Registry: Service {
     private static func setStatus(_ change: StatusChange, _ tx: inout Transaction) throws -> Response<Registration> {
         try tx.caller.check(is: change.path.agent)
         var changes = AgentChanges(of: change.path.agent, tx)
-        guard let view = changes.view else { throw NodeError.unknownAgent(change.path.agent) }
+        guard changes.view != nil else { throw NodeError.unknownAgent(change.path.agent) }
         changes.set(.status, .string(change.status))
         // A status update also counts as a heartbeat.
-        if change.status != "offline", tx.nowMs >= view.aliveMs + Agents.heartbeatIntervalMs {
-            changes.set(.heartbeat, .number(Int(tx.nowMs)))
-        }
+        if change.status != "offline" { changes.renew(.heartbeat, tx) }
         return try respond(&tx) { try $0.write(changes, by: $1.caller, &$1) }
     }
 
@@ -100,7 +98,7 @@ package struct Registry: Service {
     ) throws -> Response<Registration> {
         try tx.with(Agents.self) { agents, tx in
             let (view, reply) = try operation(&agents, &tx)
-            return .with(reply, try Registration(agents, view, &tx))
+            return .with(reply, try Registration(view, &tx))
         }
     }
 }
@@ -116,7 +114,7 @@ private struct Registration: JSONView {
         .computed("capabilities", \.agent.capabilities, .record),
         .computed(
             "status", { $0.isOffline ? "offline" : $0.status.text }, .text,
-            "`offline` after 300 s without a heartbeat or a session."),
+            "`offline` while the agent is not present."),
         .computed("description", { $0.agent.text(.description) }, .optional(.text)).omittingNull,
         .computed("metadata", { $0.agent[.metadata] }, .members),
         .computed("registered_at", { $0.agent.number(.registered) ?? $0.agent.createdMs }, .time),
@@ -125,8 +123,8 @@ private struct Registration: JSONView {
         .claimedTasks(\.status),
     ]
 
-    init(_ agents: Agents, _ agent: AgentView, _ tx: inout Transaction) throws {
-        (self.agent, status, isOffline) = (agent, AgentStatus(of: agent, tx), agents.isOffline(agent, tx))
+    init(_ agent: AgentView, _ tx: inout Transaction) throws {
+        (self.agent, status, isOffline) = (agent, AgentStatus(of: agent, tx), !tx.agents.isPresent(agent.id))
         messages = try tx.with(Mailboxes.self) { $0.load(of: agent.id, $1).messages }
     }
 }

@@ -8,6 +8,7 @@ extension Engine {
             presence.expire(now: reaction.now)
             for agent in presence.takeDeparted() { notifications.occurrences.append(.departed(agent: agent)) }
         }
+        presence.reconnections.advance(now: reaction.now, into: &notifications.occurrences)
         // The node's id changes if it detects that it is a clone of another node. No client is connected at that point.
         presence.me = replica
         guard presence.seenMembers != cluster.memberChanges else { return }

@@ -24,7 +24,7 @@ extension Engine {
         notifications.occurrences.append(.closed(session, agent: state.agent))
         sessions.close(session, into: &reaction.effects)
         signals.feed.endWatch(of: session)
-        presence.close(session)
+        presence.close(session, now: reaction.now)
     }
 
     /// Notifies the services that a request's client has stopped sending and may be gone.

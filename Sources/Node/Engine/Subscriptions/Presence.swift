@@ -18,9 +18,11 @@ package struct ConsumerID: Hashable, Comparable, Sendable {
 /// sessions are kept while it is a present member, with or without a link. After it is declared dead or restarts, they
 /// stay visible for a grace period, so that an agent that reconnects elsewhere never appears offline.
 package struct Presence: Sendable {
+    /// How long an agent that has lost its connection stays present, and a worker keeps its tasks, in milliseconds.
+    package static let reconnectMs: UInt64 = 10_000
     /// The maximum number of sessions that are kept per peer.
     static let maximumSessions = 65_536
-    /// The maximum number of sessions that stay visible after their node is gone.
+    /// The maximum number of sessions that stay visible after their node is gone, and of agents that may reconnect.
     static let maximumLingering = 65_536
     /// Limits on one session: the length of its agent's name in bytes, and the number of its queue groups.
     static let maximumAgentBytes = 1_024
@@ -86,6 +88,7 @@ package struct Presence: Sendable {
     private var lingeringAgents: [Name: Instant] = [:]
     /// The sessions of each agent at all nodes, visible or not.
     private var connectionsByAgent: [Name: [ConsumerID]] = [:]
+    var reconnections = Reconnections()
     /// Agents whose grace period has ended since the last `takeDeparted`.
     private var departed: Set<Name> = []
     /// Local sessions whose changes have not been sent to the peers.
@@ -130,6 +133,8 @@ package struct Presence: Sendable {
     package mutating func identify(_ id: SessionID, _ agent: Name) {
         guard mine[id] != nil, agent.text.utf8.count <= Self.maximumAgentBytes, mine[id]?.agent != agent else { return }
         let seat = ConsumerID(node: me, session: id)
+        if let previous = mine[id]?.agent { reconnections.noteChange(of: previous) }
+        if !id.isPoll { reconnections.noteChange(of: agent) }
         removeConnection(seat, mine[id]?.agent)
         mine[id]?.agent = agent
         self.seat(seat, agent)
@@ -156,8 +161,9 @@ package struct Presence: Sendable {
         changes.append(.left(ConsumerID(node: me, session: id), group: group))
     }
 
-    package mutating func close(_ id: SessionID) {
+    package mutating func close(_ id: SessionID, now: Instant) {
         guard let session = mine.removeValue(forKey: id) else { return }
+        if let agent = session.agent { reconnections.noteLoss(of: agent, now: now) }
         removeConnection(ConsumerID(node: me, session: id), session.agent)
         if session.isNamed { changed.insert(id) }
         for group in session.groups.keys.sorted() {
@@ -186,7 +192,7 @@ package struct Presence: Sendable {
     /// Handles a new link to a peer. A different nonce means that the peer has restarted and lost all its sessions.
     package mutating func linked(_ peer: ReplicaID, nonce: UInt64, now: Instant) {
         if let known = peers[peer], known.nonce != nonce {
-            hide(peer, known)
+            hide(peer, known, now: now)
             linger(peer, known, from: known.goneSince ?? now)
             remove(peer)
         }
@@ -194,6 +200,7 @@ package struct Presence: Sendable {
         peers[peer]?.isLinked = true
         peers[peer]?.coming = nil
         changes.append(.linked(peer, true))
+        reconnections.expectSessions(forMs: graceMs, now: now)
         setWake()
     }
 
@@ -206,12 +213,12 @@ package struct Presence: Sendable {
     }
 
     /// Reads a session list. Throws if it is malformed, and keeps the sessions decoded before the error.
-    package mutating func receiveUpdate(_ peer: ReplicaID, _ bytes: RawSpan) throws(DecodeError) {
+    package mutating func receiveUpdate(_ peer: ReplicaID, _ bytes: RawSpan, now: Instant) throws(DecodeError) {
         guard peers[peer] != nil else { return }
         counters.rosters += 1
         let (flags, entries) = try SessionList.decode(bytes)
         guard flags.contains(.whole) else {
-            for (id, session) in entries { note(peer, id, session) }
+            for (id, session) in entries { note(peer, id, session, now: now) }
             return
         }
         if flags.contains(.first) { peers[peer]?.coming = [:] }
@@ -225,11 +232,11 @@ package struct Presence: Sendable {
         }
         guard flags.contains(.last), let coming = peers[peer]?.coming else { return }
         peers[peer]?.coming = nil
-        for id in (peers[peer]?.sessions ?? [:]).keys.sorted() where coming[id] == nil { note(peer, id, nil) }
-        for (id, session) in coming.sorted(by: { $0.key < $1.key }) { note(peer, id, session) }
+        for id in (peers[peer]?.sessions ?? [:]).keys.sorted() where coming[id] == nil { note(peer, id, nil, now: now) }
+        for (id, session) in coming.sorted(by: { $0.key < $1.key }) { note(peer, id, session, now: now) }
     }
 
-    private mutating func note(_ peer: ReplicaID, _ id: SessionID, _ session: Session?) {
+    private mutating func note(_ peer: ReplicaID, _ id: SessionID, _ session: Session?, now: Instant) {
         let known = peers[peer]?.sessions[id]
         if known == nil, session != nil, (peers[peer]?.sessions.count ?? 0) >= Self.maximumSessions {
             counters.refused += 1
@@ -243,6 +250,10 @@ package struct Presence: Sendable {
             stopLingering(agent)
         }
         guard peers[peer]?.goneSince == nil else { return }
+        if known?.agent != session?.agent {
+            if let agent = known?.agent { reconnections.noteLoss(of: agent, now: now) }
+            if let agent = session?.agent, !id.isPoll { reconnections.noteChange(of: agent) }
+        }
         for group in (known?.groups ?? [:]).keys.sorted() where session?.groups[group] == nil {
             changes.append(.left(seat, group: group))
         }
@@ -266,17 +277,19 @@ package struct Presence: Sendable {
                 }
             case (false, nil):
                 peers[id]?.goneSince = now
-                hide(id, peer)
+                hide(id, peer, now: now)
                 counters.lingered += peer.sessions.count
             case (true, nil), (false, .some): break
             }
         }
     }
 
-    /// Removes a peer's sessions from their queue groups.
-    private mutating func hide(_ id: ReplicaID, _ peer: Peer) {
+    /// Removes a peer's sessions from their queue groups, and gives their agents time to reconnect.
+    private mutating func hide(_ id: ReplicaID, _ peer: Peer, now: Instant) {
         guard peer.goneSince == nil else { return }
+        reconnections.noteLoss(of: id, now: now)
         for (session, it) in peer.sessions.sorted(by: { $0.key < $1.key }) {
+            if let agent = it.agent { reconnections.noteLoss(of: agent, now: now) }
             for group in it.groups.keys.sorted() {
                 changes.append(.left(ConsumerID(node: id, session: session), group: group))
             }
@@ -363,6 +376,31 @@ package struct Presence: Sendable {
             return since.advanced(milliseconds: graceMs) > now
         } ?? false
     }
+
+    /// Whether an agent has a WebSocket or an event stream at this node, or at a peer that is alive or suspect. A long
+    /// poll does not count, because its end says nothing about the agent.
+    package func isConnected(_ agent: Name) -> Bool {
+        connectionsByAgent[agent]?.contains { !$0.session.isPoll && isServing($0.node) } ?? false
+    }
+
+    /// Whether an agent has a connection or a long poll, or has lost one within `reconnectMs`.
+    package func isAttached(_ agent: Name) -> Bool {
+        reconnections.agents.contains(agent) || connectionsByAgent[agent]?.contains { isServing($0.node) } ?? false
+    }
+
+    /// The agents for which `isAttached` holds, in any order.
+    package var attachedAgents: Set<Name> {
+        Set(connectionsByAgent.keys.filter(isAttached)).union(reconnections.agents.ends.keys)
+    }
+
+    /// Whether a node is this one, or a peer that was alive or suspect within `reconnectMs`.
+    package func isAttached(node: ReplicaID) -> Bool { isServing(node) || reconnections.nodes.contains(node) }
+
+    /// False just after this node's start and after a new link, when an agent may seem absent only because its session is
+    /// not known yet. Take nothing away from an agent then.
+    package var isSettled: Bool { reconnections.isSettled }
+
+    private func isServing(_ node: ReplicaID) -> Bool { node == me || peers[node].map { $0.goneSince == nil } ?? false }
 
     // MARK: - Reading
 

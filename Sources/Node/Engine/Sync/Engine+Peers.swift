@@ -34,7 +34,7 @@ extension Engine {
             switch type {
             case .presence:
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
-                try presence.receiveUpdate(peer, bytes)
+                try presence.receiveUpdate(peer, bytes, now: reaction.now)
             case .lease: try receiveLease(bytes, from: peer, &reaction)
             case .handover: try receiveHandover(bytes, from: peer, now: reaction.now)
             case .history: try receiveHistory(bytes, from: peer, &reaction)

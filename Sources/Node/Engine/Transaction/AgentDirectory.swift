@@ -4,6 +4,8 @@ import JSON
 extension DocumentKind {
     /// An agent, by agent id: its manifest, and its data for other protocols.
     package static let agent = DocumentKind(rawValue: "agent")
+    /// An agent that consists of a model and a prompt, by its name. A gateway does its work.
+    package static let prompt = DocumentKind(rawValue: "prompt")
     /// One document per capability that other capabilities include. It has a field `within/<other>` for each of them.
     package static let capability = DocumentKind(rawValue: "capability")
 }
@@ -20,21 +22,32 @@ package enum SkillField {
     package static let resource: StaticString = "resource/"
 }
 
-/// Caches the capability graph and its closure for agents, until their documents change. It is a class so that code
-/// which only borrows the engine can fill it.
+/// Caches the capability graph, its closure for agents, and the gateways, until their documents change. It is a class so
+/// that code which only borrows the engine can fill it.
 final class SkillCache: @unchecked Sendable {
 
     fileprivate var graph: [Name: [Name]]?
     fileprivate var byAgent = Cache<Name, Set<Name>>(maximumCount: 1_024)
+    fileprivate var gateways: Set<Name>?
 
-    func follow(_ change: Change) {
+    func follow(_ change: Change, _ documents: borrowing DocumentMap) {
+        if case .everything = change { gateways = nil }
         switch change {
         case .document(.capability, _), .everything:
             graph = nil
             byAgent.removeAll()
-        case .document(.agent, let key): if !byAgent.isEmpty { byAgent[key] = nil }
+        case .document(.agent, let key):
+            if !byAgent.isEmpty { byAgent[key] = nil }
+            guard gateways != nil else { return }
+            if documents.isGateway(key) { gateways?.insert(key) } else { gateways?.remove(key) }
         case .document, .event: break
         }
+    }
+}
+
+extension DocumentMap {
+    fileprivate func isGateway(_ agent: Name) -> Bool {
+        value(of: "\(SkillField.capability)\(AgentDirectory.gatewaySkill)", in: DocumentKind.agent.name(agent)) != nil
     }
 }
 
@@ -51,9 +64,13 @@ package struct AgentDirectory: ~Copyable, EngineView {
 
     /// Whether an agent has the gateway capability itself. A resource of that name, or a capability that includes it,
     /// does not count, because any agent may write those.
-    package func isGateway(_ agent: Name) -> Bool {
-        engine.documents.value(of: "\(SkillField.capability)\(Self.gatewaySkill)", in: DocumentKind.agent.name(agent))
-            != nil
+    package func isGateway(_ agent: Name) -> Bool { engine.documents.isGateway(agent) }
+
+    /// The registered gateways, sorted. The first call reads all agents.
+    var gateways: [Name] {
+        let found = engine.skills.gateways ?? Set(engine.keys(of: .agent).filter { isGateway($0) })
+        engine.skills.gateways = found
+        return found.sorted()
     }
 
     /// Refuses a caller who may not act as a gateway.

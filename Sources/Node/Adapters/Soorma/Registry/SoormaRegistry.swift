@@ -88,7 +88,7 @@ package struct SoormaRegistry: Service {
             ("producedEvents", (draft.produced ?? draft.flatProduced).map(JSONValue.texts) ?? .null),
         ]
         changes.set(.definition, .object(definition + draft.others.map { ($0.key.text, $0.value) }))
-        changes.set(.registered, .number(Int(tx.nowMs)))
+        changes.noteAlive(in: .registered, tx)
         let (_, reply) = try tx.with(Agents.self) { try $0.write(changes, by: .node(as: id), &$1) }
         let message = view == nil ? "Registered." : "Registered again."
         return .ok(Confirmation(subject: RegisteredAgent(id: draft.id), message: message), stamp: reply.stamp)
@@ -108,7 +108,7 @@ package struct SoormaRegistry: Service {
             }
             if let id = query.id {
                 let view = scope.candidates(id).compactMap { AgentView($0, tx.documents) }.first
-                if let view, query.includesExpired || !agents.isOffline(view, tx) { add(view.id) }
+                if let view, query.includesExpired || tx.agents.isPresent(view.id) { add(view.id) }
                 return listing
             }
             agents.find(

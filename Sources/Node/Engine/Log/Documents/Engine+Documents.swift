@@ -127,7 +127,7 @@ extension Engine {
         guard let range = try? cursor.block(put, limit: DocumentMap.maximumNameBytes),
             let (kind, key) = DocumentKind.split(put.extracting(range))
         else { return }
-        skills.follow(.document(kind, key: key))
+        skills.follow(.document(kind, key: key), documents)
         if kind == .roster { hasNewRemovals = true }
         if kind == .retention { history.hasNewRules = true }
         note(.document(kind, key: key))

@@ -22,12 +22,10 @@ struct AgentIndex: Sendable {
     private struct Entry: Sendable {
         /// The agent's terms in ascending order, kept so that the agent can be removed from their lists.
         var terms: [UInt32] = []
-        /// When the agent was last known to be alive, in milliseconds since the Unix epoch.
-        var aliveMs: UInt64 = 0
+        var presence = AgentPresence()
         /// The time of its last heartbeat or the end of its last session; 0 if it has had neither.
         var seenMs: UInt64 = 0
         var exists = false
-        var hasPrompt = false
     }
 
     /// Agent documents that have changed since they were last indexed.
@@ -39,6 +37,7 @@ struct AgentIndex: Sendable {
     private var all = OrderedNumbers()
     /// The number of terms that at least one agent has.
     private var usedTerms = 0
+    private(set) var promptCount = 0
 
     /// The number of agents at the last refresh.
     var count: Int { all.count }
@@ -49,11 +48,10 @@ struct AgentIndex: Sendable {
         let id = entries.keys[Int(number)]
         return XXH64.hash(id.span.bytes)
     }
-    func aliveMs(_ number: UInt32) -> UInt64 { entries.values[Int(number)].aliveMs }
-    func hasPrompt(_ number: UInt32) -> Bool { entries.values[Int(number)].hasPrompt }
+    func presence(_ number: UInt32) -> AgentPresence { entries.values[Int(number)].presence }
     /// When an agent was last seen or registered; nil if it has never had a session or sent a heartbeat.
     func seenMs(_ number: UInt32) -> UInt64? {
-        entries.values[Int(number)].seenMs == 0 ? nil : max(entries.values[Int(number)].seenMs, aliveMs(number))
+        entries.values[Int(number)].seenMs == 0 ? nil : max(entries.values[Int(number)].seenMs, presence(number).aliveMs)
     }
     /// Nil if the agent has never been indexed.
     func number(of agent: Name) -> UInt32? { entries.index(of: agent.bytes.span.bytes).map { UInt32($0) } }
@@ -69,13 +67,13 @@ struct AgentIndex: Sendable {
         // A rebuild scans the documents of all kinds, so it waits longer if there are many.
         let slack = 64 + documents.count / 256
         guard isEverything || entries.count > 2 * count + slack || terms.count > 2 * usedTerms + slack else { return }
-        (entries, terms, all, usedTerms) = (ByteMap(), ByteMap(), OrderedNumbers(), 0)
+        (entries, terms, all, usedTerms, promptCount) = (ByteMap(), ByteMap(), OrderedNumbers(), 0, 0)
         for key in documents.names(prefix: DocumentKind.agent.prefix) { read(key, documents) }
     }
 
     private mutating func read(_ key: [UInt8], _ documents: borrowing DocumentMap) {
         let name = Array(DocumentKind.agent.prefix.utf8) + key
-        var (found, aliveMs, seenMs): (Set<UInt32>, UInt64, UInt64) = ([], 0, 0)
+        var (found, presence, seenMs) = (Set<UInt32>(), AgentPresence(), UInt64(0))
         let created = documents.readFields(of: name.span.bytes, inOrder: false) { name, value, _ in
             guard let field = AgentField(name) else { return }
             func add(_ kind: AgentTerm, _ text: [UInt8]) {
@@ -88,7 +86,10 @@ struct AgentIndex: Sendable {
             }
             func member() -> [UInt8] { name.extracting(field.prefixBytes..<name.byteCount).array }
             switch field {
-            case .status: if let text = value.jsonText { add(.status, text) }
+            case .status:
+                guard let text = value.jsonText else { return }
+                add(.status, text)
+                presence.isOffline = text.elementsEqual(AgentPresence.offlineStatus.utf8)
             case .type: if let text = value.jsonText { add(.type, text) }
             case .resource:
                 add(.resource, member())
@@ -108,19 +109,20 @@ struct AgentIndex: Sendable {
                 guard let name = definition["name"]?.string.map({ Name($0) }) else { return }
                 for name in [name, AgentEvents.unversioned(name)] { add(.label, name.bytes) }
             case .registered, .heartbeat, .lastSeen:
-                if field != .lastSeen { aliveMs = max(aliveMs, value.jsonNumber ?? 0) }
+                if field != .lastSeen { presence.aliveMs = max(presence.aliveMs, value.jsonNumber ?? 0) }
                 if field != .registered { seenMs = max(seenMs, value.jsonNumber ?? 0) }
+            case .connected: presence.hasConnected = true
             case .description, .price, .clusterConcurrency, .updated, .activity, .room, .profile, .metadata: break
             }
         }
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }
         let number = UInt32(entries.index(of: key.span.bytes, default: Entry()))
-        let new = Entry(
-            terms: found.sorted(), aliveMs: max(aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0),
-            seenMs: seenMs, exists: created != nil,
-            hasPrompt: documents.exists(DocumentKind.prompt.name(Name(bytes: key))))
+        presence.aliveMs = max(presence.aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0)
+        presence.hasPrompt = documents.exists(DocumentKind.prompt.name(Name(bytes: key)))
+        let new = Entry(terms: found.sorted(), presence: presence, seenMs: seenMs, exists: created != nil)
         let old = entries.values[Int(number)]
         entries.values[Int(number)] = new
+        promptCount += (presence.hasPrompt ? 1 : 0) - (old.presence.hasPrompt ? 1 : 0)
 
         let ids = entries.keys
         func isBefore(_ a: UInt32, _ b: UInt32) -> Bool { ids[Int(a)].lexicographicallyPrecedes(ids[Int(b)]) }

@@ -30,7 +30,7 @@ package struct AgentView: Sendable {
             } else {
                 values[field] = value.array
             }
-            if field != .heartbeat, field != .lastSeen { updatedMs = max(updatedMs, leads.wallMs(of: stamp)) }
+            if !field.isSignOfLife { updatedMs = max(updatedMs, leads.wallMs(of: stamp)) }
         }
         guard let created else { return nil }
         (self.id, createdMs) = (id, leads.wallMs(of: created))

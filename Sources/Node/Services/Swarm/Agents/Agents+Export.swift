@@ -35,7 +35,8 @@ extension Agents {
                     }
                 }
             }
-            let (exists, isSame) = (tx.documents.exists(agent.name), agent.isStored(tx, ignoring: times.contains))
+            let ignored = times + [AgentField.connected.name()]
+            let (exists, isSame) = (tx.documents.exists(agent.name), agent.isStored(tx, ignoring: ignored.contains))
             // The agent's program may have registered it again since it retired.
             if exists, isSame, !left.isEmpty { return .write(rejoin) }
             return options.decide(exists: exists, isSame: isSame) { tx in

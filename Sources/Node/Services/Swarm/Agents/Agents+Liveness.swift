@@ -7,30 +7,19 @@ import Tasks
 
 /// Heartbeats, and the searches that depend on them.
 extension Agents {
-    /// A disconnected agent counts as offline after this long without a heartbeat.
-    static let offlineAfterMs: UInt64 = 300_000
-
-    /// Records a heartbeat. An agent that was offline becomes active.
+    /// Records a heartbeat. An agent that was offline, or silent for five minutes, becomes active.
     package mutating func heartbeat(
         of agent: Name, by caller: Caller, _ tx: inout Transaction
     ) throws(NodeError) -> (AgentView, Reply) {
         try caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         guard let view = changes.view else { throw .unknownAgent(agent) }
-        let nowMs = tx.nowMs
-        let wasOffline = isOffline(view, tx)
-        if wasOffline || nowMs >= (view.number(.heartbeat) ?? 0) + Self.heartbeatIntervalMs {
-            changes.set(.heartbeat, .number(Int(nowMs)))
-        }
-        if wasOffline { changes.set(.status, .string(AgentView.defaultStatus)) }
+        let isSilent = tx.nowMs > view.aliveMs + AgentPresence.heartbeatTimeoutMs && !tx.agents.isPresent(agent)
+        let isBack = isSilent || view.status == AgentPresence.offlineStatus
+        let isDue = tx.nowMs >= (view.number(.heartbeat) ?? 0) + Self.heartbeatIntervalMs
+        if isBack || isDue || changes.hasLostConnection(tx) { changes.noteAlive(in: .heartbeat, tx) }
+        if isBack { changes.set(.status, .string(AgentView.defaultStatus)) }
         return try write(changes, by: caller, &tx)
-    }
-
-    /// Whether an agent has the status `offline`, or has no connection to any node and no recent heartbeat.
-    package func isOffline(_ view: AgentView, _ tx: borrowing Transaction) -> Bool {
-        let isSilent =
-            tx.nowMs > view.aliveMs + Self.offlineAfterMs && !tx.clients.presence.isOnline(view.id, now: tx.now)
-        return view.status == "offline" || isSilent && !Self.isRunByGateway(view.id, tx)
     }
 
     /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.
@@ -38,7 +27,7 @@ extension Agents {
         _ filter: AgentFilter, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
     ) throws(NodeError) -> Response<[Item]> {
         index.refresh(tx.documents)
-        // An agent can go offline without a write, so liveness is not a search term and is checked for each agent.
+        // An agent can become absent without a write, so liveness is not a search term and is checked for each agent.
         let liveness = Liveness(index, tx)
         // The same holds for an agent that is busy because of a claim.
         let (busy, wantsBusy) = (index.term(.status, Name(AgentStatus.busy)), filter.status?.text == AgentStatus.busy)
@@ -48,7 +37,7 @@ extension Agents {
             capability: filter.capability, after: filter.page.cursor, atMost: filter.page.lookahead, tx
         ) { number in
             let hasStatus = wantsBusy ? index.has(number, busy) || atWork.contains(number) : !atWork.contains(number)
-            return hasStatus && filter.isAlive.map { liveness.isOffline(number) != $0 } ?? true
+            return hasStatus && filter.isAlive.map { liveness.isPresent(number) == $0 } ?? true
         }
         return try filter.page.response(of: ids, tx.meter, position: \.self) { id in
             guard let view = AgentView(id, tx.documents) else { return nil }
@@ -69,12 +58,11 @@ extension Agents {
     /// minutes. An agent that has retired or set its status to `offline` has left on purpose, and is not gone.
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         if tx.cluster.allows(.read) { index.refresh(tx.documents) }
-        let offline = index.term(.status, "offline")
-        let online = Liveness(index, tx).onlineAgents()
+        let online = Set(tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
         var gone: [(seenMs: UInt64, number: UInt32)] = []
         index.find([]) { number in
-            if let seenMs = index.seenMs(number), tx.nowMs > seenMs + Self.offlineAfterMs, !online.contains(number),
-                !index.has(number, offline)
+            if let seenMs = index.seenMs(number), tx.nowMs > seenMs + AgentPresence.heartbeatTimeoutMs, !online.contains(number),
+                !index.presence(number).isOffline
             {
                 gone.append((seenMs, number))
             }
@@ -101,7 +89,7 @@ extension Agents {
         guard let (id, load) = best, let view = AgentView(id, tx.documents) else {
             let having = query.capability.map { " with the capability \($0.shown)" } ?? ""
             throw NodeError.notFound(
-                "no agent\(having) is available; see GET /api/agents, or wait for a heartbeat")
+                "no agent\(having) is present; see GET /api/agents, or wait for a heartbeat")
         }
         return .ok(Load(agent: try show(self, view, &tx), waiting: load.waiting))
     }
@@ -137,7 +125,7 @@ extension Agents {
             if best.map({ load < $0.load }) ?? true { best = (id, load) }
             return true
         }
-        for name in names { index.find([(.skill, name)]) { liveness.isOffline($0) || judge($0) } }
+        for name in names { index.find([(.skill, name)]) { !liveness.isPresent($0) || judge($0) } }
         return best
     }
 }

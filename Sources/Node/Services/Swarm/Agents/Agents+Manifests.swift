@@ -78,6 +78,7 @@ extension Agents {
                 try changes.replace(field, with: object, in: name)
             }
         }
+        if !isPatch, !tx.clients.presence.isConnected(agent) { changes.renew(.registered, tx) }
         let (view, reply) = try write(changes, by: tx.caller, &tx)
         return .with(reply, ManifestView(view, chats: chats, tx))
     }

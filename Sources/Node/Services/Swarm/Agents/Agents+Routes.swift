@@ -86,7 +86,7 @@ extension Agents {
         Route(
             .get, "/api/least-busy-agent", "Find the least busy agent",
             about: """
-                Considers the agents that are not offline. It prefers those whose status is not busy, then those with \
+                Considers the agents that are present. It prefers those whose status is not busy, then those with \
                 the fewest claimed tasks, waiting direct messages, and direct messages in total. Rendezvous hashing \
                 of `key` breaks a tie.
                 """,
@@ -124,7 +124,9 @@ package struct AgentFilter: JSONRecord {
         .capability(\.capability),
         .field(
             "alive", \.isAlive, .optional(.bool),
-            "An agent is alive if it is connected or sent a heartbeat within 300 s, unless its status is `offline`."),
+            "Only agents that are present, or only absent ones. An agent is present while it is connected and for 10 s "
+                + "afterwards, or for 300 s after a registration or heartbeat without a connection, unless its status is "
+                + "`offline`."),
         .inline(\.page),
     ]
 

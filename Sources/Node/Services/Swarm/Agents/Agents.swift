@@ -14,7 +14,7 @@ import Tasks
 package struct Agents: Service {
     package static let declarations = Declarations(
         containerKinds: [.capability, .reputation],
-        reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered"])],
+        reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered", "connected"])],
         reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)],
         limits: [
             CountLimit(
@@ -36,7 +36,7 @@ package struct Agents: Service {
 
     private var reputations = ReconcileQueue(.reputation)
     var index = AgentIndex()
-    /// The number of registrations rejected because the agent limit was reached.
+    private var marks = ConnectionMarks()
     /// Retired agents whose sessions at this node must be closed.
     private var retired: [Name] = []
     /// When registered agents closed their last session, until that is written.
@@ -50,17 +50,23 @@ package struct Agents: Service {
         switch change {
         case .document(.agent, let agent):
             index.stale.note(agent)
+            marks.noteChange(of: agent, tx)
             RetiredMark.noteChange(of: agent, in: &reputations, tx)
             if tx.clients.sessions.hasAgents, !tx.agents.exists(agent) { retired.append(agent) }
         case .document(.prompt, let agent): index.stale.note(agent)
-        case .everything: index.stale.noteEverything()
+        case .everything:
+            index.stale.noteEverything()
+            marks.noteEverything(tx)
         case .document, .event: break
         }
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
-        case .closed(_, let agent?): noteLastSeen(agent, tx)
+        case .opened(_, let agent?): marks.noteChange(of: agent, tx)
+        case .closed(_, let agent?):
+            marks.noteChange(of: agent, tx)
+            noteLastSeen(agent, tx)
         // Every node sees the departure, but only one records it.
         case .departed(let agent) where tx.cluster.coordinator(of: agent.text, preferred: nil) == tx.cluster.me:
             noteLastSeen(agent, tx)
@@ -72,6 +78,7 @@ package struct Agents: Service {
         .index { $0.index.refresh($1.documents) },
         .serve { $0.disconnectRetired(&$1) },
         .record { $0.writeLastSeen(&$1) },
+        .record(wake: { $0.marks.wake }, { $0.marks.write(&$1) }),
     ]
 
     private mutating func disconnectRetired(_ tx: inout Transaction) {
@@ -190,7 +197,7 @@ package struct Agents: Service {
         let liveness = Liveness(index, tx)
         var wantsMore = true
         func visit(_ number: UInt32) {
-            if wantsMore, includingOffline || !liveness.isOffline(number) { wantsMore = body(index.id(number)) }
+            if wantsMore, includingOffline || liveness.isPresent(number) { wantsMore = body(index.id(number)) }
         }
         // The agent whose id is `name`, until its position in the order is reached.
         var named = name.flatMap { index.number(of: $0) }

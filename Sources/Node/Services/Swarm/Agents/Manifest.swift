@@ -32,22 +32,25 @@ import JSON
 /// | `cluster_concurrency` | a number of tasks |
 /// | (`definition`) | the object that an adapter registered: the agent's name, ordered capabilities and events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
+/// | `connected` | `true`: it has connected since its last registration or heartbeat (`ConnectionMarks`) |
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
 package enum AgentField: CaseIterable, Sendable {
     case status, type, description, price, clusterConcurrency, definition, registered, heartbeat, lastSeen, updated
+    case connected
     case activity, room, resource, capability, profile, metadata
 
     /// The field's name, or its prefix including the trailing slash.
     private var word: StaticString {
         switch self {
-        case .status: "status"
+        case .status: PresenceField.status
         case .type: "type"
         case .description: "description"
         case .price: "price"
         case .clusterConcurrency: "cluster_concurrency"
         case .definition: "definition"
-        case .registered: "registered"
-        case .heartbeat: "heartbeat"
+        case .registered: PresenceField.registered
+        case .heartbeat: PresenceField.heartbeat
+        case .connected: PresenceField.connected
         case .lastSeen: "last_seen"
         case .updated: "updated"
         case .activity: "activity/"
@@ -63,6 +66,9 @@ package enum AgentField: CaseIterable, Sendable {
     var prefixBytes: Int { word.utf8CodeUnitCount }
     /// Whether this is a set or an object, stored as one document field per element.
     var hasMembers: Bool { word.utf8Start[prefixBytes - 1] == UInt8(ascii: "/") }
+
+    /// Whether the field only records that the agent was alive, and is no part of its manifest.
+    var isSignOfLife: Bool { self == .registered || self == .heartbeat || self == .lastSeen || self == .connected }
 
     /// The name of the document field, or of the field for one element.
     func name(_ member: Name = "") -> String { "\(word)\(member)" }

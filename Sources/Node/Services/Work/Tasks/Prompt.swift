@@ -3,11 +3,6 @@ import Engine
 import JSON
 import ServiceKit
 
-extension DocumentKind {
-    /// An agent that consists of a model and a prompt, by its name. A gateway does its work.
-    package static let prompt = DocumentKind(rawValue: "prompt")
-}
-
 /// The settings of an agent that consists of a model and a prompt.
 package struct Prompt: JSONRecord {
     package static let stored = Stored(.prompt, "settings", jsonType)

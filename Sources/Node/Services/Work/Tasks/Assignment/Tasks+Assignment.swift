@@ -30,9 +30,6 @@ extension TaskState {
 
 /// The coordinator's part in matching tasks with the agents that wait for work.
 extension Tasks {
-    /// How long a process whose WebSocket has closed keeps its tasks, in milliseconds.
-    private static let reconnectMs: UInt64 = 10_000
-
     /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
     mutating func assignWaiting(_ tx: inout Transaction) {
         guard workers.hasAssignments(at: tx.now) else { return }
@@ -131,7 +128,7 @@ extension Tasks {
                 try apply(.lost, to: &decider, &tx)
                 counters.lost += 1
             } else {
-                absent[state.id] = absentUntilMs ?? tx.nowMs + Self.reconnectMs
+                absent[state.id] = absentUntilMs ?? tx.nowMs + Presence.reconnectMs
             }
         }
         return absent[state.id]

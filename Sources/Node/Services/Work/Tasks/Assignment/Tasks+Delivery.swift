@@ -82,7 +82,6 @@ struct Delivery: Sendable {
 /// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
 /// run of the node, and a counter. So a claim for a poll that has ended is never sent to a later one.
 extension SessionID {
-    var isPoll: Bool { rawValue >> 63 == 1 }
     fileprivate var run: UInt64 { rawValue >> 40 }
 
     fileprivate static func firstPoll(_ tx: inout Transaction) -> SessionID {
@@ -221,7 +220,8 @@ extension Tasks {
         guard let poll = polls.removeValue(forKey: session) else { return [] }
         pollsByRequest[poll.request]?.removeAll { $0 == session }
         if pollsByRequest[poll.request]?.isEmpty == true { pollsByRequest[poll.request] = nil }
-        tx.clients.presence.close(session)
+        let now = tx.now
+        tx.clients.presence.close(session, now: now)
         workers.notePresenceChanged()
         return poll.tasks
     }

@@ -1,0 +1,69 @@
+import CRDT
+import Engine
+import Gossip
+import JSON
+
+/// Keeps the field `connected` set for the agents that have a session at this node.
+///
+/// The field tells every node that the agent's earlier heartbeats no longer count, so that the end of its connection is
+/// noticed without a write. Only a heartbeat or a registration without a connection removes it. An agent that reconnects
+/// any number of times therefore costs one log entry. If the write is refused, as at a full node, the agent stays present
+/// until its heartbeat times out.
+struct ConnectionMarks: Sendable {
+    /// A node of an earlier release would not remove the field when it takes a heartbeat.
+    private static let firstVersion: UInt8 = 12
+
+    /// The agents with a session here whose field may be missing.
+    private var unchecked: Set<Name> = []
+    /// The agents that `write` checks next, in descending order.
+    private var queue: [Name] = []
+    /// When to continue, if `write` has used up the work of an event loop iteration.
+    private(set) var wake: Instant?
+
+    /// Notes that an agent's sessions or its document have changed.
+    mutating func noteChange(of agent: Name, _ tx: borrowing Transaction) {
+        if Self.hasSession(agent, tx) { unchecked.insert(agent) } else { unchecked.remove(agent) }
+    }
+
+    mutating func noteEverything(_ tx: borrowing Transaction) { unchecked = Set(tx.clients.sessions.agentNames) }
+
+    mutating func write(_ tx: inout Transaction) {
+        wake = nil
+        guard !unchecked.isEmpty || !queue.isEmpty, tx.cluster.hasVersion(Self.firstVersion) else { return }
+        if queue.isEmpty { queue = exchange(&unchecked, with: []).sorted(by: >) }
+        while let agent = queue.popLast() {
+            if Self.hasSession(agent, tx), tx.agents.presence(of: agent)?.hasConnected == false {
+                let mark = DocumentMap.Change.set(field: AgentField.connected.name(), value: AgentView.isMember)
+                _ = try? tx.put(DocumentKind.agent.name(agent), [mark])
+                tx.meter.charge(steps: Self.stepsPerWrite)
+            }
+            if tx.meter.isExhausted { break }
+        }
+        if !unchecked.isEmpty || !queue.isEmpty { wake = tx.now.advanced(milliseconds: 1) }
+    }
+
+    private static let stepsPerWrite = 200
+
+    private static func hasSession(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+        tx.clients.sessions.hasAgents && !tx.clients.sessions.ids(of: agent).isEmpty
+    }
+}
+
+extension AgentChanges {
+    /// Records a registration or a heartbeat. Without a connection, the agent is then present until that times out.
+    package mutating func noteAlive(in field: AgentField, _ tx: borrowing Transaction) {
+        set(field, .number(Int(tx.nowMs)))
+        if hasLostConnection(tx) { set(.connected, .null) }
+    }
+
+    /// Like `noteAlive`, but writes nothing if the agent's stored sign of life is recent and still counts.
+    package mutating func renew(_ field: AgentField, _ tx: borrowing Transaction) {
+        guard let view, tx.nowMs >= view.aliveMs + Agents.heartbeatIntervalMs || hasLostConnection(tx) else { return }
+        noteAlive(in: field, tx)
+    }
+
+    /// Whether the agent's last sign of life was a connection that has ended.
+    func hasLostConnection(_ tx: borrowing Transaction) -> Bool {
+        view?.value(.connected) != nil && !tx.clients.presence.isConnected(agent)
+    }
+}
