@@ -26,7 +26,7 @@ package struct Registry: Service {
             .get, "/compat/registry/agents", "Find agents by type, status and capability",
             about: "Ordered by name. All conditions must hold.", tag: tag, needs: [.read(.agent)]
         ) { (_, query: RegistryQuery, tx) in
-            try tx.with(Agents.self) { try $0.list(query.filter, &$1, Registration.init) }
+            try tx.with(Agents.self) { try $0.list(query.filter, &$1) { try Registration($1, &$2) } }
         }.with { $0.listSource = Agents.self },
         Route(
             .get, agent, "Get an agent's registration", tag: tag, needs: [.read(.agent, "{agent_id}")],
@@ -52,7 +52,7 @@ package struct Registry: Service {
             about: "The same choice as `GET /api/least-busy-agent`.", tag: tag, needs: [.read(.agent)],
             statuses: [200: "The agent and its load.", 404: "No agent qualifies."]
         ) { (_, query: LeastBusyQuery, tx) in
-            try tx.with(Agents.self) { try $0.leastBusy(query, &$1, Registration.init) }
+            try tx.with(Agents.self) { try $0.leastBusy(query, &$1) { try Registration($1, &$2) } }
         },
     ]
 

@@ -26,7 +26,7 @@ struct PresenceTests {
     }
 
     private func receiveUpdate(_ presence: inout Presence, _ peer: ReplicaID, _ frames: [[UInt8]]) throws {
-        for frame in frames { try presence.receiveUpdate(peer, frame.span.bytes) }
+        for frame in frames { try presence.receiveUpdate(peer, frame.span.bytes, now: at(0)) }
     }
 
     private func agents(_ presence: Presence, _ now: Instant) -> [String] {
@@ -112,7 +112,7 @@ struct PresenceTests {
         let seat = ConsumerID(node: bob, session: SessionID(1))
         #expect(mine.takeChanges() == [.linked(bob, true), .joined(seat, group: "g", limit: 7)])
         #expect(mine.consumers(of: "g").map(\.limit) == [7])
-        theirs.close(SessionID(1))
+        theirs.close(SessionID(1), now: at(0))
         try receiveUpdate(&mine, bob, theirs.takeDelta())
         #expect(mine.takeChanges() == [.left(seat, group: "g")])
         #expect(agents(mine, at(1)).isEmpty)
@@ -132,7 +132,7 @@ struct PresenceTests {
             [], [0, 1], [0, 1, 3], [0, 1, 1, 0xff, 0xff, 0x7f], [0, 1, 1, 1, 0xff, 0, 0],
             [0, 1, 1, 0, 0, 0xff, 0x7f],
         ]
-        for bad in all { #expect(throws: DecodeError.self) { try mine.receiveUpdate(bob, bad.span.bytes) } }
+        for bad in all { #expect(throws: DecodeError.self) { try mine.receiveUpdate(bob, bad.span.bytes, now: at(0)) } }
         #expect(mine.remoteCount == 0)
     }
 

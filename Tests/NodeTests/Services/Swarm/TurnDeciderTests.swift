@@ -31,7 +31,7 @@ private struct Table {
     var decider: TurnDecider {
         TurnDecider(
             chat: "c", state,
-            ClusterView(me: me, decides: decides, present: present, majority: majority, nowMs: nowMs))
+            ClusterView(me: me, decides: decides, present: present, majority: majority, nowMs: nowMs), Attendance())
     }
 
     /// Gives one input; returns the refusal if it is refused.

@@ -22,7 +22,7 @@ struct AgentIndex: Sendable {
     private struct Entry: Sendable {
         /// The agent's terms in ascending order, kept so that the agent can be removed from their lists.
         var terms: [UInt32] = []
-        var presence = AgentPresence()
+        var presence = PresenceRecord()
         /// The time of its last heartbeat or the end of its last session; 0 if it has had neither.
         var seenMs: UInt64 = 0
         var exists = false
@@ -48,10 +48,11 @@ struct AgentIndex: Sendable {
         let id = entries.keys[Int(number)]
         return XXH64.hash(id.span.bytes)
     }
-    func presence(_ number: UInt32) -> AgentPresence { entries.values[Int(number)].presence }
+    func presence(_ number: UInt32) -> PresenceRecord { entries.values[Int(number)].presence }
     /// When an agent was last seen or registered; nil if it has never had a session or sent a heartbeat.
     func seenMs(_ number: UInt32) -> UInt64? {
-        entries.values[Int(number)].seenMs == 0 ? nil : max(entries.values[Int(number)].seenMs, presence(number).aliveMs)
+        entries.values[Int(number)].seenMs == 0
+            ? nil : max(entries.values[Int(number)].seenMs, presence(number).aliveMs)
     }
     /// Nil if the agent has never been indexed.
     func number(of agent: Name) -> UInt32? { entries.index(of: agent.bytes.span.bytes).map { UInt32($0) } }
@@ -73,7 +74,7 @@ struct AgentIndex: Sendable {
 
     private mutating func read(_ key: [UInt8], _ documents: borrowing DocumentMap) {
         let name = Array(DocumentKind.agent.prefix.utf8) + key
-        var (found, presence, seenMs) = (Set<UInt32>(), AgentPresence(), UInt64(0))
+        var (found, presence, seenMs) = (Set<UInt32>(), PresenceRecord(), UInt64(0))
         let created = documents.readFields(of: name.span.bytes, inOrder: false) { name, value, _ in
             guard let field = AgentField(name) else { return }
             func add(_ kind: AgentTerm, _ text: [UInt8]) {
@@ -89,7 +90,7 @@ struct AgentIndex: Sendable {
             case .status:
                 guard let text = value.jsonText else { return }
                 add(.status, text)
-                presence.isOffline = text.elementsEqual(AgentPresence.offlineStatus.utf8)
+                presence.isOffline = text.elementsEqual(PresenceRecord.offlineStatus.utf8)
             case .type: if let text = value.jsonText { add(.type, text) }
             case .resource:
                 add(.resource, member())

@@ -14,8 +14,8 @@ extension Agents {
         try caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
         guard let view = changes.view else { throw .unknownAgent(agent) }
-        let isSilent = tx.nowMs > view.aliveMs + AgentPresence.heartbeatTimeoutMs && !tx.agents.isPresent(agent)
-        let isBack = isSilent || view.status == AgentPresence.offlineStatus
+        let isSilent = tx.nowMs > view.aliveMs + PresenceRecord.heartbeatTimeoutMs && !tx.agents.isPresent(agent)
+        let isBack = isSilent || view.status == PresenceRecord.offlineStatus
         let isDue = tx.nowMs >= (view.number(.heartbeat) ?? 0) + Self.heartbeatIntervalMs
         if isBack || isDue || changes.hasLostConnection(tx) { changes.noteAlive(in: .heartbeat, tx) }
         if isBack { changes.set(.status, .string(AgentView.defaultStatus)) }
@@ -58,10 +58,12 @@ extension Agents {
     /// minutes. An agent that has retired or set its status to `offline` has left on purpose, and is not gone.
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         if tx.cluster.allows(.read) { index.refresh(tx.documents) }
-        let online = Set(tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
+        let online = Set(
+            tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
         var gone: [(seenMs: UInt64, number: UInt32)] = []
         index.find([]) { number in
-            if let seenMs = index.seenMs(number), tx.nowMs > seenMs + AgentPresence.heartbeatTimeoutMs, !online.contains(number),
+            if let seenMs = index.seenMs(number), tx.nowMs > seenMs + PresenceRecord.heartbeatTimeoutMs,
+                !online.contains(number),
                 !index.presence(number).isOffline
             {
                 gone.append((seenMs, number))

@@ -15,25 +15,29 @@ import {
 /** The most agents that are loaded, and the most rows that are shown. */
 const [MAX_LOADED, MAX_SHOWN] = [5_000, 200];
 
-/** All agents, whether they are registered, connected or have only done work. The connected ones come first. */
+/** All agents, whether they are registered, connected or have only done work. The connected ones come first, then the present ones. */
 function useAgents() {
-  const [manifests, presence, activity] = [api`/api/agents`, api`/api/presence`, api`/api/activity/agents`].map((path) => useList(path, { limit: MAX_LOADED, everyMs: 3_000 }));
+  const lists = [api`/api/agents`, api`/api/agents`.with({ alive: true }), api`/api/presence`, api`/api/activity/agents`];
+  const [manifests, present, presence, activity] = lists.map((path) => useList(path, { limit: MAX_LOADED, everyMs: 3_000 }));
   const [claimed, costs] = [useList(api`/api/tasks`.with({ status: "claimed" }), { limit: 500, everyMs: 3_000 }), useCosts().data];
-  if (!manifests.data || ![presence, activity].every(({ data, error }) => data || error)) return { error: manifests.error };
+  if (!manifests.data || ![present, presence, activity].every(({ data, error }) => data || error)) return { error: manifests.error };
   const agents = new Map();
   const agent = (id) => agents.get(id) ?? agents.set(id, { id, nodes: [], steps: [], tasks: [], completed: 0, failed: 0 }).get(id);
   for (const manifest of manifests.data) agent(manifest.agent_id).manifest = manifest;
+  for (const { agent_id } of present.data ?? []) agent(agent_id).isPresent = true;
   for (const { agent_id, sessions } of presence.data ?? []) agent(agent_id).nodes = [...new Set(sessions.map(({ node }) => node))].sort();
   for (const { agent_id, ...work } of activity.data ?? []) Object.assign(agent(agent_id), work);
   for (const task of claimed.data ?? []) agents.get(task.attempts.at(-1)?.agent_id)?.tasks.push(task);
   for (const one of agents.values()) {
     one.isOnline = one.nodes.length > 0 || one.manifest?.online_status === "online";
+    // The node does not judge an agent that has not registered.
+    one.isPresent ??= one.isOnline && !(one.manifest && present.data);
     one.spending = costs && Object.hasOwn(costs.by_agent, one.id) ? costs.by_agent[one.id] : null;
   }
-  return { data: [...agents.values()].sort((a, b) => b.isOnline - a.isOnline || a.id.localeCompare(b.id)) };
+  return { data: [...agents.values()].sort((a, b) => b.isOnline - a.isOnline || b.isPresent - a.isPresent || a.id.localeCompare(b.id)) };
 }
 
-const status = ({ isOnline }) => badge(isOnline ? "online" : "offline");
+const status = ({ isPresent, isOnline }) => badge(!isPresent ? "offline" : isOnline ? "online" : "present");
 const nodeLinks = ({ nodes }) => separated(nodes.map((node) => link(["cluster", node], node)), ", ");
 const capabilities = ({ manifest }) => line((manifest?.capabilities ?? []).map((one) => one.name ?? one).join(", "), 200);
 

@@ -4,8 +4,8 @@ import { api } from "./api.js";
 import { files } from "./blobs.js";
 import { h } from "./dom.js";
 import { clock, excerpt, isOnlyReference, line, plural, shortId } from "./format.js";
-import { use, useList } from "./store.js";
-import { agentLink, badge, card, code, empty, facts, heading, json, link, muted, pager, separated, show, table, when } from "./ui.js";
+import { use, useGrant, useList, useViewer, write } from "./store.js";
+import { agentLink, badge, button, card, code, confirm, empty, facts, heading, json, link, muted, pager, separated, show, table, when } from "./ui.js";
 
 const title = (chat) => line(chat.topic || shortId(chat.id), 100);
 
@@ -28,6 +28,16 @@ function speaker(turn) {
     separated([turn.current_speaker ? [h("strong", {}, agentLink(turn.current_speaker)), " has the turn"] : "Nobody has the turn", queue]));
 }
 
+/** A button that ends the current turn, for an operator and for the agents that lead the chat. */
+function endTurn(id, roles, turn) {
+  const [mayWrite, viewer] = [useGrant(`write chat ${id}`), useViewer().data?.agent_id];
+  const leads = !viewer || viewer === turn?.moderator || ["owner", "admin"].includes(roles[viewer]);
+  if (!turn?.current_speaker || !mayWrite || !leads) return null;
+  const body = h("p", {}, `${line(turn.current_speaker, 60)} loses the turn, and the next agent can have it.`);
+  const run = () => write("POST", api`/api/chats/${id}/speaker/revoke`, {});
+  return button("End turn", () => confirm({ title: "End this turn", body, action: "End the turn", kind: "danger", run }), "danger");
+}
+
 function chatView(id, cursor) {
   const chat = use(api`/api/chats/${id}`, { everyMs: 5_000 });
   const messages = useList(api`/api/chats/${id}/messages`, { limit: 100, cursor, everyMs: 1_000 });
@@ -41,7 +51,7 @@ function chatView(id, cursor) {
           pager(messages),
           show(messages, conversation, empty("No message has been sent.", ["A member sends one with ", code("POST /api/chats/ID/messages"), "."])),
           show(turn, speaker),
-        ]),
+        ], endTurn(id, access_rights, turn.data)),
         card(plural(participants.length, "member"), h("div.stack", {},
           h("ul.plain", {}, participants.slice(0, 200).map((member) => h("li", { key: member }, agentLink(member), " ", muted(Object.hasOwn(access_rights, member) && access_rights[member])))),
           facts({ Kind: chat_type, "Created by": agentLink(created_by), Created: when(created_at) }))))),

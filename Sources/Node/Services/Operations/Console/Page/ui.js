@@ -26,7 +26,7 @@ export const separated = (parts, separator = " · ") => parts.filter(Boolean).fl
 
 const TONES = new Map(
   Object.entries({
-    good: ["completed", "online", "alive", "approved", "answered"],
+    good: ["completed", "online", "present", "alive", "approved", "answered"],
     bad: ["failed", "dead", "expired", "used up", "stopped", "rejected", "denied", "silent", "unknown", "undo failed"],
     warn: ["waiting", "paused", "suspect", "open", "nearly used up", "partly unavailable", "retrying", "abandoned", "unfinished"],
     info: ["running", "claimed", "undoing", "delegated", "resumed"],

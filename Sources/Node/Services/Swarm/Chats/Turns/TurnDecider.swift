@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import ServiceKit
@@ -8,9 +9,13 @@ import ServiceKit
 /// Each node writes its decisions to its own field, so decisions from both sides of a partition can be merged. The
 /// grant with the highest fencing token wins, unless a later decision ends that grant (`Ending`). A turn that is still
 /// held under a lower token is then revoked by the node that granted it, or by the coordinator if that node is gone.
+///
+/// No agent waits for an absent one (`Attendance`). An absent holder loses the turn, and the queue skips absent agents. They
+/// keep their places as long as they may be present on the other side of a partition.
 struct TurnDecider: Sendable {
     enum Input: Sendable {
-        /// The document, the chat's members or the cluster's members may have changed. `gone` lists the agents that
+        /// The document, the chat's members, the cluster's members or the attendance may have changed.
+        /// `gone` lists the agents that
         /// hold or await the turn but are no longer members of the chat.
         case look(gone: [Name])
         /// The deadline `TurnState.dueMs` has passed on this node's monotonic clock.
@@ -27,6 +32,15 @@ struct TurnDecider: Sendable {
         case release(Name?, FencingToken?)
         case revoke(by: Name)
         case setRules(TurnRules, by: Name)
+
+        /// The agent that is to get the turn, if the input names one.
+        var candidate: Name? {
+            switch self {
+            case .ask(let agent, _): agent
+            case .grant(let agent, _): agent
+            case .look, .due, .spoke, .confirm, .release, .revoke, .setRules: nil
+            }
+        }
     }
 
     /// An action for the caller to perform. Effects must be applied in order.
@@ -49,9 +63,10 @@ struct TurnDecider: Sendable {
     let chat: Name
     private(set) var state: TurnState
     let cluster: ClusterView
+    private(set) var attendance: Attendance
 
-    init(chat: Name, _ state: TurnState, _ cluster: ClusterView) {
-        (self.chat, self.state, self.cluster) = (chat, state, cluster)
+    init(chat: Name, _ state: TurnState, _ cluster: ClusterView, _ attendance: Attendance) {
+        (self.chat, self.state, self.cluster, self.attendance) = (chat, state, cluster, attendance)
     }
 
     /// Whether the chat's rules require a majority of the nodes (`strict`) and this node cannot reach one. In that
@@ -59,6 +74,7 @@ struct TurnDecider: Sendable {
     var lacksMajority: Bool { state.rules.strict && !cluster.majority.isHere }
 
     mutating func handle(_ input: Input, into effects: inout [Effect]) throws(NodeError) {
+        defer { if cluster.decides { forgetRequestNodes(into: &effects) } }
         switch input {
         case .look(let gone): look(gone, into: &effects)
         case .due(let moment):
@@ -94,6 +110,12 @@ struct TurnDecider: Sendable {
     // MARK: - Commands
 
     private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
+        guard attendance[agent] != .offline else {
+            throw .conflict(
+                "\(agent.shown) has the status offline, and cannot have the turn in chat \(chat.shown); send its "
+                    + "heartbeat or change its status first")
+        }
+        if attendance[agent] != .connected { noteRequestNode(of: agent, into: &effects) }
         // If the chat requires a majority, check for one before recognizing a retry. A node in a minority must not tell
         // an agent that it still has the turn, because the majority may have given it to another agent.
         if state.rules.strict { try cluster.majority.check("taking turns in chat \(chat.shown)") }
@@ -121,8 +143,15 @@ struct TurnDecider: Sendable {
                 "\(granted.agent.shown) has the turn in chat \(chat.shown) until \(granted.lease.text); wait for "
                     + "that, or revoke it with POST /api/chats/{id}/speaker/revoke")
         }
-        guard let next = agent ?? state.queue.first?.agent else {
-            throw .conflict("no agent is waiting for the turn in chat \(chat.shown); name one with agent_id")
+        guard let next = agent ?? nextPresent else {
+            throw .conflict("no present agent is waiting for the turn in chat \(chat.shown); name one with agent_id")
+        }
+        // An agent that uses neither connections nor heartbeats can be called on. The grant then counts as its request.
+        if attendance[next] == .silent { noteRequestNode(of: next, into: &effects) }
+        guard attendance[next].isPresent else {
+            throw .conflict(
+                "\(next.shown) is not present, and cannot have the turn in chat \(chat.shown); grant it to another "
+                    + "agent, or wait until this one connects or sends a heartbeat")
         }
         give(next, by: by, into: &effects)
     }
@@ -168,6 +197,39 @@ struct TurnDecider: Sendable {
         }
     }
 
+    // MARK: - Presence
+
+    private var nextPresent: Name? { state.queue.first { attendance[$0.agent].isPresent }?.agent }
+
+    private mutating func noteRequestNode(of agent: Name, into effects: inout [Effect]) {
+        guard let node = attendance.requestNode else { return }
+        attendance[agent] = .heard
+        guard state.requestNodes.updateValue(node, forKey: agent) != node else { return }
+        effects.append(.set(field: TurnState.requestTable[agent].name, .string(node.description)))
+    }
+
+    /// Forgets the nodes of requests that are over, and of agents that have connected since, whose crash is then noticed.
+    private mutating func forgetRequestNodes(into effects: inout [Effect]) {
+        let open = Set(state.agents)
+        for agent in state.requestNodes.keys.filter({ !open.contains($0) || attendance[$0] == .connected }).sorted() {
+            state.requestNodes[agent] = nil
+            effects.append(.unset(field: TurnState.requestTable[agent].name))
+        }
+    }
+
+    private mutating func dismissAbsent(into effects: inout [Effect]) {
+        for agent in state.queue.map(\.agent)
+        where attendance.certainty == .inWholeCluster && !attendance[agent].isPresent {
+            dequeue(agent, into: &effects)
+        }
+        // The holder of a strict turn may still be speaking on the other side of a partition.
+        let needed: Attendance.Certainty = state.rules.strict ? .inWholeCluster : .onThisSide
+        guard let granted = state.granted, !attendance[granted.agent].isPresent, attendance.certainty >= needed,
+            !lacksMajority
+        else { return }
+        end(.revoked, by: nil, "not present", into: &effects)
+    }
+
     // MARK: - Automatic decisions
 
     private mutating func look(_ gone: [Name], into effects: inout [Effect]) {
@@ -177,6 +239,7 @@ struct TurnDecider: Sendable {
         if let granted = state.granted, gone.contains(granted.agent) {
             end(.revoked, by: nil, "no longer a member of the chat", into: &effects)
         }
+        dismissAbsent(into: &effects)
         advance(into: &effects)
     }
 
@@ -214,12 +277,12 @@ struct TurnDecider: Sendable {
         }
     }
 
-    /// Grants a free turn to the next agent in the queue, if there is no moderator.
+    /// Grants a free turn to the next present agent in the queue, if there is no moderator.
     private mutating func advance(into effects: inout [Effect]) {
         guard state.granted == nil, state.rules.moderator == nil, !state.rules.strict || cluster.majority.isHere,
-            let next = state.queue.first
+            let next = nextPresent
         else { return }
-        give(next.agent, by: nil, into: &effects)
+        give(next, by: nil, into: &effects)
     }
 
     private mutating func give(_ agent: Name, by: Name?, into effects: inout [Effect]) {

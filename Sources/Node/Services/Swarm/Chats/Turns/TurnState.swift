@@ -94,6 +94,8 @@ struct TurnState: Equatable, Sendable {
 
     static let rulesField = Stored(.turn, "rules", TurnRules.jsonType)
     static let queueTable = Table(.turn, "queue", Waiting.jsonType)
+    /// The values of `requestNodes`, each as a replica id of 16 hexadecimal digits.
+    static let requestTable = Table(.turn, "asked", .text)
     /// The last decision of each node about who has the turn. The key is `<node>` or `<node>/<log>`.
     static let grantTable = Table(.turn, "grant", TurnGrant.jsonType)
     /// The field that names the preferred coordinator, as a replica id of 16 hexadecimal digits (not JSON).
@@ -106,6 +108,8 @@ struct TurnState: Equatable, Sendable {
     var coordinator: ReplicaID?
     /// Waiting agents, in the order in which they get the turn.
     private(set) var queue: [Waiting] = []
+    /// For each agent that holds or awaits the turn without a connection: the node that took its request.
+    var requestNodes: [Name: ReplicaID] = [:]
     /// Sorted by node.
     private(set) var grants: [TurnGrant] = []
     /// When the document was last written, in milliseconds since the Unix epoch; 0 for never.
@@ -125,6 +129,9 @@ struct TurnState: Equatable, Sendable {
         rules = try Self.rulesField.value(in: fields) ?? TurnRules()
         queue = try Self.queueTable.entries(in: fields).map {
             Waiting(agent: $0.key, sinceMs: $0.value.sinceMs, priority: $0.value.priority)
+        }
+        for entry in try Self.requestTable.entries(in: fields) {
+            requestNodes[entry.key] = ReplicaID(text: entry.value)
         }
         grants = try Self.grantTable.decisions(in: fields).map { node, entry in
             var grant = entry.value

@@ -10,10 +10,13 @@ protocol TurnRequest: JSONRecord {
     func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input
     /// The fields of `Speaker` that the request repeats.
     var fixed: FixedFields { get }
+    /// How long the request waits for the turn, in milliseconds.
+    var waitMs: Int { get }
 }
 
 extension TurnRequest {
     var fixed: FixedFields { FixedFields() }
+    var waitMs: Int { 0 }
 }
 
 private struct RulesPatch: TurnRequest {
@@ -40,11 +43,12 @@ private struct RulesPatch: TurnRequest {
 }
 
 private struct RequestTurn: TurnRequest {
-    var chat: Name = "", agent: Name?, priority = TurnState.defaultPriority
+    var chat: Name = "", agent: Name?, priority = TurnState.defaultPriority, waitMs = 0
 
     static let fields: [JSONField<Self>] = [
         .chat(\.chat), .field("agent_id", \.agent, .optional(.name), "The calling agent by default."),
         .field("priority", \.priority, .integer(TurnState.priorities), "10 comes first if the order is `priority`."),
+        .waitMs(\.waitMs),
     ]
 
     func input(_ rules: TurnRules, by caller: Caller, actor: Name) throws(NodeError) -> TurnDecider.Input {
@@ -115,7 +119,10 @@ struct Speaker: JSONView {
         .computed("position", \.position, .optional(.nullable(.integer)), "Its position in the queue, from 1."),
     ]
 
-    private var isGranted: Bool? { asker.map { state.granted?.agent == $0 } }
+    /// Whether the asker is in the queue, or its turn still awaits a majority.
+    var isAskerWaiting: Bool { isGranted == false && asker.map(state.agents.contains) == true }
+
+    private var isGranted: Bool? { asker.map { holder?.agent == $0 } }
     private var position: Int?? { asker.map { state.position(of: $0).map { $0 + 1 } } }
 }
 
@@ -132,14 +139,15 @@ extension Turns {
             statuses: [
                 200: "The current speaker, the queue and the rules.",
                 403: "The agent is not a member, or its role does not allow this.", 404: "Unknown chat or agent.",
-                409: "Another agent has the turn, or the token, `current_speaker` or `queue` is stale.",
+                409:
+                    "Another agent has the turn, the agent is not present, or the token, `current_speaker` or `queue` is stale.",
                 503:
                     "The chat is `strict` and this node is on the minority side of a partition, or the coordinator did "
                     + "not respond.",
             ],
             coordinated: Coordination<Self, Request, Speaker>(
                 by: { try locate($1, $2) },
-                confirm: { _, request, _, tx in try response(to: request, tx).map { .ok($0) } })
+                confirm: { _, request, _, tx in try confirm(request, tx) })
         ) { try $0.decide($1, &$2) }
     }
 
@@ -155,8 +163,10 @@ extension Turns {
             about: "For the owner and admins. `moderator: null` removes the moderator."),
         decided(
             RequestTurn.self, .post, "/request", "Request the turn",
-            about: "Without a moderator, the agent gets the turn when it is free and all agents before it in the queue "
-                + "have had it. The request may be repeated."),
+            about:
+                "Without a moderator, the agent gets the turn when it is free and all present agents before it in the "
+                + "queue have had it. With `wait_ms`, the response comes when the agent has the turn or has left the "
+                + "queue, or else after that time, with the agent still in the queue. The request may be repeated."),
         decided(GrantTurn.self, .post, "/grant", "Grant the turn", about: "For the moderator, the owner and admins."),
         decided(
             Release.self, .post, "/release", "Release the turn",

@@ -12,7 +12,7 @@ package struct Turns: Service {
     private static let grantPrefix = TurnState.grantTable.prefix
 
     package static let declarations = Declarations(
-        reportedFields: [.turn: .except([grantPrefix, TurnState.coordinatorField])])
+        reportedFields: [.turn: .except([grantPrefix, TurnState.requestTable.prefix, TurnState.coordinatorField])])
 
     package static let reconcilers: [Reconciler<Self>] = [
         Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.chat, $1.state, $2, &$3) })
@@ -116,6 +116,7 @@ package struct Turns: Service {
         let state = try TurnState(of: request.chat, tx)
         // Reject a request that would fail at every node before forwarding it.
         _ = try input(of: request, state.rules, tx)
+        if request.waitMs > 0 { try tx.cluster.checkVersion(Attendance.firstVersion, for: "wait_ms on a turn") }
         return Coordinator(
             coordinator(of: request.chat, state, tx), of: "the turns of chat \(request.chat.shown)",
             isStrict: state.rules.strict || state.proposal != nil)
@@ -134,15 +135,46 @@ package struct Turns: Service {
                 unit: "agents waiting for the turn in chat \(chat.shown)",
                 remedy: "retry after a turn has ended", code: .conflict)
         }
-        var decider = TurnDecider(chat: chat, before, ClusterView(&tx, decides: true, isStrict: before.rules.strict))
+        let cluster = ClusterView(&tx, decides: true, isStrict: before.rules.strict)
+        var decider = TurnDecider(chat: chat, before, cluster, Attendance(of: before, and: input.candidate, tx))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
         let stamp = try carryOut(effects, of: decider, &tx)
-        return try Self.response(to: request, tx).map { .ok($0, stamp: stamp) } ?? .proposed(stamp: stamp)
+        // Only the node that took the request can let it wait.
+        guard let speaker = try Self.response(to: request, tx), request.waitMs == 0 || !speaker.isAskerWaiting else {
+            return .proposed(stamp: stamp)
+        }
+        return .ok(speaker, stamp: stamp)
+    }
+
+    /// Responds at the node that took a request, after the coordinator has decided it. Returns nil while a proposed turn
+    /// awaits a majority.
+    static func confirm(_ request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError)
+        -> Response<Speaker>?
+    {
+        guard let speaker = try response(to: request, tx) else { return nil }
+        guard let agent = speaker.asker else { return .ok(speaker) }
+        return try awaitTurn(of: agent, in: request.chat, ms: request.waitMs, tx)
+    }
+
+    /// Waits until an agent has the turn or has left the queue. It only reads, so it never puts the agent back there.
+    private static func awaitTurn(of agent: Name, in chat: Name, ms: Int, _ tx: borrowing Transaction)
+        throws(NodeError) -> Response<Speaker>
+    {
+        try checkExists(chat, tx)
+        let state = try TurnState(of: chat, tx)
+        var speaker = speaker(state, in: chat, state.proposal == nil ? state.granted : nil, tx)
+        speaker.asker = agent
+        guard speaker.isAskerWaiting else { return .ok(speaker) }
+        return .wait(for: .document(.turn, chat), ms: ms, isLongPoll: true, else: .ok(speaker)) { (_: inout Self, tx) in
+            try awaitTurn(of: agent, in: chat, ms: ms, tx)
+        }
     }
 
     /// Builds the response to a request. Returns nil while a proposed turn still awaits confirmation by a majority.
-    static func response(to request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError) -> Speaker? {
+    private static func response(to request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError)
+        -> Speaker?
+    {
         let state = try TurnState(of: request.chat, tx)
         var speaker = speaker(state, in: request.chat, state.proposal == nil ? state.granted : nil, tx)
         switch try input(of: request, state.rules, tx) {
@@ -242,6 +274,8 @@ package struct Turns: Service {
         let isCertain = decider.state.rules.strict || !decider.cluster.mayBePartitioned
         let hasYielded = event.change == "speaker_released"
         guard let grant = event.grant, hasYielded || event.change == "speaker_expired" && isCertain else { return }
+        // An agent that has crashed or is cut off has not overrun its turn.
+        guard hasYielded || [.connected, .heard].contains(decider.attendance[grant.agent]) else { return }
         let (merit, chat) = (hasYielded ? Merit.yielded : .overran, decider.chat)
         if !grant.isRequested {
             guard try tx.with(Chats.self, { try $0.counts(merit, of: grant.agent, in: chat, $1) }) else { return }
@@ -255,7 +289,7 @@ package struct Turns: Service {
         switch change {
         // The chat's members may have changed, or the chat was deleted.
         case .document(.chat, let chat): if agents[chat] != nil { documents.recheck(chat) }
-        // The agent may have retired.
+        // The agent may have retired, or become present or absent.
         case .document(.agent, let agent): for chat in chats[agent] ?? [] { documents.recheck(chat) }
         case .everything: (chats, agents, tallies) = ([:], [:], [:])
         case .event(let event):
@@ -266,6 +300,12 @@ package struct Turns: Service {
             if let chat, counted.contains(chat) { documents.recheck(chat) }
         case .document: break
         }
+    }
+
+    package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        guard case .presenceChanged(let agent) = occurrence else { return }
+        guard let agent else { return documents.recheckLive() }
+        for chat in chats[agent] ?? [] { documents.recheck(chat) }
     }
 
     package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }
@@ -288,7 +328,8 @@ package struct Turns: Service {
     {
         let name = DocumentKind.turn.name(chat)
         let decides = Self.coordinator(of: chat, state, tx) == tx.cluster.me
-        var decider = TurnDecider(chat: chat, state, ClusterView(&tx, decides: decides, isStrict: state.rules.strict))
+        let cluster = ClusterView(&tx, decides: decides, isStrict: state.rules.strict)
+        var decider = TurnDecider(chat: chat, state, cluster, decides ? Attendance(of: state, tx) : Attendance())
         for conflict in tx.cluster.partitionedSinceMs.map(decider.conflicts) ?? [] {
             tx.cluster.noteConflict(conflict)
         }

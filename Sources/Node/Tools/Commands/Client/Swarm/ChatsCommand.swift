@@ -7,7 +7,7 @@ struct ChatsCommand: AsyncCommand {
     var chat = ""
     var words: String?
     var limit = 100
-    var creates = false, joins = false, leaves = false, showsMembers = false
+    var creates = false, joins = false, leaves = false, showsMembers = false, endsTurn = false
     var topic: String?
     var others: [String] = []
 
@@ -16,12 +16,14 @@ struct ChatsCommand: AsyncCommand {
         modes: [
             "[CHAT] [--agent] [--limit]", "CHAT --agent --say", "CHAT --members [--agent]",
             "CHAT --agent --create [--topic] [--with]", "CHAT --agent --join", "CHAT --agent --leave",
+            "CHAT --end-turn [--agent]",
         ],
         examples: [
             ("chats --agent ada", "list ada's chats"), ("chats plans --limit 20", "show the last twenty messages"),
             ("chats plans --agent ada --create --with bob", "create a chat that ada owns"),
             ("chats plans --agent cy --join", "join it as cy"),
             ("chats plans --agent ada --say 'on friday?'", "post a message as ada"),
+            ("chats plans --end-turn", "take the turn from the current speaker"),
         ])
     static var operands: [Operand<Self>] { [Operand("CHAT", \.chat, "The chat with this id", isOptional: true)] }
     static var flags: [Flag<Self>] {
@@ -35,6 +37,7 @@ struct ChatsCommand: AsyncCommand {
             .list("with", "NAME,…", \.others, "Further members of the new chat", variable: false, Read.text),
             .toggle("join", \.joins, "Join the chat", variable: false),
             .toggle("leave", \.leaves, "Leave the chat", variable: false),
+            .toggle("end-turn", \.endsTurn, "End the current turn, as an operator, owner or admin", variable: false),
         ] + ClientOptions.flags(\.options)
     }
 
@@ -46,6 +49,7 @@ struct ChatsCommand: AsyncCommand {
                 ["CHAT": "id", "TOPIC": "topic", "MEMBERS": "participants", "LAST MESSAGE": "last_activity_at"])
         }
         if creates || joins || leaves || showsMembers { return try await changeMembers() }
+        if endsTurn { return try await endTurn() }
         let messages: Client.Path = "/api/chats/\(chat)/messages"
         if let words, let agent = options.agent {
             return try await options.post(messages, ["from": .string(agent), "content": .string(words)])
@@ -53,6 +57,13 @@ struct ChatsCommand: AsyncCommand {
         try await options.list(
             messages, "message", limit: limit, isOldestFirst: true,
             ["TIME": "timestamp", "FROM": "from", "MESSAGE": "content"])
+    }
+
+    private func endTurn() async throws {
+        // It is not repeated after a lost response, because it would then end the next agent's turn too.
+        let turn = try await options.client.request(.post, "/api/chats/\(chat)/speaker/revoke", body: [:])
+        guard !options.json else { return printOutput(line(turn)) }
+        printOutput(printable("the turn has ended; \(turn["current_speaker"]?.string ?? "nobody") has it now") + "\n")
     }
 
     /// Makes the change, if any, and shows the members.

@@ -13,7 +13,7 @@ package enum PresenceField {
 ///
 /// This value is the replicated half, from the agent's document. The other half is the agent's connections, which are soft
 /// state (`Presence`). Two sides of a partition therefore disagree about who is present, and neither writes its opinion.
-package struct AgentPresence: Sendable {
+package struct PresenceRecord: Sendable {
     /// How long a registration or a heartbeat keeps an agent present, in milliseconds.
     package static let heartbeatTimeoutMs: UInt64 = 300_000
     package static let offlineStatus = "offline"
@@ -61,14 +61,14 @@ extension AgentDirectory {
     }
 
     /// Nil if the agent is not registered.
-    package func presence(of agent: Name) -> AgentPresence? {
+    package func presence(of agent: Name) -> PresenceRecord? {
         let name = DocumentKind.agent.name(agent)
         guard let created = engine.documents.created(name) else { return nil }
         engine.meter.charge(steps: 12)
         func value(_ field: StaticString) -> [UInt8]? { engine.documents.value(of: "\(field)", in: name) }
         let times = [value(PresenceField.registered), value(PresenceField.heartbeat)]
-        var stored = AgentPresence()
-        stored.isOffline = value(PresenceField.status) == JSONValue.string(AgentPresence.offlineStatus).encoded()
+        var stored = PresenceRecord()
+        stored.isOffline = value(PresenceField.status) == JSONValue.string(PresenceRecord.offlineStatus).encoded()
         stored.hasPrompt = engine.documents.exists(DocumentKind.prompt.name(agent))
         stored.hasConnected = value(PresenceField.connected) != nil
         stored.aliveMs = times.compactMap { $0.flatMap { $0.span.bytes.jsonNumber } }
@@ -76,7 +76,7 @@ extension AgentDirectory {
         return stored
     }
 
-    private func isPresent(_ agent: Name, _ stored: AgentPresence, hasGateway: Bool) -> Bool {
+    private func isPresent(_ agent: Name, _ stored: PresenceRecord, hasGateway: Bool) -> Bool {
         let isAttached = engine.presence.isAttached(agent)
         return stored.isPresent(nowMs: engine.nowMs(reaction), isAttached: isAttached, hasGateway: hasGateway)
     }

@@ -1,0 +1,82 @@
+import CRDT
+import Engine
+import JSON
+
+/// Which of the agents that hold or await a turn are present, as the chat's coordinator sees it.
+///
+/// It is `AgentDirectory.isPresent`, with one addition. An agent without a connection is as present as the node that took
+/// its request (`TurnState.requestNodes`). That replaces its heartbeats, which count on both sides of a partition.
+struct Attendance: Sendable {
+    /// Coordinators of an earlier release would neither record nor remove the nodes of requests.
+    static let firstVersion: UInt8 = 12
+
+    enum Standing: Sendable {
+        case connected
+        /// Present without a connection, by its request or its heartbeats.
+        case heard
+        /// Its connection has ended, and it is present for `Presence.reconnectMs`.
+        case reconnecting
+        /// Its heartbeats have timed out.
+        case silent
+        /// Its connection has ended, or the node of its request is gone.
+        case lost
+        /// It has the status `offline`.
+        case offline
+
+        var isPresent: Bool {
+            switch self {
+            case .connected, .heard, .reconnecting: true
+            case .silent, .lost, .offline: false
+            }
+        }
+    }
+
+    /// What the absence of an agent proves.
+    enum Certainty: Comparable, Sendable {
+        /// Nothing yet: its session may be about to become known (`Presence.isSettled`).
+        case unsettled
+        /// It is not on this side of a possible partition.
+        case onThisSide
+        case inWholeCluster
+    }
+
+    private var standings: [Name: Standing] = [:]
+    private(set) var certainty = Certainty.unsettled
+    /// The node that took the current request; nil if there is none, or it must not be recorded.
+    private(set) var requestNode: ReplicaID?
+
+    /// Every agent counts as present.
+    init() {}
+
+    /// `named` is a further agent that the current request names.
+    init(of state: TurnState, and named: Name? = nil, _ tx: borrowing Transaction) {
+        guard tx.cluster.hasVersion(Self.firstVersion) else { return }
+        for agent in state.agents + (named.map { [$0] } ?? []) {
+            standings[agent] = Self.standing(of: agent, requestNode: state.requestNodes[agent], tx)
+        }
+        if standings.values.contains(where: { !$0.isPresent }), tx.clients.presence.isSettled {
+            certainty = tx.agents.isAbsenceCertain ? .inWholeCluster : .onThisSide
+        }
+        switch tx.call.client {
+        case .none: break
+        case .request, .command: requestNode = tx.cluster.me
+        case .peer(let node, _): requestNode = node
+        }
+    }
+
+    subscript(agent: Name) -> Standing {
+        get { standings[agent] ?? .heard }
+        set { standings[agent] = newValue }
+    }
+
+    private static func standing(of agent: Name, requestNode: ReplicaID?, _ tx: borrowing Transaction) -> Standing {
+        let stored = tx.agents.presence(of: agent) ?? PresenceRecord()
+        if stored.isOffline { return .offline }
+        if tx.clients.presence.isConnected(agent) { return .connected }
+        if let node = requestNode {
+            return tx.cluster.isPresent(node) || tx.clients.presence.isAttached(node: node) ? .heard : .lost
+        }
+        if tx.agents.isPresent(agent) { return stored.hasConnected ? .reconnecting : .heard }
+        return stored.hasConnected ? .lost : .silent
+    }
+}
