@@ -24,7 +24,7 @@ struct Command: Sendable {
 }
 
 extension Command {
-    static let all = [partition, list, runScenario, sweep, hash, flips, messages, cost, mutants]
+    static let all = [partition, swarm, list, runScenario, sweep, hash, flips, messages, cost, mutants]
 
     private static let seed: Option = ("--seed N", "the random seed (default: 1)")
     private static let jobs: Option = ("--jobs N", "the number of parallel runs (default: the number of processors)")
@@ -41,6 +41,15 @@ extension Command {
         let (seed, output) = try (arguments.number("--seed") ?? 1, Output(&arguments))
         try arguments.end()
         return output.play(scenario, seed: seed, keep: nil, shrinks: false)
+    }
+
+    private static let swarm = Command(
+        name: "swarm", summary: "let agents learn and take turns through a partition, and chart their choices",
+        options: [seed] + Output.options
+    ) { (arguments) throws(UsageError) in
+        let (seed, output) = try (arguments.number("--seed") ?? 1, Output(&arguments))
+        try arguments.end()
+        return output.play(LearningSwarm(), seed: seed, keep: nil, shrinks: false)
     }
 
     private static let list = Command(name: "list", summary: "list the scenarios and the guarantees that they test") {

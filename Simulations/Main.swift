@@ -18,6 +18,7 @@ enum Program {
 
         Examples:
           simulate partition --nodes 5 --split 2/3 --report run.html
+          simulate swarm --report swarm.html
           simulate run random --plan \(Plan.example)
           simulate 18      the same as `simulate run random --seed 18`
 

@@ -256,6 +256,26 @@ extension Cluster {
         }
     }
 
+    /// Whether all running nodes can serve requests, and can agree on the members of their side. Nodes may be down, and
+    /// the network may be split into sides that are fully connected.
+    var hasOnlyCrashesAndPartitions: Bool {
+        guard network.currentLoss <= 0.01, network.burst == nil, rewinds.allSatisfy({ $0.twins.isEmpty }) else {
+            return false
+        }
+        let running = running
+        func side(of node: Node) -> [Int] { running.map(\.index).filter { !network.isCut(node.index, $0) } }
+        return running.allSatisfy { node in
+            guard node.takesClients, node.isMember, !node.isInSafeMode else { return false }
+            if let disk = node.disk, disk.capacity != nil || max(disk.slowUntil, disk.stuckUntil) > now { return false }
+            let own = side(of: node)
+            return own.allSatisfy { side(of: nodes[$0]) == own && !network.isImpaired(node.index, $0) }
+        }
+    }
+
+    /// Whether rankings may lack outcomes that nodes have stored: a log has a hole, or a jump has outlasted the 30 days
+    /// for which a scope keeps its counts.
+    var mayHaveDroppedOutcomes: Bool { hadHoles || jumped.ms >= 30 * 86_400_000 }
+
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { statistics[.clockSteps] > 0 || options.brokenClockMs != 0 }
 

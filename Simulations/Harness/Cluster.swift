@@ -30,6 +30,7 @@ final class Cluster {
     var sessions: [Session] = []
     var writeHistory = WriteHistory()
     var deliveries = DeliveryInvariants()
+    var outcomes = OutcomeHistory()
     /// Nil unless the scenario installs several releases.
     var upgrade: VersionInvariants?
     var clientPool: ClientPool
@@ -65,6 +66,7 @@ final class Cluster {
     var figures: [String] = []
     /// The states of the sides of a partition, for the report.
     var comparisons: [Comparison] = []
+    var charts: [ShareChart] = []
     /// The nodes' timeout for `Hypha-Clock`. It is shorter than the agents' request timeout, so agents see the 503.
     static let clockWaitMs: UInt64 = 800
     /// The nodes' timeout for acknowledgements from replicas.
@@ -337,6 +339,11 @@ final class Cluster {
         case .broadcast(let channel, let range, let mark):
             let listeners = node.sessions.filter { $0.isOpen && $0.hasChannel && $0.channel == channel }
             show(bytes, range, mark: mark, to: listeners, of: node)
+            for session in node.sessions where session.isOpen && session.channel == channel {
+                if let worker = session.worker, worker.readsBroadcasts {
+                    given(Array(bytes[range]), to: worker, by: node)
+                }
+            }
         case .notify(let id):
             guard let session = session(id, at: node) else { return }
             if let client = session.client { return notify(client, id) }

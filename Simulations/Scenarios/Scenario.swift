@@ -45,13 +45,14 @@ enum Scenarios {
             [
                 DivergeAndAgree.self, PartitionAndHeal.self, OneWayCut.self, BridgePartition.self,
                 FieldOnBothSides.self, RoleOfRemoved.self, RetiredAndChatting.self, TurnOnBothSides.self,
-                PassedTurn.self, ValuesMerge.self, SameIDAtTwoPeers.self,
+                PassedTurn.self, ValuesMerge.self, SameIDAtTwoPeers.self, LearningSwarm.self, CrashedSpeaker.self,
+                SpeakerBeyondTheCut.self, OneIDTwoChats.self, RankingsThroughMerges.self,
             ]),
         Group(
             "Random fault schedules",
             [
                 RandomRun.self, RandomWorkflows.self, RandomBlobs.self, RandomKeys.self,
-                RandomJournal.self,
+                RandomJournal.self, RandomSwarm.self,
                 SagasOnBothSides.self,
             ]),
         Group(

@@ -382,6 +382,7 @@ extension Cluster {
             try SignalAncestry(events, writeHistory: writeHistory, origins: deliveries.origins).check(
                 decay: Cluster.decay)
         }
+        try checkRankings(listed: events, survives)
         try FinalStateInvariants.checkGraph(
             finalStates[0].graph, history: writeHistory.graph, hadCopies: startedImages, survives: survives)
         try checkCollaboration(survivors, survives)

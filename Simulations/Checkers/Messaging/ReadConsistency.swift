@@ -130,16 +130,18 @@ extension Cluster {
         }
         let own = try memberViews(of: node).first { $0.replica == node.replica.description }
         let others = (own?.read ?? [:]).filter { !node.logs.contains(UInt64($0.key, radix: 16) ?? 0) }
+        let messageCount = workloads.hasSentChatMessages ? nil : options.usesServices ? collaboration.messageCount : 0
         try ReadConsistency.counted(
             finalState,
-            events: (options.usesServices ? collaboration.messageCount : 0).map { messages in
+            events: messageCount.map { messages in
                 events.count + finalState.topics.reduce(0) { $0 + $1.events.count } + messages
             },
             nodes: graph.count,
             sessions: finalState.sessions,
             // Pass no expected counts if the simulator cannot know them. For example, the response to a duplicate chat
             // or mailbox message does not reveal which node accepted it.
-            history: options.usesServices || node.observer.missesHistory || node.hasRecovered
+            history: options.usesServices || workloads.hasSentChatMessages || node.observer.missesHistory
+                || node.hasRecovered
                 ? nil
                 : (
                     accepted: node.logs.reduce(0) { $0 + (deliveries.taken[$1] ?? 0) },

@@ -191,6 +191,9 @@ extension Cluster {
         case (504, _), (..<400, _), (_, .graph), (_, .read), (_, .social): break
         case (_, .event(let place, _)): writeHistory[place].refusals += 1
         }
+        if case .event(let place, _) = clientPool.calls[call].purpose, writeHistory.traits(of: place).isOutcome {
+            outcomes.note(response, of: place, acknowledgement(of: clientPool.calls[call]))
+        }
         if let broken = ackLevelViolation(response, clientPool.calls[call], node) {
             fail(broken.invariant, broken.detail)
         }

@@ -55,9 +55,10 @@ extension Cluster {
     }
 
     /// Opens a WebSocket and sends a first command.
-    func openSocket(at index: Int, _ command: String) -> Worker {
+    func openSocket(at index: Int, as credential: Credential = .local, _ command: String) -> Worker {
         let (worker, id) = addScriptedSession(at: index, firstID: 0)
-        feed(nodes[index], .sessionOpened(id, by: .local))
+        worker.readsBroadcasts = credential.agent != nil
+        feed(nodes[index], .sessionOpened(id, by: credential))
         send(command, from: worker)
         return worker
     }

@@ -65,6 +65,9 @@ struct Traits: Equatable, Sendable {
         self.agent = agent
     }
 
+    /// Whether the event is a reward or a penalty.
+    var isOutcome: Bool { ["reward", "penalty"].contains(ClientPool.types[type]) }
+
     var isBus: Bool { address >= ClientPool.scopes.count }
     /// Whether a node published the event by itself.
     var isAnnouncement: Bool { type == ClientPool.types.count - 1 }

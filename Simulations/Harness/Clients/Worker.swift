@@ -31,6 +31,8 @@ final class Worker {
     var heartbeatAt: UInt64 = 0
     /// The frames that a scripted worker has received and its scenario has not yet read.
     var frames: [JSON] = []
+    /// Whether `frames` also gets the broadcasts of its channel, which carry an agent's chat messages.
+    var readsBroadcasts = false
 
     init(number: Int, kind: Kind, rng: SeededRandom) {
         self.number = number

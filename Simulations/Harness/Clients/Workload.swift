@@ -28,7 +28,7 @@ extension Workload {
 /// The workloads that a plan can enable. The raw value is the name in the plan's text.
 enum WorkloadKind: String, CaseIterable, Sendable {
     case tokens, budgets, votes, strict, workflows, sagas
-    case schedules, payments, journal
+    case schedules, payments, journal, turns, chats
     /// Its check purges events.
     case blobs
     /// Its check restarts a node.
@@ -48,6 +48,8 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .schedules: "clients also change a schedule and perform its runs"
         case .payments: "clients also repeat grants and transfers at other nodes"
         case .journal: "clients also run durable functions"
+        case .turns: "connected agents also take turns in a chat, and crash"
+        case .chats: "two teams of agents also create chats under the same ids"
         case .blobs: "clients also upload blobs, and write and delete references to them"
         case .progress: "a client also checks that every node keeps accepting writes"
         }
@@ -65,6 +67,8 @@ enum WorkloadKind: String, CaseIterable, Sendable {
         case .schedules: ScheduleWorkload(cluster, random)
         case .payments: PaymentWorkload(cluster, random)
         case .journal: JournalWorkload(cluster, random)
+        case .turns: TurnWorkload(cluster, random)
+        case .chats: ChatWorkload(cluster, random)
         case .blobs: BlobWorkload(cluster, random)
         case .progress: ProgressWorkload(cluster, random)
         case .sagas: SagaWorkload(cluster, random)
@@ -84,6 +88,9 @@ struct Workloads {
     /// Request ids lie above those of the agents, and below those of `Cluster.ask`.
     fileprivate var nextID: UInt64 = 1 << 39
     fileprivate var pending: [UInt64: Pending] = [:]
+
+    /// Whether a workload has sent chat messages, which no list of events shows.
+    var hasSentChatMessages = false
 
     /// Whether a request to a node has no response yet.
     func hasPendingRequests(at node: Int) -> Bool { pending.values.contains { $0.source.node == node } }

@@ -5,7 +5,7 @@ enum Minimums {
 
     /// The minimum counts per 1,000 random runs. They are well below the usual counts, so that only a bug in the
     /// simulator or in the node falls short of them.
-    static let per1000Seeds = general + blobs + journals
+    static let per1000Seeds = general + blobs + journals + swarms
 
     private static let general: [Row] = [
         (.partitions, 800), (.oneWayCuts, 300), (.bridges, 300), (.crashes, 800),
@@ -39,6 +39,11 @@ enum Minimums {
     ]
     /// These also apply to a sweep of `random-journal`, where no scripted scenario contributes to them.
     static let journals: [Row] = [(.journalCommits, 5_000), (.singleLineCommits, 100)]
+    /// These also apply to a sweep of `random-swarm`.
+    static let swarms: [Row] = [
+        (.turns, 2_000), (.agentCrashes, 200), (.doubleCreations, 50), (.checkedChatMessages, 5_000),
+        (.exactCounts, 500),
+    ]
     /// Sweeps with fewer seeds have no coverage requirements.
     static let fewestSeeds: UInt64 = 1_000
 

@@ -90,7 +90,9 @@ struct Sweep: Sendable {
 
     func missingCoverage(_ statistics: Statistics) -> [String] {
         guard let scenario else { return Minimums.lacking(statistics, seeds: count) }
-        let rows = [RandomBlobs.name: Minimums.blobs, RandomJournal.name: Minimums.journals]
+        let rows = [
+            RandomBlobs.name: Minimums.blobs, RandomJournal.name: Minimums.journals, RandomSwarm.name: Minimums.swarms,
+        ]
         return Minimums.lacking(statistics, seeds: count, rows: rows[scenario.name] ?? [])
     }
 

@@ -96,6 +96,9 @@ extension Plan {
         if blobs.oneIn(2) { options.blobGraceMs = 4_000 }
         var journal = SeededRandom(seed: (seed, 0x6a_6f75_726e_616c, 0, 0))
         options[runs: .journal] = journal.oneIn(8)
+        var swarm = SeededRandom(seed: (seed, 0x73_7761_726d, 0, 0))
+        options[runs: .turns] = swarm.oneIn(4)
+        options[runs: .chats] = swarm.oneIn(4)
         quietMs = 100 + rng.below(4_000)
         let strikes = 4 + Int(rng.below(14))
         var at: UInt64 = 0

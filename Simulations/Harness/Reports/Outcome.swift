@@ -18,6 +18,7 @@ struct Outcome: Sendable {
     var figures: [String] = []
     /// The states of the sides of a partition, if the scenario shows them.
     var comparisons: [Comparison] = []
+    var charts: [ShareChart] = []
     /// The fault schedule; nil for a scripted scenario.
     var plan: Plan?
     /// Whether `plan` was supplied by the caller instead of generated from the seed.
@@ -51,7 +52,8 @@ struct Outcome: Sendable {
         return Outcome(
             instance: scenario, seed: seed, options: options, violation: violation, statistics: cluster.statistics,
             hash: cluster.trace.hash, virtualMs: cluster.now / 1_000, lines: cluster.trace.lines,
-            warnings: cluster.warnings, figures: cluster.figures, comparisons: cluster.comparisons, plan: instance.plan,
+            warnings: cluster.warnings, figures: cluster.figures, comparisons: cluster.comparisons,
+            charts: cluster.charts, plan: instance.plan,
             isKept: keep != nil)
     }
 

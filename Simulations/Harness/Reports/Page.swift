@@ -71,6 +71,14 @@ enum Page {
                     "notes": list(comparison.notes.map(text)),
                 ])
             })
+        entries["charts"] = list(
+            outcome.charts.map { chart in
+                object([
+                    "title": text(chart.title), "options": list(chart.options.map(text)), "from": number(chart.start),
+                    "step": number(ShareChart.intervalUs),
+                    "counts": list(chart.counts.map { list($0.map(String.init)) }),
+                ])
+            })
         entries["tally"] = list(
             Statistic.allCases.filter { outcome.statistics[$0] > 0 }.map {
                 list([text($0.rawValue), "\(outcome.statistics[$0])"])

@@ -76,7 +76,16 @@ enum PageScript {
 
         const delta = (list, i) => i === 0 ? 0
           : (list[i] - list[i - 1]) * 1000 / Math.max(1, samples.at[i] - samples.at[i - 1]);
+        // Each option's share of the choices in percent, or null where a chart has no choices.
+        const sharePanel = ({ title, options, from, step, counts }) => ({
+          name: title, unit: v => Math.round(v) + " %", most: 100, hasLegend: true,
+          lines: options.map((label, k) => ({ colour: ["--curve", "--curve2", "--alive"][k % 3], fill: true, label,
+            values: samples.at.map(t => {
+              const row = counts[Math.floor((t - from) / step)] || [], total = row.reduce((a, b) => a + b, 0);
+              return total ? 100 * row[k] / total : null;
+            }) })) });
         const panels = [
+          ...run.charts.map(sharePanel),
           { name: "entries missing, all peers", unit: tidy, lines: [{ colour: "--curve", fill: true, label: "missing",
             values: samples.missing.map(m => m.reduce((a, b) => a + (b || 0), 0)) }] },
           { name: "bytes waiting for causes", unit: bytes, lines: [{ colour: "--outdated", fill: true,
@@ -154,17 +163,21 @@ enum PageScript {
               `${mark.sign === "✕" ? ' style="fill:var(--bad)"' : ""}>${mark.sign}</text>`);
           }
           panels.forEach((p, k) => {
-            const y = lanesEnd + 28 + k * (panel + 22), most = Math.max(1, ...p.lines.flatMap(l => l.values));
+            const y = lanesEnd + 28 + k * (panel + 22);
+            const most = p.most || Math.max(1, ...p.lines.flatMap(l => l.values));
+            const legend = !p.hasLegend ? "" : p.lines.map(l =>
+              `<tspan dx="14" fill="${V(l.colour)}">■ ${escape(l.label)}</tspan>`).join("");
             const at = v => y + panel - v / most * (panel - 6);
             out.push(`<line class="grid" x1="${L}" x2="${L + W}" y1="${y + panel}" y2="${y + panel}"/>` +
-              `<text class="axis" x="${L}" y="${y - 4}">${p.name}</text>` +
+              `<text class="axis" x="${L}" y="${y - 4}">${escape(p.name)}${legend}</text>` +
               `<text class="axis" x="${L - 8}" y="${y + 10}" text-anchor="end">${p.unit(most)}</text>` +
               `<text class="axis" x="${L - 8}" y="${y + panel}" text-anchor="end">0</text>`);
             for (const line of p.lines) {
-              const points = line.values.map((v, i) => `${x(samples.at[i]).toFixed(1)},${at(v).toFixed(1)}`);
+              const known = samples.at.map((t, i) => [t, line.values[i]]).filter(([, v]) => v !== null);
+              const points = known.map(([t, v]) => `${x(t).toFixed(1)},${at(v).toFixed(1)}`);
               if (!points.length) continue;
-              if (line.fill) out.push(`<path d="M${x(samples.at[0])},${y + panel}L${points.join("L")}L` +
-                `${x(samples.at[points.length - 1])},${y + panel}Z" fill="${V(line.colour)}" opacity=".22"/>`);
+              if (line.fill) out.push(`<path d="M${x(known[0][0])},${y + panel}L${points.join("L")}L` +
+                `${x(known[known.length - 1][0])},${y + panel}Z" fill="${V(line.colour)}" opacity=".22"/>`);
               out.push(`<polyline points="${points.join(" ")}" fill="none" stroke="${V(line.colour)}" ` +
                 `stroke-width="1.4" stroke-linejoin="round"/>`);
             }
@@ -259,9 +272,12 @@ enum PageScript {
                 `${run.peers[j]} ${beliefNames[b.state]}`));
             }
           } else {
-            for (const p of panels) for (const line of p.lines)
-              parts.push(dot(`var(${line.colour})`, `${line.label}: ${p.unit(line.values[i] || 0)}` +
-                (p.name.includes("second") ? "/s" : "")));
+            for (const p of panels) {
+              if (p.lines[0].values[i] === null) continue;
+              if (p.hasLegend) parts.push(`<div class="soft">${escape(p.name)}</div>`);
+              for (const line of p.lines) parts.push(dot(`var(${line.colour})`,
+                `${escape(line.label)}: ${p.unit(line.values[i] || 0)}` + (p.name.includes("second") ? "/s" : "")));
+            }
             const behind = run.peers.map((name, p) => [name, samples.missing[i][p]]).filter(([, m]) => m > 0);
             if (behind.length) parts.push(`<div class="soft">${behind.map(([name, m]) => `${name} lacks ${m}`)
               .join(", ")}</div>`);
