@@ -31,6 +31,13 @@ extension DocumentMap {
         return slot != noSlot && !documents[slot].exists && documents[slot].fieldCount > 0
     }
 
+    /// Returns whether a document was removed, until its tombstone is collected.
+    package func hasTombstone(_ document: String) -> Bool {
+        let key = Array(document.utf8)
+        let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
+        return slot != noSlot && documents[slot].hasTombstone
+    }
+
     /// Returns a hash of the document's stamps, which changes whenever the document does. Nil if it does not exist.
     public func version(of document: String) -> UInt64? { existing(document).map { documents[$0].contribution } }
 

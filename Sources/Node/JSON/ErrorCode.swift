@@ -13,6 +13,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
     case claimLost = "claim_lost"
     case journalChanged = "journal_changed"
     case paused
+    case chatRenamed = "chat_renamed"
     case gone
     case preconditionFailed = "precondition_failed"
     case tooLarge = "too_large"
@@ -72,7 +73,7 @@ package enum ErrorCode: String, CaseIterable, Sendable {
         case .notFound, .unknownRoute: .absent
         case .methodNotAllowed: .other(status: 405)
         case .requestTimeout: .other(status: 408)
-        case .conflict, .claimLost, .journalChanged, .paused: .other(status: 409)
+        case .conflict, .claimLost, .journalChanged, .paused, .chatRenamed: .other(status: 409)
         case .gone: .other(status: 410)
         case .preconditionFailed: .other(status: 412)
         case .tooLarge: .other(status: 413)

@@ -6,9 +6,14 @@ public struct NodeError: Error, Equatable, Sendable {
     package let field: String?
     /// The seconds to wait before a retry, for the header `Retry-After`.
     package let retrySeconds: Int?
+    /// The id to use instead of the one in the request.
+    package let newID: Name?
 
-    package init(_ code: ErrorCode, _ message: String, field: String? = nil, retrySeconds: Int? = nil) {
+    package init(
+        _ code: ErrorCode, _ message: String, field: String? = nil, retrySeconds: Int? = nil, newID: Name? = nil
+    ) {
         (self.code, self.message, self.field, self.retrySeconds) = (code, message, field, retrySeconds)
+        self.newID = newID
     }
 
     /// Recovers the `NodeError` that a closure has thrown, because Swift does not infer typed throws for closures. Any
@@ -39,6 +44,7 @@ extension NodeError: JSONView {
         .computed("code", \.code, .choice, "The kind of error. It is stable, so programs can rely on it."),
         .computed("message", \.message, .text, "The problem and how to fix it. The wording may change."),
         .computed("field", \.field, .optional(.text), "The field, parameter or header at fault.").omittingNull,
+        .computed("new_id", \.newID, .optional(.anyName), "With `chat_renamed`: the chat's new id.").omittingNull,
     ]
 }
 

@@ -224,9 +224,9 @@ package struct Grants: Sendable {
         verb.index * Grant.Kind.allCases.count + kind.index
     }
 
-    /// Whether a name, given as canonical JSON text, is granted.
+    /// Whether a name, given as canonical JSON text, is granted. The tag of a `ChatKey` is ignored.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
-        rules[Self.place(verb, kind)].allows(name)
+        rules[Self.place(verb, kind)].allows(kind == .chat ? name.extracting(ChatKey.split(name).id) : name)
     }
 
     /// Whether all names that match a pattern are granted.

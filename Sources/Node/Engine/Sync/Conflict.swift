@@ -4,7 +4,7 @@ import JSON
 /// Incompatible changes that nodes made independently.
 ///
 /// Most kinds are collected during a partition, and listed in its `cluster.healed` event (`ClusterState.noteConflict`).
-/// Overruled endings, double starts, definitions and payments are reported whatever their cause, each in an event of its own
+/// Overruled endings, double starts, creations, definitions and payments are reported whatever their cause, each in an event of its own
 /// (`Transaction.report(_:in:as:)`).
 package struct Conflict: Equatable, Sendable {
     package enum Kind: String, CaseIterable, Sendable {
@@ -24,6 +24,8 @@ package struct Conflict: Equatable, Sendable {
         case voidResult = "void_result"
         /// Both sides started one execution with different workflows, versions or inputs.
         case doubleStart = "double_start"
+        /// Both sides created a chat with one id. The later one is merged into the earlier one, or renamed.
+        case doubleCreation = "double_creation"
         /// Two callers took the same name for a workflow or schedule. A manager keeps it, or else the earlier one.
         case doubleDefinition = "double_definition"
         /// Both sides made a grant or transfer under one id. The later one is reversed.

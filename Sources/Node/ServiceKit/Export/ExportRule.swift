@@ -24,7 +24,7 @@ package struct ExportRule: Sendable {
     package let kind: DocumentKind
     package let handling: Handling
     /// The name of the document of which this one is a part. If that does not exist, this one is an item itself.
-    package var parent: (@Sendable (ExportedDocument) throws -> String?)?
+    package var parent: (@Sendable (ExportedDocument, DocumentMap) throws -> String?)?
     /// Called once for each export, so that it can index the documents.
     package var prepare: (@Sendable (DocumentMap) throws -> Prepare)?
     /// For a key: the name of another item whose selection also selects this one.
@@ -68,7 +68,9 @@ package struct ExportRule: Sendable {
     }
 
     /// Makes each document a part of the one of another kind that has the same key.
-    package func part(of other: DocumentKind) -> Self { with { $0.parent = { other.name($0.key) } } }
+    package func part(of other: DocumentKind) -> Self {
+        with { $0.parent = { document, _ in other.name(document.key) } }
+    }
 
     package func with(_ change: (inout Self) -> Void) -> Self {
         var rule = self

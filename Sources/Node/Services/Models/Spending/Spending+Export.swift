@@ -7,7 +7,7 @@ extension Spending {
     package static let exports: [ExportRule] = [
         prices(.price), prices(.lockedPrice), budgets(.budget), budgets(.lockedBudget),
         ExportRule.exportOnly(.ledger, .credits).with {
-            $0.parent = { ledger in
+            $0.parent = { ledger, _ in
                 guard let (period, budget) = ledger.key.splitAtSlash else { return nil }
                 return period.text.dropping(prefix: "execution ").map { DocumentKind.execution.name(Name($0)) }
                     ?? SettingDocument(.budgets, key: budget).name

@@ -50,7 +50,8 @@ package struct Exporter {
         (self.data, self.rules, workKinds, self.selection) = (data, rules, declarations.movingKinds, selection)
         let all = data.documents.names(prefix: "").map { Name(bytes: $0).text }
         names = Dictionary(grouping: all) { DocumentKind(of: $0) }
-        for selector in selection.names where !all.contains(where: { Selection.matches(selector, $0) }) {
+        let selectable = all + rules.flatMap { [names] rule in (names[rule.kind] ?? []).compactMap(rule.selector) }
+        for selector in selection.names where !selectable.contains(where: { Selection.matches(selector, $0) }) {
             let kinds = names.keys.map(\.rawValue).sorted().joined(separator: ", ")
             let similar = names[DocumentKind(of: selector)]?.prefix(5).joined(separator: ", ")
             throw NodeError.notFound(
@@ -101,7 +102,7 @@ package struct Exporter {
         for rule in rules where hasWork || !workKinds.contains(rule.kind) {
             guard let findParent = rule.parent else { continue }
             for name in names[rule.kind] ?? [] {
-                guard let parent = try? findParent(read(name, output)), data.documents.exists(parent),
+                guard let parent = try? findParent(read(name, output), data.documents), data.documents.exists(parent),
                     !sequence(first: parent, next: { [parents] in parents[Name($0)] }).contains(name)
                 else { continue }
                 parents[Name(name)] = parent
@@ -113,9 +114,8 @@ package struct Exporter {
     private func family(of name: String) -> [String] { [name] + (parts[Name(name)] ?? []).flatMap(family) }
 
     private func isSelected(_ name: String, _ rule: ExportRule) -> Bool {
-        family(of: name).contains(where: selection.includes)
-            || rule.selectedWith.map { selection.includes($0(Name(name.dropping(prefix: rule.kind.prefix) ?? ""))) }
-                == true
+        family(of: parents[Name(name)] ?? name).contains(where: selection.includes)
+            || rule.selector(of: name).map(selection.includes) == true
     }
 
     private func writeItems(of rule: ExportRule, to output: inout some ExportOutput) throws {
@@ -175,6 +175,13 @@ package struct Exporter {
                 blobs: BlobDigest.references(in: json.span.bytes))
         }
         for text in data.damage + damage { output.noteDamage(text) }
+    }
+}
+
+extension ExportRule {
+    /// The other name that selects a document.
+    fileprivate func selector(of document: String) -> String? {
+        selectedWith?(Name(document.dropping(prefix: kind.prefix) ?? ""))
     }
 }
 

@@ -20,7 +20,7 @@ extension Agents {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
             }
             let exported = try creations.entries(in: document.stored)
-            let unchanged = Set(exported.filter { $0.value.isOf($0.key, in: tx.documents) }.map(\.key))
+            let unchanged = Set(exported.filter { $0.value.chat($0.key, in: tx.documents) != nil }.map(\.key))
             var left: [(chat: Name, role: ExportedDocument.Field)] = []
             for field in document.contents {
                 guard let chat = field.name.dropping(prefix: chatPrefix).map({ Name($0) }) else { continue }

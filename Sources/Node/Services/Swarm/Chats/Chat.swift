@@ -4,15 +4,15 @@ import JSON
 import ServiceKit
 
 extension DocumentKind {
-    /// A chat and its members, by chat id.
+    /// A chat and its members, by `ChatKey`.
     package static let chat = DocumentKind(rawValue: "chat")
-    /// Read and delivery receipts of the members of a chat, by chat id.
+    /// Read and delivery receipts of the members of a chat, by `ChatKey`.
     static let receipts = DocumentKind(rawValue: "marks")
 }
 
 /// The in-memory state of one chat: the contents of its documents, and its message timeline.
 ///
-/// Besides its JSON fields, the document `chat/<id>` holds `born/<node>` (8 bytes): the hybrid clock time at which that
+/// Besides its JSON fields, the document `chat/<key>` holds `born/<node>` (8 bytes): the hybrid clock time at which that
 /// node created the chat. The earliest wins. Older messages belong to a deleted chat with the same id, and so
 /// may later ones (`ChatGenerations`).
 struct Chat: Sendable {
@@ -25,6 +25,9 @@ struct Chat: Sendable {
         static let processor = Stored(.chat, "processor", ChatProcessor.jsonType)
         /// The fingerprint of the request that created the chat, used to recognize retries (`NewChat.fingerprint`).
         static let request = Stored(.chat, "request", .text)
+        /// Set once the chat has been closed to joining, or renamed: the creations that were part of it (`ChatIdentity`).
+        static let seal = Stored<[Name]>(.chat, "seal", .list(of: .anyName))
+        static let renamed = Stored(.chat, "renamed", .bool)
         static let bornPrefix = "born/"
     }
 
@@ -32,7 +35,11 @@ struct Chat: Sendable {
 
     /// The revision of the document that was read last.
     private var revision: DocumentMap.Revision?
-    var exists: Bool { revision != nil }
+    /// Nil if the chat was deleted, or is part of another one.
+    private(set) var identity: ChatIdentity?
+    /// The key of the chat of which this creation is a part. Its members and messages are there.
+    private(set) var host: Name?
+    var exists: Bool { identity != nil }
     private(set) var type = ChatType.group
     private(set) var join = ChatJoin.invite
     private(set) var creator: Name = ""
@@ -170,49 +177,63 @@ struct Chat: Sendable {
 
     // MARK: - Documents
 
-    /// Loads a chat from its document, without its messages.
-    init(_ id: Name, _ tx: borrowing Transaction) { _ = read(id, tx) }
+    /// Loads a chat from its documents, without its messages.
+    init(key: Name, _ tx: borrowing Transaction) { _ = read(key, tx) }
 
-    /// Reloads the chat's document. Returns the participants whose membership has changed.
+    /// Reloads the chat's documents. Returns the participants whose membership has changed.
     ///
-    /// Unless the document was created, removed or replaced, it reads only the members that were written after the last
-    /// known membership. This relies on memberships never being unset, and on roles being unset only with one.
-    mutating func read(_ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
+    /// If the chat has one document, and that was not created, removed or replaced, it reads only the members that were
+    /// written after the last known membership. This relies on memberships never being unset, and on roles being unset
+    /// only with one.
+    mutating func read(_ key: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [Int] {
         var changed: [Int] = []
-        let document = DocumentKind.chat.name(id)
+        let (document, whole) = (DocumentKind.chat.name(key), ChatIdentity.containing(key, in: tx.documents))
+        let earlierKeys = identity?.keys
+        (identity, host) = whole?.key == key ? (whole, nil) : (nil, whole?.key)
         let earlier = exchange(&revision, with: tx.documents.revision(of: document))
-        let isUpdate = !isAnew && createdAt != 0 && revision?.continues(earlier) == true
+        let isUpdate =
+            !isAnew && createdAt != 0 && earlierKeys == [key] && identity?.keys == [key]
+            && revision?.continues(earlier) == true
         if isUpdate, revision == earlier { return [] }
-        var isListed = Array(repeating: false, count: isUpdate ? 0 : participants.count)
-        func setting<Value>(_ field: Stored<Value>) -> Value? { Self.reporting(id, tx) { try field.value(of: id, tx) } }
+        if earlierKeys != identity?.keys { hasStaleReceipts = true }
+        func setting<Value>(_ field: Stored<Value>) -> Value? {
+            Self.reporting(key, tx) { try field.value(of: key, tx) }
+        }
         func parse<Value>(_ bytes: [UInt8], as type: JSONType<Value>) -> Value? {
-            Self.reporting(id, tx) { try type.read(stored: bytes, at: "of a chat member") }
+            Self.reporting(key, tx) { try type.read(stored: bytes, at: "of a chat member") }
         }
         (type, join) = (setting(Field.type) ?? .group, setting(Field.join) ?? .invite)
         (creator, topic, processor) = (setting(Field.creator) ?? "", setting(Field.topic), setting(Field.processor))
         (createdAt, createdMs) = (isUpdate ? createdAt : .max, setting(Field.createdMs) ?? 0)
         var generations = ChatGenerations(
             own: isUpdate ? self.generations.own : [], since: tx.documents.created(document)?.time ?? 0)
-        for number in isListed.indices { participants.values[number].role = nil }
+        let rebuilt = isUpdate ? 0..<0 : participants.values.indices
+        for number in rebuilt { participants.values[number].role = nil }
         func isKnown(_ field: RawSpan, _ stamp: HybridTimestamp) -> Bool {
             guard isUpdate, let agent = field.range(after: Field.members.prefix) else { return false }
             return participants.index(of: field.extracting(agent)).map { self[$0].changed } == stamp
         }
-        tx.documents.readFields(of: document, after: isKnown) { field, value, stamp in
-            if let agent = field.range(after: Field.members.prefix) {
-                guard let number = number(of: field.extracting(agent)) else { return }
-                if number < isListed.count { isListed[number] = true }
-                guard isAnew || self[number].changed != stamp else { return }
-                changed.append(number)
-                set(number, parse(value.array, as: .record), stamp)
-                participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
-            } else if let agent = field.range(after: Field.roles.prefix) {
-                guard let number = number(of: field.extracting(agent)) else { return }
-                participants.values[number].role = parse(value.array, as: .record)
-                participants.values[number].roleStamp = stamp
-            } else if field.range(after: Field.bornPrefix) != nil, let time = value.packedTime {
-                createdAt = min(createdAt, time)
-                generations.own.insert(time)
+        // A merged creation adds only the agents of which the earlier ones have no record, and none above a member.
+        var listed: Set<Int> = []
+        for part in identity?.keys ?? [] {
+            tx.documents.readFields(of: DocumentKind.chat.name(part), after: isKnown) { field, value, stamp in
+                if let agent = field.range(after: Field.members.prefix) {
+                    guard let number = number(of: field.extracting(agent)), listed.insert(number).inserted,
+                        isAnew || self[number].changed != stamp
+                    else { return }
+                    changed.append(number)
+                    set(number, parse(value.array, as: .record), stamp)
+                    participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
+                } else if let agent = field.range(after: Field.roles.prefix) {
+                    guard let number = number(of: field.extracting(agent)), part == key || self[number].role == nil
+                    else { return }
+                    let role: ChatRole? = parse(value.array, as: .record)
+                    participants.values[number].role = part == key ? role : role.map { min($0, .member) }
+                    participants.values[number].roleStamp = stamp
+                } else if field.range(after: Field.bornPrefix) != nil, let time = value.packedTime {
+                    createdAt = min(createdAt, time)
+                    generations.own.insert(time)
+                }
             }
         }
         if exchange(&self.generations, with: generations) != generations { timeline.recount(from: 0) }
@@ -220,7 +241,7 @@ struct Chat: Sendable {
         where isUpdate && tx.documents.value(of: Field.roles[name(of: number)].name, in: document) == nil {
             participants.values[number].role = nil
         }
-        for number in isListed.indices where !isListed[number] && self[number].membership != nil {
+        for number in rebuilt where !listed.contains(number) && self[number].membership != nil {
             changed.append(number)
             set(number, nil, HybridTimestamp(time: 0, replica: ReplicaID(0)))
         }
@@ -244,14 +265,18 @@ struct Chat: Sendable {
         return nil
     }
 
-    /// Reloads the receipts document if it has changed.
-    mutating func readReceipts(_ id: Name, _ tx: borrowing Transaction) {
+    /// Reloads the receipts documents if they have changed.
+    mutating func readReceipts(_ tx: borrowing Transaction) {
         guard hasStaleReceipts else { return }
         hasStaleReceipts = false
         for number in participants.values.indices {
             (participants.values[number].read, participants.values[number].delivered) = (0, 0)
         }
-        let name = Array(DocumentKind.receipts.name(id).utf8)
+        for key in identity?.keys ?? [] { addReceipts(of: key, tx) }
+    }
+
+    private mutating func addReceipts(of key: Name, _ tx: borrowing Transaction) {
+        let name = Array(DocumentKind.receipts.name(key).utf8)
         tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
             guard let receipt = Receipt(field, value), let number = number(of: field.extracting(receipt.agent)) else {
                 return

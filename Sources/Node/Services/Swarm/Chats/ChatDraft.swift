@@ -57,7 +57,9 @@ struct ChatDraft: EventDraft {
 
     private let fields: ChatFields
     let id: UUID?
-    /// The chat's id as canonical text.
+    /// The chat that the sender means; nil if it does not exist.
+    let identity: ChatIdentity?
+    /// The message's address as canonical text.
     private let chat: [UInt8]
     let sender: Name
     let to: JSONScanner.Value?
@@ -67,11 +69,15 @@ struct ChatDraft: EventDraft {
     let isPrivate: Bool
     /// The fencing token that the sender received when it was granted the turn to speak, if the message has one.
     let token: Int?
-    var generation = ChatGenerations.unknown
+    var generation = ChatGenerations.unknown, tag: UInt64 = 0
 
-    /// The position of the stored message that this one repeats, if any.
+    /// The position of the stored message that this one repeats, if any. It cannot repeat one of another existing chat.
     func original(_ bytes: RawSpan, _ tx: borrowing Transaction) -> Int? {
-        key(bytes).flatMap { tx.events.original(of: $0) }
+        guard let position = key(bytes).flatMap({ tx.events.original(of: $0) }) else { return nil }
+        let chat = tx.events.readHistory(at: position, for: .node) { json in
+            EventView(json).flatMap { ChatIdentity.containing(ChatGenerations.key(json, $0).name, in: tx.documents) }
+        }
+        return chat == nil || chat == identity ? position : nil
     }
 
     /// Whether the stored event `json` is a chat message with the same chat and sender as this draft.
@@ -84,16 +90,17 @@ struct ChatDraft: EventDraft {
     init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
         fields = try ChatFields(bytes)
         if let key = fields.extras.first?.key { throw ChatFields.unknown(JSONText.text(key, bytes)) }
-        self.chat = chat.canonical
         if let kind = fields[.metadata]?.kind, kind != .null, kind != .object {
             throw .invalid(field: "metadata", "expected an object, found \(kind.phrase)")
         }
         if let named = fields[.chatID], named.kind != .null,
-            JSONText.canonical(try JSONText.nonEmpty(named, "chat_id"), bytes) != self.chat
+            JSONText.canonical(try JSONText.nonEmpty(named, "chat_id"), bytes) != chat.canonical
         {
             throw .invalid(field: "chat_id", "the path names another chat; leave it out")
         }
         sender = try tx.agent(or: fields.optionalText(.from).map { Name(JSONText.text($0, bytes)) }, "from")
+        identity = try ChatIdentity.resolving(chat, for: sender, tx)
+        self.chat = (identity?.address ?? ChatKey(chat).id).canonical
         id = try JSONText.id(fields[.id], bytes)
         to = try fields.optionalText(.to)
         type = try fields.optionalText(.messageType)
@@ -127,7 +134,7 @@ struct ChatDraft: EventDraft {
         let contentStart = out.count + 1
         out.append(UInt8(ascii: "\""))
         let chatRange = out.append(member: "chat_id", canonical: chat)
-        ChatGenerations.write(generation, into: &out)
+        ChatGenerations.write(generation, tag: tag, into: &out)
         let fromRange = out.append(member: "from", canonical: sender.canonical)
         let toRange = to.map { out.append(member: "to", text: $0, bytes) } ?? 0..<0
         let typeRange =
@@ -180,7 +187,7 @@ struct ChatMessage: JSONView {
     static let fields: [JSONField<Self>] = [
         .computed("id", \.id, .uuid), .computed("chat_id", \.chat, .anyName),
         .computed(
-            "chat_generation", \.generation, .optional(.text), "Differs from that of deleted chats with the same id."
+            "chat_generation", \.generation, .optional(.text), "Differs from that of other chats with the same id."
         ).omittingNull,
         .computed("from", \.from, .anyName),
         .computed("to", \.to, .anyName).omitting(json: "\"\""), .computed("message_type", \.type, .text),
@@ -198,7 +205,10 @@ struct ChatMessage: JSONView {
 
 extension Encoded<ChatMessage> {
     /// Builds a response from a message's stored JSON by appending `status` and, if it is true, `after_removal`.
-    init(stored json: [UInt8], status: ChatProgress.Status = .sent, isAfterRemoval: Bool = false) {
+    init(
+        stored json: [UInt8], in chat: ChatIdentity?, status: ChatProgress.Status = .sent, isAfterRemoval: Bool = false
+    ) {
+        let json = chat?.showing(json) ?? json
         let late = isAfterRemoval ? ",\"after_removal\":true" : ""
         self.init(bytes: json.dropLast() + Array(",\"status\":\"\(status.rawValue)\"\(late)}".utf8))
     }

@@ -7,6 +7,7 @@ import JSON
 /// Deleting a chat leaves its messages in the log, and a new chat hides those from before its creation. An imported chat
 /// keeps its original time of creation, however, and other chats may have used the id between that time and the import.
 /// So each message names its chat's *generation*, which is the chat's time of creation on the hybrid logical clock.
+/// The tag of the chat's `ChatKey` follows it, unless that is zero.
 struct ChatGenerations: Equatable, Sendable {
     /// The generation of a stored message that names none. Its time alone decides to which chat it belongs.
     static let unknown: UInt64 = 0
@@ -24,19 +25,28 @@ struct ChatGenerations: Equatable, Sendable {
     func isForeign(_ entry: ChatTimeline.Entry) -> Bool { entry.time < since && !includes(entry.generation) }
 
     /// Writes the field of a message. It must follow `chat_id`, where `read` finds it without parsing.
-    static func write(_ generation: UInt64, into out: inout [UInt8]) {
+    static func write(_ generation: UInt64, tag: UInt64, into out: inout [UInt8]) {
         guard generation != unknown else { return }
         out += opening.dropFirst()
         out.append(hex: generation, digits: digits)
+        if tag != 0 { out.append(hex: tag, digits: digits) }
         out.append(UInt8(ascii: "\""))
     }
 
     /// The generation of a stored message.
-    static func read(_ json: RawSpan, _ view: EventView) -> UInt64 {
-        let start = view.address.upperBound + opening.count
-        guard start + digits <= json.byteCount, json.extracting(view.address.upperBound..<start).isEqual(to: opening)
-        else { return unknown }
-        let text = json.extracting(start..<start + digits).array
-        return UInt64(String(decoding: text, as: UTF8.self), radix: 16) ?? unknown
+    static func read(_ json: RawSpan, _ view: EventView) -> UInt64 { number(at: 0, json, view) ?? unknown }
+
+    /// The key of the creation to which a stored message was sent.
+    static func key(_ json: RawSpan, _ view: EventView) -> ChatKey {
+        ChatKey(Name(canonical: json.extracting(view.address)) ?? "", tag: number(at: digits, json, view) ?? 0)
+    }
+
+    private static func number(at offset: Int, _ json: RawSpan, _ view: EventView) -> UInt64? {
+        let value = view.address.upperBound + opening.count
+        let range = value + offset..<value + offset + digits
+        guard range.upperBound <= json.byteCount,
+            json.extracting(view.address.upperBound..<value).isEqual(to: opening)
+        else { return nil }
+        return UInt64(String(decoding: json.extracting(range).array, as: UTF8.self), radix: 16)
     }
 }

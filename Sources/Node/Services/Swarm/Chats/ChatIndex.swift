@@ -11,6 +11,7 @@ struct ChatIndex: Sendable {
     static let maximum = 1_000_000
     static let maximumPerAgent = 10_000
 
+    /// By key.
     private var all = ByteMap<Chat>()
     /// The size of `all` at which `compact` is next due.
     private var compactAt = 16
@@ -39,11 +40,19 @@ struct ChatIndex: Sendable {
         _read { yield all.values[chat] }
         _modify { yield &all.values[chat] }
     }
-    func id(of chat: Int) -> Name { Name(bytes: all.keys[chat]) }
+    func key(of chat: Int) -> Name { Name(bytes: all.keys[chat]) }
+    func id(of chat: Int) -> Name { all.values[chat].identity?.id ?? key(of: chat) }
+    func address(of chat: Int) -> Name { all.values[chat].identity?.address ?? key(of: chat) }
 
-    /// The number of the chat with this id; nil if it does not exist.
-    func chat(_ id: Name) -> Int? {
-        all.index(of: id.bytes.span.bytes).flatMap { all.values[$0].exists ? $0 : nil }
+    /// The number of the chat of which the creation with this key is a part; nil if it does not exist.
+    func chat(key: Name) -> Int? { host(of: key).flatMap { all.values[$0].exists ? $0 : nil } }
+
+    /// The number of the chat that has a creation's messages, even if it was deleted. This alone assigns a message to a
+    /// chat, because several chats can have one address.
+    private func host(of key: Name) -> Int? {
+        guard let own = all.index(of: key.bytes.span.bytes) else { return nil }
+        guard let host = all.values[own].host else { return own }
+        return all.index(of: host.bytes.span.bytes)
     }
 
     /// The chats in which an agent's membership is active.
@@ -79,9 +88,7 @@ struct ChatIndex: Sendable {
     func find(
         _ position: Int, _ view: EventView, _ tx: borrowing Transaction
     ) -> (chat: Int, entry: ChatTimeline.Entry)? {
-        let chat = tx.events.readHistory(at: position, for: .node) { json in
-            Self.name(json, view.address).flatMap { all.index(of: $0.span.bytes) }
-        }
+        let chat = tx.events.readHistory(at: position, for: .node) { host(of: ChatGenerations.key($0, view).name) }
         let time = tx.events.stamp(at: position).time
         return chat.flatMap { chat in all.values[chat].timeline.entry(at: position, time).map { (chat, $0) } }
     }
@@ -90,23 +97,26 @@ struct ChatIndex: Sendable {
     /// sender appears not to be a member.
     mutating func file(_ position: Int, _ view: EventView, _ tx: borrowing Transaction) -> Bool {
         guard tx.events.holds(position) else { return false }
-        let isCopy = !tx.events.index.isCanonical(position)
         guard position >= filedThrough else {
             if let (chat, entry) = find(position, view, tx) {
-                all.values[chat].timeline.set(position, entry.time, isCopy: isCopy)
+                all.values[chat].timeline.set(position, entry.time, isCopy: !tx.events.index.isCanonical(position))
             }
             return false
         }
         filedThrough = position + 1
+        return insert(position, view, tx)
+    }
+
+    private mutating func insert(_ position: Int, _ view: EventView, _ tx: borrowing Transaction) -> Bool {
         let names = tx.events.readHistory(at: position, for: .node) { json in
             (
-                chat: Self.name(json, view.address), sender: Self.name(json, view.agent),
+                key: ChatGenerations.key(json, view).name, sender: Self.name(json, view.agent),
                 receiver: view.receiver.isEmpty ? nil : Self.name(json, view.receiver),
                 generation: ChatGenerations.read(json, view)
             )
         }
         guard let names else { return false }
-        let chat = names.chat.flatMap { add($0) }
+        let chat = host(of: names.key) ?? add(names.key.bytes)
         func number(of name: [UInt8]?) -> Int? {
             guard let chat, let name else { return nil }
             return all.values[chat].number(of: name.span.bytes)
@@ -118,7 +128,7 @@ struct ChatIndex: Sendable {
         }
         let entry = ChatTimeline.Entry(
             position: position, time: tx.events.stamp(at: position).time, generation: names.generation, sender: sender,
-            receiver: receiver, of: view, isCopy: isCopy)
+            receiver: receiver, of: view, isCopy: !tx.events.index.isCanonical(position))
         let before = all.values[chat].timeline.count
         all.values[chat].file(entry, tx.events)
         messageCount += all.values[chat].timeline.count - before
@@ -126,26 +136,39 @@ struct ChatIndex: Sendable {
         return all.values[chat].isAfterRemoval(entry)
     }
 
-    /// The timeline entry that a message from the archive would have.
-    mutating func entry(for event: ArchivedEvent, in chat: Int) -> ChatTimeline.Entry? {
+    /// The chat of an archived message, and the entry that it would have there; nil for any other event.
+    mutating func find(_ event: ArchivedEvent) -> (chat: Int, entry: ChatTimeline.Entry)? {
         let (json, view) = (event.json, event.view)
+        guard view.kind == .chat, let chat = host(of: ChatGenerations.key(json.span.bytes, view).name) else {
+            return nil
+        }
         func number(at range: Range<Int>) -> Int? {
             Self.name(json.span.bytes, range).flatMap { all.values[chat].number(of: $0.span.bytes) }
         }
         let receiver = view.receiver.isEmpty ? nil : number(at: view.receiver)
         guard let sender = number(at: view.agent), receiver != nil || view.receiver.isEmpty else { return nil }
-        return ChatTimeline.Entry(
+        let entry = ChatTimeline.Entry(
             position: -1, time: event.time, generation: ChatGenerations.read(json.span.bytes, view), sender: sender,
             receiver: receiver, of: view, isCopy: false)
+        return (chat, entry)
     }
 
-    /// The chat and the entry of an archived message; nil for any other event.
-    mutating func find(_ event: ArchivedEvent) -> (chat: Int, entry: ChatTimeline.Entry)? {
-        let json = event.json
-        guard event.view.kind == .chat, let name = Self.name(json.span.bytes, event.view.address),
-            let chat = all.index(of: name.span.bytes)
-        else { return nil }
-        return entry(for: event, in: chat).map { (chat, $0) }
+    /// Indexes the messages of some creations of an id again, after they have been merged or separated.
+    private mutating func refile(_ chats: Set<Int>, at address: Name, _ tx: borrowing Transaction) {
+        for chat in chats {
+            messageCount -= all.values[chat].timeline.count
+            all.values[chat].timeline = ChatTimeline()
+        }
+        let text = address.canonical
+        for position in tx.events.index.positions(from: 0, .chat, address: text.span.bytes).sorted()
+        where position < filedThrough && tx.events.holds(position) {
+            let view = tx.events.readHistory(at: position, for: .node) { json in
+                EventView(json).flatMap { view in
+                    host(of: ChatGenerations.key(json, view).name).map(chats.contains) == true ? view : nil
+                }
+            }
+            if let view { _ = insert(position, view, tx) }
+        }
     }
 
     /// Removes messages that the log has dropped.
@@ -166,15 +189,27 @@ struct ChatIndex: Sendable {
 
     // MARK: - Documents
 
-    /// Reloads a chat's document. Returns the participants whose membership has changed.
-    mutating func read(
-        _ id: Name, _ tx: borrowing Transaction, isAnew: Bool = false
-    ) -> (chat: Int, changed: [Int])? {
-        guard let chat = add(id.bytes) else { return nil }
-        let changed = all.values[chat].read(id, tx, isAnew: isAnew)
-        for participant in changed { enlist(participant, chat) }
-        list(chat)
-        return (chat, changed)
+    /// Reloads the chat with a key, and all others that were created with its id, because each can change what the others
+    /// are. Returns the participants whose membership has changed.
+    mutating func read(_ key: Name, _ tx: borrowing Transaction, isAnew: Bool = false) -> [(chat: Int, changed: [Int])]
+    {
+        let address = ChatKey(key).id
+        var keys = ChatIdentity.all(at: address, in: tx.documents).flatMap(\.keys)
+        if !keys.contains(key), host(of: key) != nil || tx.documents.exists(DocumentKind.chat.name(key)) {
+            keys.append(key)
+        }
+        var (changes, moved): ([(chat: Int, changed: [Int])], Set<Int>) = ([], [])
+        for key in keys {
+            guard let chat = add(key.bytes) else { continue }
+            let before = host(of: key)
+            let changed = all.values[chat].read(key, tx, isAnew: isAnew)
+            for participant in changed { enlist(participant, chat) }
+            list(chat)
+            changes.append((chat, changed))
+            if host(of: key) != before { moved.formUnion([before, host(of: key)].compactMap { $0 }) }
+        }
+        if !moved.isEmpty { refile(moved, at: address, tx) }
+        return changes
     }
 
     /// Reloads all documents and indexes new messages from the log.
@@ -184,8 +219,8 @@ struct ChatIndex: Sendable {
             replica = tx.cluster.me
         }
         for id in tx.keys(of: .chat) { _ = add(id.bytes) }
-        for (chat, id) in all.keys.enumerated() {
-            _ = read(Name(bytes: id), tx, isAnew: true)
+        for (chat, key) in all.keys.enumerated() {
+            _ = read(Name(bytes: key), tx, isAnew: true)
             all.values[chat].hasStaleReceipts = true
             all.values[chat].timeline.setCopies(tx.events) { !tx.events.index.isCanonical($0) }
         }
@@ -197,8 +232,8 @@ struct ChatIndex: Sendable {
         filedThrough = tx.events.index.end
     }
 
-    mutating func noteReceipts(_ id: Name) {
-        if let chat = all.index(of: id.bytes.span.bytes) { all.values[chat].hasStaleReceipts = true }
+    mutating func noteReceipts(_ key: Name) {
+        if let chat = host(of: key) { all.values[chat].hasStaleReceipts = true }
     }
 
     /// Records in each of an agent's chats that the agent has registered or retired.
@@ -254,7 +289,7 @@ struct ChatIndex: Sendable {
         // A full index cannot grow, and waits for messages to leave memory instead.
         guard removals != log.removalCount(of: .chat) else { return }
         sweep(log)
-        func isUnused(_ chat: Chat) -> Bool { !chat.exists && chat.timeline.count == 0 }
+        func isUnused(_ chat: Chat) -> Bool { !chat.exists && chat.host == nil && chat.timeline.count == 0 }
         var numbers = [Int?](repeating: nil, count: all.count)
         for (new, old) in all.values.indices.filter({ !isUnused(all.values[$0]) }).enumerated() { numbers[old] = new }
         all.removeAll(where: isUnused)

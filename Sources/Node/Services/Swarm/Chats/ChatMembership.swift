@@ -6,7 +6,7 @@ import ServiceKit
 /// One agent's entry in the membership of a chat. Any node can change the membership, also during a partition.
 ///
 /// The membership is a last-writer-wins map, a CRDT with one LWW register per key (Shapiro et al., "A comprehensive
-/// study of Convergent and Commutative Replicated Data Types", 2011). The map is part of the document `chat/<id>` in
+/// study of Convergent and Commutative Replicated Data Types", 2011). The map is part of the document `chat/<key>` in
 /// `CRDT.DocumentMap`, which merges the registers.
 ///
 /// - **Keys and values.** Each agent has two keys: `member/<agent>` holds this record, and `role/<agent>` a `ChatRole`.

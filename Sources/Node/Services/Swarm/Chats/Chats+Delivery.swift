@@ -15,7 +15,7 @@ extension Chats {
         else { return }
         refresh(tx)
         guard let (chat, entry) = index.find(position, event.view, tx), index[chat].includes(entry) else { return }
-        let name = index.id(of: chat).canonical
+        let name = index.address(of: chat).canonical
         var channels: [ChannelID] = []
         var fields = PayloadFingerprints()
         for participant in listeners(in: chat, tx.clients.sessions.chatChannels) {
@@ -55,6 +55,7 @@ extension Chats {
         -> [UInt8]
     {
         var out: [UInt8] = []
+        let chatID = index.id(of: chat).canonical
         tx.events.read(message, for: .node) { json in
             guard let fields = try? ChatFields(json), let id = fields[.id], let from = fields[.from] else { return }
             out.append(constant: "{\"id\":")
@@ -63,10 +64,12 @@ extension Chats {
             out.append(member: "source", from, json)
             out.append(constant: ",\"data\":{\"message_id\":")
             JSONText.compact(id, json, into: &out)
+            _ = out.append(member: "chat_id", canonical: chatID)
+            _ = out.append(member: "chatId", canonical: chatID)
             for (name, field) in [
-                ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content),
+                ("from", .from), ("to", .to), ("content", .content),
                 ("message_type", .messageType), ("is_private", .isPrivate), ("langchain_context", .langchainContext),
-                ("metadata", .metadata), ("messageId", .id), ("chatId", .chatID), ("timestamp", .timestamp),
+                ("metadata", .metadata), ("messageId", .id), ("timestamp", .timestamp),
             ] as [(StaticString, ChatField)] {
                 if let value = fields[field] { out.append(member: name, value, json) }
             }
@@ -89,8 +92,8 @@ extension Chats {
             case .done: return
             case .needsPositions(let start):
                 guard let agent = tx.clients.sessions[session]?.agent else { continue }
-                let positions = chats(of: agent, tx).flatMap { id in
-                    tx.events.index.positions(from: start, .chat, address: id.canonical.span.bytes)
+                let positions = Set(memberships(of: agent, tx).map(index.address)).sorted().flatMap { address in
+                    tx.events.index.positions(from: start, .chat, address: address.canonical.span.bytes)
                 }
                 tx.clients.add(missed: positions, to: session)
             case .show(let position):
@@ -161,7 +164,7 @@ extension Chats {
         refresh(tx)
         var written = 0
         for chat in index.pendingReceipts.keys.sorted() where written < Self.receiptsPerPut {
-            index[chat].readReceipts(index.id(of: chat), tx)
+            index[chat].readReceipts(tx)
             let news = (index.pendingReceipts.removeValue(forKey: chat) ?? [:]).filter { participant, time in
                 index[chat].role(of: participant) != nil && index[chat][participant].deliveredThrough < time
             }.sorted { $0.key < $1.key }
@@ -181,7 +184,7 @@ extension Chats {
     mutating func writeReceipts(
         _ chat: Int, _ times: [Int: UInt64], _ prefix: String, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let name = DocumentKind.receipts.name(index.id(of: chat))
+        let name = DocumentKind.receipts.name(index.key(of: chat))
         var changes: [DocumentMap.Change] = tx.documents.exists(name) ? [] : [.create]
         for (participant, time) in times.sorted(by: { $0.key < $1.key }) {
             var value: [UInt8] = []

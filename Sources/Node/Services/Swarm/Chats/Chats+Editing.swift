@@ -22,10 +22,13 @@ struct NewChat: JSONRecord {
 
     /// A hash of the requested settings. It is stored with the chat, to distinguish a retry from a different request
     /// with the same id even after the chat has been edited.
-    var fingerprint: String {
+    var fingerprint: String { String(XXH64.hash(settings(by: nil).span.bytes), radix: 16) }
+
+    /// The request without its id, in a canonical form.
+    func settings(by creator: Name?) -> [UInt8] {
         var settings = self
-        (settings.id, settings.creator, settings.participants) = (nil, nil, participants.sorted())
-        return String(XXH64.hash(settings.json.encoded().span.bytes), radix: 16)
+        (settings.id, settings.creator, settings.participants) = (nil, creator, participants.sorted())
+        return settings.json.encoded()
     }
 }
 
@@ -89,7 +92,7 @@ extension Chats {
     }
 
     func show(_ path: ChatPath, _ tx: borrowing Transaction) throws(NodeError) -> Response<ChatView> {
-        let chat = try chat(path.id)
+        let chat = try chat(path.id, tx)
         try checkMaySee(chat, tx)
         return .ok(view(of: chat, tx))
     }
@@ -115,7 +118,7 @@ extension Chats {
     mutating func create(_ new: NewChat, _ tx: inout Transaction) throws(NodeError) -> Response<ChatView> {
         let (type, creator) = (new.type, try tx.agent(or: new.creator, "created_by"))
         let agents = new.participants.contains(creator) ? new.participants : [creator] + new.participants
-        let isRetry = type == .group && new.id.flatMap { index.chat($0) } != nil
+        let isRetry = type == .group && new.id.flatMap { ChatIdentity.holder(of: $0, in: tx.documents) } != nil
         for agent in agents where !isRetry { try tx.agents.check(agent) }
         guard agents.reduce(0, { $0 + $1.text.utf8.count }) <= Self.maximumParticipantBytes else {
             throw NodeError(
@@ -133,15 +136,61 @@ extension Chats {
         }
         try tx.check(.write, .chat, id)
         for agent in agents where agent != creator { try tx.checkIsNotDenied(.write, .agent, agent) }
-        if let chat = index.chat(id) { return try createAgain(chat, new, creator, &tx) }
+        if try ChatIdentity.resolving(id, for: creator, tx) != nil {
+            return try createAgain(try chat(id, for: creator, tx), new, creator, &tx)
+        }
+        let isChosen = type == .group && new.id != nil
+        if isChosen { try Self.checkIsFree(id) }
         for agent in agents { try checkCapacity(for: agent, tx) }
-        let stamp = try put(id, try creation(new, creator, agents, tx), &tx)
-        let chat = try chat(id)
+        let changes = try creation(new, creator, agents, tx)
+        let isTagged = isChosen && tx.cluster.hasVersion(ChatIdentity.firstVersion)
+        if isChosen || type == .private, let wait = try Self.reserve(id, as: isTagged ? .chatID : .chat, &tx) {
+            return wait
+        }
+        let key = isTagged ? ChatKey.new(id, request: new.settings(by: creator), &tx) : ChatKey(id, tag: 0)
+        let stamp = try Self.write(changes, creating: key, &tx)
+        reload(key.name, tx)
+        let chat = try chat(id, for: creator, tx)
         let event = ChatCreated(
             chat: id, creator: creator, participants: agents, chatType: type, chatTopic: publicTopic(of: chat).string,
             atMs: tx.nowMs)
         try tx.publish(event, source: creator)
         return .created(view(of: chat, tx), stamp: stamp)
+    }
+
+    /// Refuses the ids that nodes give to private and to renamed chats.
+    private static func checkIsFree(_ id: Name) throws(NodeError) {
+        guard UUID(id.text)?.isComputed != true else {
+            throw .invalid(field: "id", "version 8 UUIDs are reserved for private chats; choose another id")
+        }
+        guard ChatKey(id).id == id else {
+            throw .invalid(
+                field: "id",
+                "ids that end with ~ and 16 hexadecimal digits are reserved for renamed chats; choose another id")
+        }
+    }
+
+    /// Nil if this node may create the id now. An id that a renamed chat once had cannot be reserved, because that chat
+    /// is still listed under it.
+    private static func reserve(
+        _ id: Name, as kind: DocumentKind, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<ChatView>? {
+        guard !tx.cluster.isOnlyMember, !tx.documents.exists(kind.name(id)) else { return nil }
+        try tx.checkMemory()
+        return try IDReservations.wait(toCreate: id, of: kind, &tx)
+    }
+
+    /// Creates a chat's document and lists it under its id, or does neither.
+    private static func write(
+        _ changes: [DocumentMap.Change], creating key: ChatKey, _ tx: inout Transaction
+    ) throws(NodeError) -> HybridTimestamp {
+        let document = DocumentKind.chat.name(key.name)
+        let stamp = try tx.create(document, changes)
+        do { try key.list(&tx) } catch {
+            try tx.put(document, [.remove])
+            throw error
+        }
+        return stamp
     }
 
     /// Returns the chat's topic for use in a `ChatEvents` event. Non-members can read those events, so the topic is
@@ -183,10 +232,11 @@ extension Chats {
         var createdAt: [UInt8] = []
         createdAt.append(littleEndian: tx.cluster.earliestStampTime)
         var changes: [DocumentMap.Change] = [
-            .create, Field.type.set(new.type), Field.creator.set(creator), Field.createdMs.set(tx.nowMs),
+            Field.type.set(new.type), Field.creator.set(creator), Field.createdMs.set(tx.nowMs),
             Field.request.set(new.fingerprint), Field.join.set(join),
             .set(field: Field.bornPrefix + tx.cluster.me.description, value: createdAt),
         ]
+        if join != .open { changes.append(Field.seal.set([])) }
         if let topic = new.topic { changes.append(Field.topic.set(topic)) }
         if let processor = new.processor {
             try processor.checkRights(tx)
@@ -204,7 +254,7 @@ extension Chats {
     func checkCapacity(for agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
         let (chats, field) = (index.chats(of: agent), Chat.Field.members[agent].name)
         try Quota(ChatIndex.maximumPerAgent).check(
-            tx.caller.owner, held: chats.count { tx.owns(field, in: DocumentKind.chat.name(index.id(of: $0))) },
+            tx.caller.owner, held: chats.count { tx.owns(field, in: DocumentKind.chat.name(index.key(of: $0))) },
             total: chats.count, unit: "chats for \(agent.shown)", remedy: "it must leave one first", code: .conflict)
     }
 
@@ -216,7 +266,7 @@ extension Chats {
         guard index[chat].type == type else {
             throw .conflict("chat \(id.shown) already exists with a different type; choose another id")
         }
-        guard type == .private || index[chat].creator == creator else {
+        guard type == .private ? index[chat].membership(of: creator) != nil : index[chat].creator == creator else {
             throw .conflict(
                 "chat \(id.shown) was created by \(index[chat].creator.shown); choose another id, or leave it out to "
                     + "have one generated")
@@ -224,7 +274,7 @@ extension Chats {
         // The response contains the chat's current state, so the caller needs read access.
         try tx.check(.read, .chat, id)
         if type == .group { try checkMaySee(chat, tx) }
-        let isRetry = try Field.request.value(of: id, tx) == new.fingerprint
+        let isRetry = try Field.request.value(of: index.key(of: chat), tx) == new.fingerprint
         guard isRetry || describes(chat, new, tx) else {
             throw .conflict(
                 "chat \(id.shown) already exists with different settings; change it with PATCH /api/chats/{id}")
@@ -256,7 +306,7 @@ extension Chats {
     // MARK: - Changing
 
     mutating func patch(_ patch: ChatPatch, _ tx: inout Transaction) throws(NodeError) -> Response<ChatView> {
-        let chat = try chat(patch.id)
+        let chat = try chat(patch.id, tx)
         try check(.edit, chat, tx.caller.participant, tx)
         try patch.fixed.check(
             against: view(of: chat, tx).json, advice: "change members at /api/chats/{id}/members/{agent_id}")
@@ -271,6 +321,7 @@ extension Chats {
                 throw .invalid(field: "join", "no other agent can join a private chat")
             }
             changes.append(Field.join.set(join))
+            if join != .open { changes.append(Field.seal.set(index[chat].identity?.merged ?? [])) }
             news.append(("join", .string(join.rawValue)))
         }
         if let processor = patch.processor {
@@ -280,21 +331,25 @@ extension Chats {
             }
         }
         guard !changes.isEmpty else { return .ok(view(of: chat, tx)) }
-        let stamp = try put(patch.id, changes, &tx)
+        let stamp = try put(chat, changes, &tx)
         if hasNewTopic { news.insert(("topic", publicTopic(of: chat)), at: 0) }
         let change = hasNewTopic ? "topic_changed" : "chat_changed"
-        try Self.publishUpdate(of: patch.id, change, nil, by: tx.caller.participant, news, &tx)
+        try Self.publishUpdate(of: index.id(of: chat), change, nil, by: tx.caller.participant, news, &tx)
         return .ok(view(of: chat, tx), stamp: stamp)
     }
 
     mutating func delete(_ path: ChatPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
-        let (id, by) = (path.id, tx.caller.participant)
-        try check(.delete, try chat(id), by, tx)
-        let stamp = try put(id, [.remove], &tx)
-        for kind in [DocumentKind.receipts, .turn] where tx.documents.exists(kind.name(id)) {
-            try tx.put(kind.name(id), [.remove])
+        let (chat, by) = (try Self.identity(of: path.id, tx), tx.caller.participant)
+        try check(.delete, try self.chat(path.id, tx), by, tx)
+        var stamp: HybridTimestamp?
+        for key in chat.keys {
+            try ChatKey(key).unlist(&tx)
+            for kind in [DocumentKind.chat, .receipts, .turn] where tx.documents.exists(kind.name(key)) {
+                stamp = try tx.put(kind.name(key), [.remove])
+            }
         }
-        try tx.publish(ChatDeleted(chat: id, by: by), source: by ?? "operator")
+        for key in chat.keys { reload(key, tx) }
+        try tx.publish(ChatDeleted(chat: chat.id, by: by), source: by ?? "operator")
         return .noContent(stamp: stamp)
     }
 

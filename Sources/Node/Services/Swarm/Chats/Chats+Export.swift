@@ -8,7 +8,12 @@ import ServiceKit
 extension Chats {
     package static let exports: [ExportRule] = [
         ExportRule(.chat) { try decide($0, $1, $2) }.with {
-            $0.history = ("hypha.chats.>", { $0.address })
+            $0.parent = { document, documents in
+                let host = ChatIdentity.containing(document.key, in: documents)?.key
+                return host == document.key ? nil : host.map(DocumentKind.chat.name)
+            }
+            $0.selectedWith = { DocumentKind.chat.name(ChatKey($0).id) }
+            $0.history = ("hypha.chats.>", { $0.chatKey })
             $0.eventOmission = { event, tx in
                 event.view.kind == .chat ? try tx.with(Self.self) { $0.omission(of: event, $1) } : nil
             }
@@ -29,8 +34,13 @@ extension Chats {
     ) throws -> ImportDecision {
         let exists = tx.documents.exists(document.name)
         let creations = document.contents.filter { $0.name.hasPrefix(Chat.Field.bornPrefix) }
-        guard !exists || creations.contains(where: { tx.documents.value(of: $0.name, in: document.name) == $0.value })
-        else { return .omitted(reason: "another chat has this id; delete that one first") }
+        let (key, isRenamed) = (ChatKey(document.key), try Chat.Field.renamed.value(in: document.stored) != nil)
+        if key.tag != 0 { try tx.cluster.checkVersion(ChatIdentity.firstVersion, for: "importing this chat") }
+        let isTaken =
+            exists
+            ? !creations.contains { tx.documents.value(of: $0.name, in: document.name) == $0.value }
+            : !isRenamed && ChatIdentity.holder(of: key.id, in: tx.documents) != nil
+        guard !isTaken else { return .omitted(reason: "another chat has this id; delete that one first") }
         _ = try Chat.Field.createdMs.value(in: document.stored)
         _ = try Chat.Field.processor.value(in: document.stored)
         let former = try Chat.Field.members.entries(in: document.stored).filter { !$0.value.isIn }
@@ -50,12 +60,13 @@ extension Chats {
             }
             // Nodes then read the whole document, and not only the fields after the last membership that they know.
             if exists { try tx.put(document.name, [.create], for: document.owner) }
+            try key.list(for: document.owner, &tx)
         }
     }
 
     // MARK: - Agents
 
-    /// An agent's chat, with the field that stores its role. The field's time is that of joining.
+    /// The key of an agent's chat, with the field that stores its role. The field's time is that of joining.
     package typealias ExportedRole = (chat: Name, creation: ChatCreation?, role: DocumentMap.Field)
 
     /// The chats of each agent.
@@ -77,19 +88,19 @@ extension Chats {
     }
 
     /// Whether an agent has left a chat by retiring, and has not returned.
-    package static func hasRetired(_ agent: Name, from id: Name, _ tx: borrowing Transaction) throws -> Bool {
-        try Chat.Field.members[agent].value(of: id, tx)?.absence == .retired
+    package static func hasRetired(_ agent: Name, from key: Name, _ tx: borrowing Transaction) throws -> Bool {
+        try Chat.Field.members[agent].value(of: key, tx)?.absence == .retired
     }
 
     /// Returns an imported agent to a chat that it has left by retiring, with its last role or, if `overwriting`, the
     /// exported one. A new owner keeps that role. The time of joining is the original one, because earlier messages count
     /// as read.
     package mutating func reinstate(
-        _ agent: Name, in id: Name, as exported: ExportedDocument.Field, overwriting: Bool, _ tx: inout Transaction
+        _ agent: Name, in key: Name, as exported: ExportedDocument.Field, overwriting: Bool, _ tx: inout Transaction
     ) throws {
         refresh(tx)
-        guard let chat = index.chat(id) else { return }
-        var role = try ChatRole.jsonType.read(stored: exported.value, at: "the role in chat \(id.shown)")
+        guard let chat = index.chat(key: key) else { return }
+        var role = try ChatRole.jsonType.read(stored: exported.value, at: "the role in chat \(key.shown)")
         if !overwriting, let last = index[chat].membership(of: agent)?.lastRole { role = last }
         try writeMembership(
             of: agent, in: chat, role: role == .owner && index[chat].owner != nil ? .admin : role, by: nil,
@@ -100,13 +111,20 @@ extension Chats {
 
     private mutating func omission(of event: ExportedEvent, _ tx: borrowing Transaction) -> String? {
         refresh(tx)
-        guard let chat = index.chat(event.address), index[chat].generations.includes(event) else {
+        guard let chat = index.chat(key: event.chatKey), index[chat].generations.includes(event) else {
             return "its chat was deleted, or has not been imported"
         }
         guard let sender = index[chat].participant(event.name(event.view.agent)),
             event.view.isImported || !index[chat][sender].wasOut(at: event.stamp.time)
         else { return "its sender was no member" }
         return nil
+    }
+}
+
+extension ExportedEvent {
+    fileprivate var chatKey: Name {
+        let json = json
+        return ChatGenerations.key(json.span.bytes, view).name
     }
 }
 

@@ -32,7 +32,7 @@ struct ChatFeed: JSONView {
 /// chats, so it would silently skip messages if it were accepted for another chat.
 extension Chats {
     mutating func feed(_ query: FeedQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<ChatFeed> {
-        let chat = try chat(query.id)
+        let chat = try chat(query.id, tx)
         let reader = try check(.read, chat, tx.caller.participant, tx)
         let cursor = try cursor(query.cursor, of: chat)
         let unseen = try tx.events.unseen(after: cursor, from: index[chat].createdAt)
@@ -62,7 +62,7 @@ extension Chats {
     }
 
     private func cursorTag(of chat: Int, _ generation: UInt64) -> String {
-        let id = index.id(of: chat).bytes
+        let id = index.address(of: chat).bytes
         return String(XXH64.hash(id.span.bytes, seed: generation), radix: 16)
     }
 }

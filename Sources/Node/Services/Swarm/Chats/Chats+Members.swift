@@ -37,7 +37,7 @@ extension Chats {
     // MARK: - Joining
 
     mutating func setMember(_ new: NewMember, _ tx: inout Transaction) throws(NodeError) -> Response<MemberView> {
-        let (chat, agent, role) = (try chat(new.path.id), new.path.agent, new.role)
+        let (chat, agent, role) = (try chat(new.path.id, tx), new.path.agent, new.role)
         let caller = tx.caller.participant
         try tx.agents.check(agent)
         if let (participant, current) = index[chat].member(agent) {
@@ -55,7 +55,7 @@ extension Chats {
 
     /// Throws if the caller may not add another member to a chat.
     private func checkCapacity(of chat: Int, for agent: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        let (document, owner) = (DocumentKind.chat.name(index.id(of: chat)), tx.caller.owner)
+        let (document, owner) = (DocumentKind.chat.name(index.key(of: chat)), tx.caller.owner)
         func held(_ prefix: String) -> Int {
             tx.documents.fieldCounts(of: document, prefix: prefix, by: owner.stored).held
         }
@@ -132,8 +132,7 @@ extension Chats {
         }
         let membership = ChatMembership(
             isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway))
-        let id = index.id(of: chat)
-        return try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
+        return try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
     }
 
     private func view(of agent: Name, in chat: Int) -> MemberView {
@@ -164,7 +163,7 @@ extension Chats {
         var roles = [(agent: index[chat].name(of: participant), role: role)]
         if role == .owner, let owner = index[chat].owner { roles.append((index[chat].name(of: owner), .admin)) }
         let id = index.id(of: chat)
-        let stamp = try put(id, roles.map { Chat.Field.roles[$0.agent].set($0.role) }, &tx)
+        let stamp = try put(chat, roles.map { Chat.Field.roles[$0.agent].set($0.role) }, &tx)
         for (agent, role) in roles {
             try Self.publishUpdate(
                 of: id, "role_changed", agent, by: caller, [("role", .string(role.rawValue))], &tx)
@@ -175,7 +174,7 @@ extension Chats {
     // MARK: - Leaving
 
     mutating func removeMember(_ path: MemberPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {
-        let (id, agent, chat) = (path.id, path.agent, try chat(path.id))
+        let (id, agent, chat) = (path.id, path.agent, try chat(path.id, tx))
         let isSelf = tx.caller.participant == agent
         if !isSelf { try check(.remove, chat, tx.caller.participant, tx) }
         guard let role = index[chat].role(of: agent) else {
@@ -189,7 +188,7 @@ extension Chats {
                 "\(agent.shown) is the owner and cannot be removed; it may leave, or make another member the owner")
         }
         let stamp = try take(
-            agent, outOf: id, isSelf ? .left : .removed, by: isSelf ? nil : tx.caller.participant, &tx)
+            agent, outOf: chat, isSelf ? .left : .removed, by: isSelf ? nil : tx.caller.participant, &tx)
         return .noContent(stamp: stamp)
     }
 
@@ -197,15 +196,15 @@ extension Chats {
     /// left.
     @discardableResult
     mutating func take(
-        _ agent: Name, outOf id: Name, _ absence: ChatMembership.Absence, by: Name?, _ tx: inout Transaction
+        _ agent: Name, outOf chat: Int, _ absence: ChatMembership.Absence, by: Name?, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let chat = try chat(id)
+        let id = index.id(of: chat)
         let role = index[chat].participant(agent).flatMap { index[chat][$0].role }
         let membership = ChatMembership(
             isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, lastRole: absence == .retired ? role : nil,
             away: index[chat].membership(of: agent)?.away ?? [])
-        let isPenalized = absence == .removed ? try counts(.removed, of: agent, in: id, tx) : false
-        let stamp = try put(id, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
+        let isPenalized = absence == .removed ? try counts(.removed, of: agent, in: index.key(of: chat), tx) : false
+        let stamp = try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
         if isPenalized { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,

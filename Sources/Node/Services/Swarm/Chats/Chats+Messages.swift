@@ -62,49 +62,55 @@ extension Chats {
     mutating func post(_ id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
         if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
         let draft = try ChatDraft(bytes, chat: id, tx)
-        let processor = draft.isPrivate ? nil : index.chat(id).flatMap { index[$0].processor }
+        let processor = draft.isPrivate ? nil : chat(of: draft).flatMap { index[$0].processor }
         guard let known = draft.original(bytes, tx) else {
             try checkMaySend(draft, id, bytes, tx)
-            guard let processor else { return try store(draft, in: id, bytes, &tx) }
+            guard let processor else { return try store(draft, bytes, &tx) }
             return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
         }
         // A message with this id is already stored, so this is a retry. Skip `checkMaySend`, so that it succeeds even
         // if the chat has changed since the first request.
         guard processor != nil,
             let stored = tx.events.readHistory(at: known, for: .node, { draft.isCopy(of: $0) ? $0.array : nil })
-        else { return try store(draft, in: id, bytes, &tx) }
+        else { return try store(draft, bytes, &tx) }
         // The processor may have changed the message, so returning the stored version requires read access.
         try tx.check(.read, .chat, id)
-        return .ok(Encoded(stored: stored))
+        return .ok(Encoded(stored: stored, in: draft.identity))
     }
 
-    func store(_ draft: ChatDraft, in id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
+    private func chat(of draft: ChatDraft) -> Int? { draft.identity.flatMap { index.chat(key: $0.key) } }
+
+    func store(_ draft: ChatDraft, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
         var draft = draft
         // A retry must have the same content as the original.
-        if let known = draft.original(bytes, tx), let generation = Self.generation(at: known, tx) {
-            draft.generation = generation
-        } else if let chat = index.chat(id) {
-            draft.generation = index[chat].createdAt
+        if let known = draft.original(bytes, tx), let stored = Self.generation(at: known, tx) {
+            (draft.generation, draft.tag) = stored
+        } else if let chat = chat(of: draft) {
+            let key = index.key(of: chat)
+            (draft.generation, draft.tag) = (
+                index[chat].createdAt, key == index.address(of: chat) ? 0 : ChatKey(key).tag
+            )
         }
         let (status, json) = try tx.posting.post(draft, bytes)
-        return .with(Reply(status: status), Encoded(stored: json))
+        return .with(Reply(status: status), Encoded(stored: json, in: draft.identity))
     }
 
-    private static func generation(at position: Int, _ tx: borrowing Transaction) -> UInt64? {
-        tx.events.readHistory(at: position, for: .node) { json in EventView(json).map { ChatGenerations.read(json, $0) }
+    private static func generation(at position: Int, _ tx: borrowing Transaction) -> (UInt64, tag: UInt64)? {
+        tx.events.readHistory(at: position, for: .node) { json in
+            EventView(json).map { (ChatGenerations.read(json, $0), ChatGenerations.key(json, $0).tag) }
         }
     }
 
     func checkMaySend(
         _ draft: ChatDraft, _ id: Name, _ bytes: RawSpan, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        let chat = try chat(id)
+        guard let identity = draft.identity, let chat = chat(of: draft) else { throw .unknownChat(id) }
         guard let sender = try check(.write, chat, draft.sender, tx) else { return }
         if let receiver = draft.to.map({ Name(JSONText.text($0, bytes)) }), index[chat].role(of: receiver) == nil {
             try tx.agents.check(receiver)
             throw .forbidden("to: \(receiver.shown) is not a member of chat \(id.shown) and could not read the message")
         }
-        if !draft.isPrivate { try Turns.checkTurn(draft.sender, sender.role, in: id, token: draft.token, tx) }
+        if !draft.isPrivate { try Turns.checkTurn(draft.sender, sender.role, in: identity, token: draft.token, tx) }
     }
 
     // MARK: - Pages
@@ -112,7 +118,7 @@ extension Chats {
     mutating func listMessages(
         _ query: MessageQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<ChatMessage>]> {
-        let number = try chat(query.id)
+        let number = try chat(query.id, tx)
         let reader = try check(.read, number, tx.caller.participant, tx)
         // With `after`, pages go forward in time. Without, they go back from the newest message.
         var after = query.after == nil ? nil : query.page.cursor
@@ -127,7 +133,7 @@ extension Chats {
         of number: Int, for reader: Member?, after: HybridTimestamp?, _ page: Page<HybridTimestamp>,
         among unseen: UnseenEntries? = nil, _ tx: borrowing Transaction
     ) throws(NodeError) -> (messages: [Encoded<ChatMessage>], events: [FoundEvent], next: HybridTimestamp?) {
-        index[number].readReceipts(index.id(of: number), tx)
+        index[number].readReceipts(tx)
         var (found, next) = try messages(in: number, for: reader, after: after, page, among: unseen, tx)
         var bytes = 0
         for (at, message) in found.enumerated() {
@@ -147,7 +153,7 @@ extension Chats {
         let messages = found.compactMap { entry, event in
             tx.events.readHistory(event, for: .node) { json in
                 Encoded(
-                    stored: json.array, status: progress.status(of: entry, in: chat),
+                    stored: json.array, in: chat.identity, status: progress.status(of: entry, in: chat),
                     isAfterRemoval: chat.isAfterRemoval(entry))
             }
         }
@@ -180,7 +186,7 @@ extension Chats {
         }
         let end = found.count == page.lookahead ? found.last?.event.stamp : nil
         guard tx.mayHaveArchived(from: max(chat.createdAt, (after ?? end)?.time ?? 0)) else { return (found, nil) }
-        let key = SearchKey.address(.chat, index.id(of: number).canonical)
+        let key = SearchKey.address(.chat, index.address(of: number).canonical)
         var query =
             after.map { ArchiveQuery(key, after: $0, most: page.lookahead) }
             ?? ArchiveQuery(key, before: start, most: page.lookahead)
@@ -188,7 +194,7 @@ extension Chats {
         let archived = try tx.archived(query)
         var ids = Set(found.compactMap { tx.events.index.key(at: $0.entry.position)?.id })
         for event in archived.events where ids.insert(event.view.id).inserted {
-            guard let entry = index.entry(for: event, in: number), chat.includes(entry),
+            guard let (host, entry) = index.find(event), host == number, chat.includes(entry),
                 index[number].maySee(entry, reader), isUnseen(FoundEvent(event))
             else { continue }
             found.append((entry, FoundEvent(event)))
@@ -224,7 +230,7 @@ extension Chats {
     )? {
         var found: (chat: Int, entry: ChatTimeline.Entry)?
         let stamp: HybridTimestamp
-        let key = EventKey(id, .chat, index.id(of: chat))
+        let key = EventKey(id, .chat, index.address(of: chat))
         if let position = tx.events.position(of: key), tx.events.holds(position) {
             guard tx.events.index.kind(at: position) == .chat,
                 let view = tx.events.readHistory(at: position, for: .node, { EventView($0) })
@@ -242,7 +248,8 @@ extension Chats {
     // MARK: - Unread messages
 
     mutating func markRead(_ mark: ReadMark, _ tx: inout Transaction) throws(NodeError) -> Response<UnreadInChat> {
-        let (id, message, chat, agent) = (mark.id, mark.message, try chat(mark.id), try tx.agent(or: mark.agent))
+        let (id, message, agent) = (mark.id, mark.message, try tx.agent(or: mark.agent))
+        let chat = try chat(id, for: agent, tx)
         guard let reader = try check(.read, chat, agent, tx) else { throw .unknownAgent(agent) }
         guard let uuid = UUID(message), let entry = try self.message(uuid, in: chat, tx)?.entry,
             index[chat].maySee(entry, reader)
@@ -254,7 +261,7 @@ extension Chats {
             stamp = try writeReceipts(
                 chat, [reader.participant: entry.time], Receipt.readPrefix, &tx)
         }
-        index[chat].readReceipts(id, tx)
+        index[chat].readReceipts(tx)
         var count = archived[chat] ?? UnreadCount()
         count.messages += index[chat].unread(reader.participant, tx.events)
         return .ok(UnreadInChat(chat: id, agent: agent, count: count), stamp: stamp)
@@ -278,7 +285,10 @@ extension Chats {
         refresh(tx)
         var readers: [Int: Int] = [:]
         for id in ids where tx.may(.read, .chat, id) {
-            if let chat = index.chat(id) { readers[chat] = index[chat].member(agent)?.participant }
+            guard let chat = ChatIdentity.holder(of: id, in: tx.documents).flatMap({ index.chat(key: $0.key) }) else {
+                continue
+            }
+            readers[chat] = index[chat].member(agent)?.participant
         }
         let archived = try archivedUnread(of: readers, tx)
         var counts: [Name: UnreadCount] = [:]
@@ -298,26 +308,30 @@ extension Chats {
     private mutating func archivedUnread(
         of readers: [Int: Int], after time: UInt64 = 0, _ tx: borrowing Transaction
     ) throws(NodeError) -> [Int: UnreadCount] {
-        var wanted: [[UInt8]: ClosedRange<UInt64>] = [:]
+        var wanted: [Int: ClosedRange<UInt64>] = [:]
         for (chat, reader) in readers.sorted(by: { $0.key < $1.key }) {
-            index[chat].readReceipts(index.id(of: chat), tx)
+            index[chat].readReceipts(tx)
             guard tx.mayHaveArchived(from: max(time, index[chat].readMark(of: reader))),
                 let times = index[chat].evictedUnreadTimes(of: reader, tx.events), time < times.upperBound
             else { continue }
-            wanted[index.id(of: chat).canonical] = max(times.lowerBound, time + 1)...times.upperBound
+            wanted[chat] = max(times.lowerBound, time + 1)...times.upperBound
         }
         guard !wanted.isEmpty else { return [:] }
+        let addresses = Dictionary(wanted.map { (index.address(of: $0.key).canonical, $0.value) }) {
+            min($0.lowerBound, $1.lowerBound)...max($0.upperBound, $1.upperBound)
+        }
         let page = try tx.archived(
-            ArchiveQuery(.addresses(.chat, wanted), before: nil, most: Self.maximumArchivedUnread))
+            ArchiveQuery(.addresses(.chat, addresses), before: nil, most: Self.maximumArchivedUnread))
         tx.meter.charge(steps: 8 * page.events.count)
         var counts: [Int: UnreadCount] = [:]
         for chat in readers.keys {
-            guard let end = page.next, let times = wanted[index.id(of: chat).canonical] else { continue }
+            guard let end = page.next, let times = wanted[chat] else { continue }
             counts[chat] = UnreadCount(hasMore: times.lowerBound <= end.time)
         }
         for event in page.events {
             guard let (chat, entry) = index.find(event), let reader = readers[chat], entry.sender != UInt32(reader),
-                !entry.isPrivate || entry.receiver == reader, index[chat].includes(entry),
+                wanted[chat]?.contains(entry.time) == true, !entry.isPrivate || entry.receiver == reader,
+                index[chat].includes(entry),
                 !entry.isImported, !index[chat].isAfterRemoval(entry)
             else { continue }
             counts[chat, default: UnreadCount()].messages += 1

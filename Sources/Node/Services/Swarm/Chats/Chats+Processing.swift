@@ -97,7 +97,7 @@ extension Chats {
         }
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(processor.timeoutMs))
         let message = Pending(event: tx.newID(), chat: chat, body: body, processor: processor, due: due)
-        let reviewers = processor.reviewers(in: index[try self.chat(chat)])
+        let reviewers = processor.reviewers(in: index[try self.chat(chat, for: sender, tx)])
         let data: JSONValue = [
             "chat_id": .name(chat), "from": .name(sender), "message": try JSONValue(request: body.span.bytes),
             "reviewers": .array(reviewers.map { .name($0) }),
@@ -133,7 +133,7 @@ extension Chats {
         // processor had the message.
         refresh(tx)
         try checkMaySend(draft, message.chat, body.span.bytes, tx)
-        return try store(draft, in: message.chat, body.span.bytes, &tx)
+        return try store(draft, body.span.bytes, &tx)
     }
 
     /// The `data` of the processor's first reply. Nodes accept replies only from reviewers and operators (`ChatReview`).

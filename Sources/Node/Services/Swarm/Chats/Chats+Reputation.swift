@@ -10,15 +10,15 @@ extension Chats {
     /// written in the chat since it joined, and since it last got this merit there. One message therefore exposes its
     /// sender to one penalty of each kind at most.
     mutating func counts(
-        _ merit: Merit, of agent: Name, in id: Name, _ tx: borrowing Transaction
+        _ merit: Merit, of agent: Name, in key: Name, _ tx: borrowing Transaction
     ) throws(NodeError) -> Bool {
         refresh(tx)
-        guard let chat = index.chat(id), let number = index[chat].participant(agent) else { return false }
+        guard let chat = index.chat(key: key), let number = index[chat].participant(agent) else { return false }
         let participant = index[chat][number]
         guard participant.lastMessage > participant.changed.time else { return false }
         let writtenMs = tx.documents.leads.wallMs(atStampMs: participant.lastMessage >> 16)
         return try !Reputation.reasons(of: agent, tx).contains {
-            $0.merit == merit && $0.about == id && $0.atMs > writtenMs
+            $0.merit == merit && $0.about == index.id(of: chat) && $0.atMs > writtenMs
         }
     }
 }

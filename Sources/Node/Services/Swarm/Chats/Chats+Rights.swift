@@ -3,13 +3,10 @@ import JSON
 
 /// Permission checks. An error message names the members that have the permission.
 extension Chats {
-    /// Returns a chat's number in the index. Throws 404 if the chat does not exist.
-    func chat(_ id: Name) throws(NodeError) -> Int {
-        guard let chat = index.chat(id) else {
-            throw .notFound(
-                "unknown chat \(id.shown): create it with POST /api/chats; "
-                    + "if it was created at another node, send the Hypha-Clock of that response")
-        }
+    /// The number of the chat that an agent, by default the caller, means by an id. Throws like `identity(of:_:)`.
+    func chat(_ id: Name, for agent: Name? = nil, _ tx: borrowing Transaction) throws(NodeError) -> Int {
+        let identity = try ChatIdentity.resolving(id, for: agent ?? tx.caller.participant, tx)
+        guard let chat = identity.flatMap({ index.chat(key: $0.key) }) else { throw .unknownChat(id) }
         return chat
     }
 
@@ -72,5 +69,13 @@ extension Chats {
         guard tx.may(.read, .chat, index.id(of: chat)) else { return false }
         guard let agent else { return true }
         return index[chat].type == .group && index[chat].join == .open || index[chat].role(of: agent) != nil
+    }
+}
+
+extension NodeError {
+    package static func unknownChat(_ id: Name) -> NodeError {
+        .notFound(
+            "unknown chat \(id.shown): create it with POST /api/chats; "
+                + "if it was created at another node, send the Hypha-Clock of that response")
     }
 }

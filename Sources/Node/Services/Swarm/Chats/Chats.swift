@@ -9,7 +9,8 @@ import ServiceKit
 /// A chat's settings and members are a replicated document, its messages are events in the log, and its receipts are a
 /// second document. Any node accepts a message without coordination, so a removed member can still post on the other
 /// side of a partition. Such messages are kept, but only admins see them. Requests are served from a `ChatIndex` that
-/// each node derives from the documents and the log. `Turns` decides who may speak.
+/// each node derives from the documents and the log. `ChatIdentity` tells chats with one id apart, and `Turns` decides
+/// who may speak.
 package struct Chats: Service {
     /// A chat member: its participant number and its role.
     typealias Member = (participant: Int, role: ChatRole)
@@ -57,7 +58,7 @@ package struct Chats: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        case .document(.chat, let key): stale.note(key)
+        case .document(.chat, let key), .document(.chatID, let key): stale.note(key)
         case .document(.receipts, let key): index.noteReceipts(key)
         case .document(.agent, let key): index.note(key, isAgent: tx.agents.exists(key))
         case .document: break
@@ -74,8 +75,9 @@ package struct Chats: Service {
         guard !stale.isEmpty else { return }
         let (keys, isEverything) = stale.take()
         if isEverything { return index.readAll(tx) }
-        for key in keys {
-            guard let (chat, changed) = index.read(key, tx) else { continue }
+        var changes: [(chat: Int, changed: [Int])] = []
+        for key in keys { changes += index.read(key, tx) }
+        for (chat, changed) in changes {
             for participant in changed where index[chat][participant].membership?.isIn == false {
                 noteLate(index[chat].lateMessages(of: participant), from: participant, in: chat)
             }
@@ -95,12 +97,17 @@ package struct Chats: Service {
     /// Writes to a chat's document and reloads it.
     @discardableResult
     mutating func put(
-        _ id: Name, _ changes: [DocumentMap.Change], _ tx: inout Transaction
+        _ chat: Int, _ changes: [DocumentMap.Change], _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let stamp = try tx.put(DocumentKind.chat.name(id), changes)
-        stale.note(id)
-        refresh(tx)
+        let stamp = try tx.put(DocumentKind.chat.name(index.key(of: chat)), changes)
+        reload(index.key(of: chat), tx)
         return stamp
+    }
+
+    /// Reads the writes that the current request has made to a chat.
+    mutating func reload(_ key: Name, _ tx: borrowing Transaction) {
+        stale.note(key)
+        refresh(tx)
     }
 
     package static let background: [BackgroundWork<Self>] = [
@@ -155,33 +162,41 @@ package struct Chats: Service {
 
     // MARK: - For other services
 
-    package static func isMember(_ agent: Name, of chat: Name, _ tx: borrowing Transaction) -> Bool {
-        let membership = Chat.reporting(chat, tx) { try Chat.Field.members[agent].value(of: chat, tx) }
-        return tx.agents.exists(agent) && membership?.isIn == true
+    /// The chat that the caller means by an id. Throws 404 if there is none, and 409 if it has been renamed.
+    package static func identity(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> ChatIdentity {
+        guard let chat = try ChatIdentity.resolving(id, for: tx.caller.participant, tx) else { throw .unknownChat(id) }
+        return chat
     }
 
-    package static func members(of chat: Name, _ tx: borrowing Transaction) throws(NodeError) -> [Name] {
-        try Chat.Field.members.entries(of: chat, tx).filter { $0.value.isIn && tx.agents.exists($0.key) }.map(\.key)
+    package static func members(of identity: ChatIdentity, _ tx: borrowing Transaction) -> [Name] {
+        let chat = Chat(key: identity.key, tx)
+        return chat.members.map(chat.name)
     }
 
     /// The sorted ids of the chats of which an agent is a member.
     package mutating func chats(of agent: Name, _ tx: borrowing Transaction) -> [Name] {
+        memberships(of: agent, tx).map(index.id)
+    }
+
+    /// The numbers of those chats.
+    mutating func memberships(of agent: Name, _ tx: borrowing Transaction) -> [Int] {
         refresh(tx)
-        return index.chats(of: agent).filter { index[$0].role(of: agent) != nil }.map(index.id).sorted()
+        return index.chats(of: agent).filter { index[$0].role(of: agent) != nil }
+            .map { (id: index.id(of: $0), chat: $0) }.sorted { $0.id < $1.id }.map(\.chat)
     }
 
     /// Removes a retiring agent from its chats and publishes the changes.
     ///
     /// - Throws: 503 if the meter interrupts the work. A retry continues with the remaining chats.
     package mutating func retire(_ agent: Name, _ tx: inout Transaction) throws(NodeError) {
-        for id in chats(of: agent, tx) {
+        for chat in memberships(of: agent, tx) {
             guard !tx.meter.isExhausted else {
                 throw .unavailable("\(agent.shown) is still leaving its chats; repeat the request")
             }
             // Charge the CPU cost of removing the agent. It grows with the chat's size, because the write reloads all
             // participants.
-            tx.meter.charge(steps: 600 + 20 * index[try chat(id)].participants.count)
-            try take(agent, outOf: id, .retired, by: nil, &tx)
+            tx.meter.charge(steps: 600 + 20 * index[chat].participants.count)
+            try take(agent, outOf: chat, .retired, by: nil, &tx)
         }
     }
 }

@@ -3,7 +3,7 @@ import JSON
 
 /// The state of one agent in a chat: a member, a former member, or an agent known only from messages.
 ///
-/// Its membership and role are stored in the document `chat/<id>` (`ChatMembership`), and its receipts in `marks/<id>`:
+/// Its membership and role are stored in the document `chat/<key>` (`ChatMembership`), and its receipts in `marks/<key>`:
 ///
 /// | field | value |
 /// |---|---|

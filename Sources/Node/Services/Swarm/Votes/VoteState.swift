@@ -78,7 +78,7 @@ struct VoteState: JSONView {
 
     enum Status: String, CaseIterable, Sendable { case open, decided, undecided, cancelled }
 
-    let terms: VoteTerms
+    private(set) var terms: VoteTerms
     let chatCreation: ChatCreation?
     let created: HybridTimestamp
     private let createdMs: UInt64
@@ -97,6 +97,8 @@ struct VoteState: JSONView {
         let name = DocumentKind.vote.name(id)
         guard let created = documents.created(name) else { return nil }
         try self.init(documents.fields(of: name), created: created, documents.leads)
+        // The chat may have been renamed.
+        if let id = terms.motion.chat, let chat = chatCreation?.chat(id, in: documents) { terms.motion.chat = chat.id }
     }
 
     /// Nil if the fields have no terms.

@@ -58,8 +58,12 @@ package struct Votes: Service {
     // MARK: - Requests
 
     func list(_ query: VoteQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Encoded<VoteState>]> {
-        try query.page.response(of: all, tx.meter) { _, entry in
-            (query.chat == nil || query.chat == entry.chat)
+        var wanted = query.chat
+        if let id = wanted, let chat = try ChatIdentity.resolving(id, for: tx.caller.participant, tx) {
+            wanted = chat.id
+        }
+        return try query.page.response(of: all, tx.meter) { _, entry in
+            (wanted == nil || wanted == entry.chat.map { Self.chat($0, entry.chatCreation, tx)?.id ?? $0 })
                 && (try? Self.check(.read, entry.chat, entry.chatCreation, tx)) != nil
         } element: {
             try VoteState($0, tx.documents)?.rendered(tx.meter)
@@ -88,6 +92,12 @@ package struct Votes: Service {
         return .ok(cancelled, stamp: stamp)
     }
 
+    /// The chat in which a vote is held; nil if it was deleted.
+    private static func chat(_ id: Name, _ creation: ChatCreation?, _ tx: borrowing Transaction) -> ChatIdentity? {
+        guard let creation else { return ChatIdentity.containing(id, in: tx.documents) }
+        return creation.chat(id, in: tx.documents)
+    }
+
     /// Refuses a caller who may not see or hold votes in a chat, or in the cluster if `chat` is nil.
     private static func check(
         _ verb: Grant.Verb, _ chat: Name?, _ creation: ChatCreation?, _ tx: borrowing Transaction
@@ -112,8 +122,12 @@ package struct Votes: Service {
     }
 
     mutating func open(_ new: NewVote, _ tx: inout Transaction) throws(NodeError) -> Response<VoteState> {
-        let (motion, nowMs) = (new.motion, tx.nowMs)
-        let by = try tx.caller.agent(or: new.by, "created_by") ?? Name(tx.settings.name)
+        let agent = try tx.caller.agent(or: new.by, "created_by")
+        let (by, nowMs) = (agent ?? Name(tx.settings.name), tx.nowMs)
+        var (motion, creation): (Motion, ChatCreation?) = (new.motion, nil)
+        if let id = motion.chat, let chat = try ChatIdentity.resolving(id, for: agent, tx) {
+            (motion.chat, creation) = (chat.id, ChatCreation(of: chat.key, in: tx.documents))
+        }
         let closesInMs = new.deadlineMs == nil ? new.closesInMs ?? VoteTerms.defaultTimeMs : nil
         let terms = VoteTerms(
             id: new.id ?? Name(tx.newID().text), by: by, motion: motion,
@@ -121,11 +135,9 @@ package struct Votes: Service {
         let isRetry = tx.documents.exists(DocumentKind.vote.name(terms.id))
         if let chat = motion.chat {
             try tx.check(.write, .chat, chat)
-            guard isRetry || tx.documents.exists(DocumentKind.chat.name(chat)) else {
-                throw .notFound("unknown chat \(chat.shown)")
-            }
+            guard isRetry || creation != nil else { throw .unknownChat(chat) }
         }
-        try Self.check(.write, motion.chat, nil, tx)
+        try Self.check(.write, motion.chat, creation, tx)
         if let known = try VoteState(terms.id, tx.documents) {
             let first = known.terms.motion
             try Self.check(.read, known, tx)
@@ -143,7 +155,6 @@ package struct Votes: Service {
                 field: "deadline_at",
                 "expected a time within a year from now; the time at this node is \(ISOTime.text(milliseconds: nowMs))")
         }
-        let creation = motion.chat.flatMap { ChatCreation(of: $0, in: tx.documents) }
         let changes = [VoteState.termsField.set(terms)] + (creation.map { [VoteState.chatField.set($0)] } ?? [])
         let stamp = try tx.create(DocumentKind.vote.name(terms.id), changes)
         let state = VoteState(terms, in: creation, created: stamp, tx.documents.leads)
@@ -154,11 +165,11 @@ package struct Votes: Service {
     private static func checkIsMember(
         _ agent: Name, of chat: Name, _ creation: ChatCreation?, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        guard Chats.isMember(agent, of: chat, tx) else {
-            throw .forbidden("\(agent.shown) is not a member of chat \(chat.shown), where this vote is held")
+        guard let identity = Self.chat(chat, creation, tx) else {
+            throw .forbidden("this vote was held in a deleted chat that had the id \(chat.shown)")
         }
-        guard creation?.isOf(chat, in: tx.documents) ?? true else {
-            throw .forbidden("this vote was held in a deleted chat that also had the id \(chat.shown)")
+        guard identity.hasMember(agent, tx) else {
+            throw .forbidden("\(agent.shown) is not a member of chat \(identity.id.shown), where this vote is held")
         }
     }
 
@@ -287,7 +298,7 @@ package struct Votes: Service {
     /// Counts the ballots when the time is up or all voters have voted, and publishes each new count once.
     private static func conclude(_ state: inout VoteState, _ dueMs: UInt64?, _ tx: inout Transaction) throws {
         let id = state.terms.id
-        if state.status == .open, try dueMs == state.dueMs || haveAllVoted(state, tx) {
+        if state.status == .open, dueMs == state.dueMs || haveAllVoted(state, tx) {
             let result = VoteResult(log: tx.cluster.myLog, ballots: state.ballots, atMs: max(dueMs ?? 0, tx.nowMs))
             try tx.set(VoteState.resultTable["\(result.log)"], in: id, to: result)
             state = try VoteState(id, tx.documents) ?? state
@@ -299,12 +310,10 @@ package struct Votes: Service {
         try publish("VoteEnded", state, &tx)
     }
 
-    private static func haveAllVoted(_ state: VoteState, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+    private static func haveAllVoted(_ state: VoteState, _ tx: borrowing Transaction) -> Bool {
         var voters = state.terms.motion.voters
-        if voters.isEmpty, let chat = state.terms.motion.chat,
-            state.chatCreation?.isOf(chat, in: tx.documents) ?? true
-        {
-            voters = try Chats.members(of: chat, tx)
+        if voters.isEmpty, let id = state.terms.motion.chat, let chat = chat(id, state.chatCreation, tx) {
+            voters = Chats.members(of: chat, tx)
         }
         return !voters.isEmpty && state.ballots.count >= voters.count
             && Set(state.ballots.map(\.key)).isSuperset(of: voters)

@@ -13,7 +13,7 @@ extension Workflows {
         .omitted(.scheduleHistory, "an imported schedule has not run yet"),
         ExportRule(.execution) { document, _, tx in try tx.with(Self.self) { try $0.decide(execution: document, $1) } }
             .with {
-                $0.parent = { document in
+                $0.parent = { document, _ in
                     let terms = try ExecutionStart.ranked(in: document.stored, Meter()).first?.value
                     guard let link = terms.flatMap({ ExecutionIndex.ParentLink($0) }) else { return nil }
                     return link.execution.map(DocumentKind.execution.name) ?? DocumentKind.task.name(link.task)

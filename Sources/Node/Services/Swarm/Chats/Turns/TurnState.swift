@@ -4,7 +4,7 @@ import JSON
 import ServiceKit
 
 extension DocumentKind {
-    /// The speaker turns of a chat, by chat id.
+    /// The speaker turns of a chat, by `ChatKey`.
     static let turn = DocumentKind(rawValue: "turn")
 }
 

@@ -8,6 +8,7 @@ import ServiceKit
 /// time, and releases the turn.
 ///
 /// The turns of a chat are stored in one document, whose coordinator decides which agent has the turn (`TurnDecider`).
+/// That document and the indexes of this service name a chat by its key (`ChatIdentity`).
 package struct Turns: Service {
     private static let grantPrefix = TurnState.grantTable.prefix
 
@@ -15,7 +16,7 @@ package struct Turns: Service {
         reportedFields: [.turn: .except([grantPrefix, TurnState.requestTable.prefix, TurnState.coordinatorField])])
 
     package static let reconcilers: [Reconciler<Self>] = [
-        Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.chat, $1.state, $2, &$3) })
+        Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.key, $1.state, $2, &$3) })
     ]
 
     private var documents = ReconcileQueue(.turn)
@@ -35,74 +36,66 @@ package struct Turns: Service {
     // MARK: - Requests
 
     static func show(_ path: ChatPath, _ tx: borrowing Transaction) throws(NodeError) -> Response<Speaker> {
-        try checkExists(path.id, tx)
-        let state = try TurnState(of: path.id, tx)
-        return .ok(speaker(state, in: path.id, state.holder(at: tx.nowMs), tx))
+        let chat = try Chats.identity(of: path.id, tx)
+        let state = try TurnState(of: chat.key, tx)
+        return .ok(speaker(state, in: chat, state.holder(at: tx.nowMs), tx))
     }
 
     /// Throws if an agent may not post in a chat because it does not have the turn, according to this node's replica.
     /// `token` is the fencing token that the message carries, if any.
     static func checkTurn(
-        _ agent: Name, _ role: ChatRole, in chat: Name, token: Int?, _ tx: borrowing Transaction
+        _ agent: Name, _ role: ChatRole, in chat: ChatIdentity, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) {
         // Load only the grants and the rules. The queue may be long, and is not needed here.
-        var state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat), prefix: grantPrefix))
-        state.rules = try TurnState.rulesField.value(of: chat, tx) ?? state.rules
+        var state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat.key), prefix: grantPrefix))
+        state.rules = try TurnState.rulesField.value(of: chat.key, tx) ?? state.rules
         if let proposal = state.proposal {
             throw NodeError(
                 .noMajority,
-                "chat \(chat.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) yet; "
+                "chat \(chat.id.shown) is strict, and no majority has stored the turn of \(proposal.agent.shown) yet; "
                     + "send the message again in a moment, or to a node on the majority side")
         }
         let holder = state.holder(at: tx.nowMs)
         if let token {
             guard let given = FencingToken(rawValue: token), let highest = state.highest, given <= highest.token else {
                 throw .conflict(
-                    "unknown token \(token) for a turn in chat \(chat.shown); if it was granted at another node, send "
+                    "unknown token \(token) for a turn in chat \(chat.id.shown); if it was granted at another node, send "
                         + "the Hypha-Clock of that response"
                 )
             }
             if given < highest.token {
                 throw .staleToken(
-                    given, highest.token, "the turn in chat \(chat.shown)", whose: TurnDecider.holderText(highest))
+                    given, highest.token, "the turn in chat \(chat.id.shown)", whose: TurnDecider.holderText(highest))
             }
         }
         if let holder {
-            guard holder.agent == agent else { throw .notYourTurn(agent, in: chat, holder) }
+            guard holder.agent == agent else { throw .notYourTurn(agent, in: chat.id, holder) }
             return
         }
         if token != nil {
             throw .conflict(
-                "your turn in chat \(chat.shown) is over: \(TurnDecider.holderText(state.highest)); request it again with "
+                "your turn in chat \(chat.id.shown) is over: \(TurnDecider.holderText(state.highest)); request it again with "
                     + "POST /api/chats/{id}/speaker/request")
         }
         guard role == .guest || state.rules.required else { return }
         throw .conflict(
-            "not your turn: no agent has the turn in chat \(chat.shown), where "
+            "not your turn: no agent has the turn in chat \(chat.id.shown), where "
                 + (state.rules.required ? "every sender needs it" : "guests need it to send")
                 + "; request it with POST /api/chats/{id}/speaker/request")
     }
 
-    private static func checkExists(_ chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        guard tx.documents.exists(DocumentKind.chat.name(chat)) else {
-            throw .notFound(
-                "unknown chat \(chat.shown): create it with POST /api/chats; if it was created at another node, send "
-                    + "the Hypha-Clock of that response")
-        }
-    }
-
     private static func speaker(
-        _ state: TurnState, in chat: Name, _ holder: TurnGrant?, _ tx: borrowing Transaction
+        _ state: TurnState, in chat: ChatIdentity, _ holder: TurnGrant?, _ tx: borrowing Transaction
     ) -> Speaker {
         Speaker(
-            chat: chat, state: state, holder: holder, coordinator: tx.cluster.name(of: coordinator(of: chat, state, tx))
-        )
+            chat: chat.id, state: state, holder: holder,
+            coordinator: tx.cluster.name(of: coordinator(of: chat.key, state, tx)))
     }
 
     // MARK: - Deciding
 
-    private static func coordinator(of chat: Name, _ state: TurnState, _ tx: borrowing Transaction) -> ReplicaID {
-        tx.cluster.coordinator(of: DocumentKind.turn.name(chat), preferred: state.coordinator)
+    private static func coordinator(of key: Name, _ state: TurnState, _ tx: borrowing Transaction) -> ReplicaID {
+        tx.cluster.coordinator(of: DocumentKind.turn.name(ChatKey(key).id), preferred: state.coordinator)
     }
 
     private static func input(
@@ -113,33 +106,35 @@ package struct Turns: Service {
     }
 
     static func locate(_ request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError) -> Coordinator {
-        let state = try TurnState(of: request.chat, tx)
+        let chat = try Chats.identity(of: request.chat, tx)
+        let state = try TurnState(of: chat.key, tx)
         // Reject a request that would fail at every node before forwarding it.
         _ = try input(of: request, state.rules, tx)
         if request.waitMs > 0 { try tx.cluster.checkVersion(Attendance.firstVersion, for: "wait_ms on a turn") }
         return Coordinator(
-            coordinator(of: request.chat, state, tx), of: "the turns of chat \(request.chat.shown)",
+            coordinator(of: chat.key, state, tx), of: "the turns of chat \(chat.id.shown)",
             isStrict: state.rules.strict || state.proposal != nil)
     }
 
     mutating func decide(_ request: some TurnRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Speaker> {
-        let (chat, before) = (request.chat, try TurnState(of: request.chat, tx))
+        let chat = try Chats.identity(of: request.chat, tx)
+        let before = try TurnState(of: chat.key, tx)
         let input = try Self.input(of: request, before.rules, tx)
-        try Self.checkExists(chat, tx)
         try Self.check(input, in: chat, before.rules, tx)
         let current = Self.speaker(before, in: chat, before.proposal == nil ? before.granted : nil, tx)
         try request.fixed.check(against: current.json, advice: "use POST /api/chats/{id}/speaker/request and /grant")
         if case .ask(let agent, _) = input, before.granted?.agent != agent, before.position(of: agent) == nil {
             try tx.checkCapacity(
-                of: DocumentKind.turn.name(chat), prefix: TurnState.queueTable.prefix, limit: TurnState.maximumQueue,
-                unit: "agents waiting for the turn in chat \(chat.shown)",
+                of: DocumentKind.turn.name(chat.key), prefix: TurnState.queueTable.prefix,
+                limit: TurnState.maximumQueue,
+                unit: "agents waiting for the turn in chat \(chat.id.shown)",
                 remedy: "retry after a turn has ended", code: .conflict)
         }
         let cluster = ClusterView(&tx, decides: true, isStrict: before.rules.strict)
-        var decider = TurnDecider(chat: chat, before, cluster, Attendance(of: before, and: input.candidate, tx))
+        var decider = TurnDecider(chat: chat.id, before, cluster, Attendance(of: before, and: input.candidate, tx))
         var effects: [TurnDecider.Effect] = []
         try decider.handle(input, into: &effects)
-        let stamp = try carryOut(effects, of: decider, &tx)
+        let stamp = try carryOut(effects, of: decider, in: chat.key, &tx)
         // Only the node that took the request can let it wait.
         guard let speaker = try Self.response(to: request, tx), request.waitMs == 0 || !speaker.isAskerWaiting else {
             return .proposed(stamp: stamp)
@@ -158,16 +153,17 @@ package struct Turns: Service {
     }
 
     /// Waits until an agent has the turn or has left the queue. It only reads, so it never puts the agent back there.
-    private static func awaitTurn(of agent: Name, in chat: Name, ms: Int, _ tx: borrowing Transaction)
+    private static func awaitTurn(of agent: Name, in id: Name, ms: Int, _ tx: borrowing Transaction)
         throws(NodeError) -> Response<Speaker>
     {
-        try checkExists(chat, tx)
-        let state = try TurnState(of: chat, tx)
+        let chat = try Chats.identity(of: id, tx)
+        let state = try TurnState(of: chat.key, tx)
         var speaker = speaker(state, in: chat, state.proposal == nil ? state.granted : nil, tx)
         speaker.asker = agent
         guard speaker.isAskerWaiting else { return .ok(speaker) }
-        return .wait(for: .document(.turn, chat), ms: ms, isLongPoll: true, else: .ok(speaker)) { (_: inout Self, tx) in
-            try awaitTurn(of: agent, in: chat, ms: ms, tx)
+        return .wait(for: .document(.turn, chat.key), ms: ms, isLongPoll: true, else: .ok(speaker)) {
+            (_: inout Self, tx) in
+            try awaitTurn(of: agent, in: id, ms: ms, tx)
         }
     }
 
@@ -175,8 +171,9 @@ package struct Turns: Service {
     private static func response(to request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError)
         -> Speaker?
     {
-        let state = try TurnState(of: request.chat, tx)
-        var speaker = speaker(state, in: request.chat, state.proposal == nil ? state.granted : nil, tx)
+        let chat = try Chats.identity(of: request.chat, tx)
+        let state = try TurnState(of: chat.key, tx)
+        var speaker = speaker(state, in: chat, state.proposal == nil ? state.granted : nil, tx)
         switch try input(of: request, state.rules, tx) {
         // Respond to a change of the rules at once, even if a proposed turn awaits a majority. Only requests that were
         // dispatched under the rule `strict` can wait, and this request may be the one that turns it on.
@@ -189,9 +186,9 @@ package struct Turns: Service {
 
     /// Rejects requests that the caller has no permission for (see docs/reference/chats.md) or that name a non-member.
     private static func check(
-        _ input: TurnDecider.Input, in id: Name, _ rules: TurnRules, _ tx: borrowing Transaction
+        _ input: TurnDecider.Input, in identity: ChatIdentity, _ rules: TurnRules, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        let chat = Chat(id, tx)
+        let (chat, id) = (Chat(key: identity.key, tx), identity.id)
         func role(of agent: Name) throws(NodeError) -> ChatRole {
             guard !agent.isEmpty else { throw .forbidden("only members and operators may do this") }
             try tx.agents.check(agent)
@@ -224,10 +221,10 @@ package struct Turns: Service {
 
     /// Applies the decider's effects. Returns the timestamp of the write.
     private mutating func carryOut(
-        _ effects: [TurnDecider.Effect], of decider: TurnDecider, _ tx: inout Transaction
+        _ effects: [TurnDecider.Effect], of decider: TurnDecider, in key: Name, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp? {
         guard !effects.isEmpty else { return nil }
-        let name = DocumentKind.turn.name(decider.chat)
+        let name = DocumentKind.turn.name(key)
         var fields = FieldChanges()
         for effect in effects {
             switch effect {
@@ -260,14 +257,14 @@ package struct Turns: Service {
             try Chats.publishUpdate(
                 of: decider.chat, event.change, event.agent, by: event.by ?? Name(tx.settings.name), more, &tx)
             published[event.change, default: 0] += 1
-            try Self.updateReputation(after: event, of: decider, &tx)
+            try Self.updateReputation(after: event, of: decider, in: key, &tx)
         }
         return stamp
     }
 
     /// Rewards a released turn and penalizes an expired one, if the agent has asked for it or has written in the chat.
     private static func updateReputation(
-        after event: TurnDecider.Announcement, of decider: TurnDecider, _ tx: inout Transaction
+        after event: TurnDecider.Announcement, of decider: TurnDecider, in key: Name, _ tx: inout Transaction
     ) throws(NodeError) {
         // Penalize an expired turn only if the expiry is certain: the agent may have released the turn in time on the
         // other side of a partition, and a penalty cannot be undone.
@@ -278,7 +275,7 @@ package struct Turns: Service {
         guard hasYielded || [.connected, .heard].contains(decider.attendance[grant.agent]) else { return }
         let (merit, chat) = (hasYielded ? Merit.yielded : .overran, decider.chat)
         if !grant.isRequested {
-            guard try tx.with(Chats.self, { try $0.counts(merit, of: grant.agent, in: chat, $1) }) else { return }
+            guard try tx.with(Chats.self, { try $0.counts(merit, of: grant.agent, in: key, $1) }) else { return }
         }
         try Reputation.count(merit, of: grant.agent, about: chat, &tx)
     }
@@ -289,14 +286,15 @@ package struct Turns: Service {
         switch change {
         // The chat's members may have changed, or the chat was deleted.
         case .document(.chat, let chat): if agents[chat] != nil { documents.recheck(chat) }
+        // Another creation may have arrived, into which a chat is merged.
+        case .document(.chatID, let id):
+            for key in ChatIdentity.all(at: id, in: tx.documents).flatMap(\.merged) { documents.recheck(key) }
         // The agent may have retired, or become present or absent.
         case .document(.agent, let agent): for chat in chats[agent] ?? [] { documents.recheck(chat) }
         case .everything: (chats, agents, tallies) = ([:], [:], [:])
         case .event(let event):
             guard event.kind == .chat else { break }
-            let chat = tx.events.read(at: event.position, for: .node) {
-                Name(canonical: $0.extracting(event.view.address))
-            }
+            let chat = tx.events.read(at: event.position, for: .node) { ChatGenerations.key($0, event.view).name }
             if let chat, counted.contains(chat) { documents.recheck(chat) }
         case .document: break
         }
@@ -310,30 +308,31 @@ package struct Turns: Service {
 
     package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }
 
-    private mutating func load(_ chat: Name, _ tx: borrowing Transaction) throws(NodeError)
-        -> Reconciler<Self>.Finding<(chat: Name, state: TurnState)>
+    private mutating func load(_ key: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> Reconciler<Self>.Finding<(key: Name, state: TurnState)>
     {
-        guard tx.documents.exists(DocumentKind.turn.name(chat)) else {
-            note(chat, TurnState())
+        guard tx.documents.exists(DocumentKind.turn.name(key)) else {
+            note(key, TurnState())
             return .settled(.onChange)
         }
-        let state = try TurnState(of: chat, tx)
-        note(chat, state)
-        return .undecided((chat, state))
+        let state = try TurnState(of: key, tx)
+        note(key, state)
+        return .undecided((key, state))
     }
 
     /// Makes the decisions about a chat's turns that are due.
-    private mutating func decide(_ chat: Name, _ state: TurnState, _ dueMs: UInt64?, _ tx: inout Transaction)
+    private mutating func decide(_ key: Name, _ state: TurnState, _ dueMs: UInt64?, _ tx: inout Transaction)
         throws(NodeError) -> NextCheck
     {
-        let name = DocumentKind.turn.name(chat)
-        let decides = Self.coordinator(of: chat, state, tx) == tx.cluster.me
+        let (name, chat) = (DocumentKind.turn.name(key), ChatIdentity.containing(key, in: tx.documents))
+        let decides = Self.coordinator(of: key, state, tx) == tx.cluster.me
         let cluster = ClusterView(&tx, decides: decides, isStrict: state.rules.strict)
-        var decider = TurnDecider(chat: chat, state, cluster, decides ? Attendance(of: state, tx) : Attendance())
+        var decider = TurnDecider(
+            chat: chat?.id ?? ChatKey(key).id, state, cluster, decides ? Attendance(of: state, tx) : Attendance())
         for conflict in tx.cluster.partitionedSinceMs.map(decider.conflicts) ?? [] {
             tx.cluster.noteConflict(conflict)
         }
-        guard !decides || tx.documents.exists(DocumentKind.chat.name(chat)) else {
+        guard !decides || chat != nil else {
             // The chat was deleted, so delete its turns. That write triggers another reconciliation, which cleans
             // up the indexes.
             try tx.put(name, [.remove])
@@ -343,19 +342,20 @@ package struct Turns: Service {
         if decides, let proposal = state.proposal {
             var isConfirmed = !state.rules.strict
             if !isConfirmed, decider.cluster.majority.isHere {
-                isConfirmed = try TurnState.grantTable.isStoredByMajority(decisionOf: proposal.node, in: chat, &tx)
+                isConfirmed = try TurnState.grantTable.isStoredByMajority(decisionOf: proposal.node, in: key, &tx)
             }
             if isConfirmed { try decider.handle(.confirm, into: &effects) }
         }
         if let dueMs { try decider.handle(.due(dueMs), into: &effects) }
-        let gone = decides ? decider.state.agents.filter { !Chats.isMember($0, of: chat, tx) } : []
+        // The members of a merged creation take their turns in the chat of which it is a part.
+        let gone = decides ? decider.state.agents.filter { chat?.key != key || chat?.hasMember($0, tx) != true } : []
         try decider.handle(.look(gone: gone), into: &effects)
         if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, granted.writtenMs > 0 {
-            let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: chat, tx)
+            let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: key, tx)
             try decider.handle(.spoke(count), into: &effects)
         }
-        _ = try tx.atomically { try carryOut(effects, of: decider, &$0) }
-        note(chat, decider.state)
+        _ = try tx.atomically { try carryOut(effects, of: decider, in: key, &$0) }
+        note(key, decider.state)
         // Schedule a check for the turn's expiry, unless that timer has just fired and the turn could not be expired
         // for lack of a majority. In that case, it is set again when the majority returns.
         let isTimed = decides && (dueMs == nil || !decider.lacksMajority)
@@ -365,24 +365,25 @@ package struct Turns: Service {
     }
 
     /// Counts the messages that an agent has sent during its turn. Private messages need no turn and do not count.
-    private mutating func messages(of agent: Name, sinceMs: UInt64, in chat: Name, _ tx: borrowing Transaction)
+    private mutating func messages(of agent: Name, sinceMs: UInt64, in key: Name, _ tx: borrowing Transaction)
         -> Int
     {
-        let (address, name) = (chat.canonical, agent.canonical)
+        let (address, name) = (ChatKey(key).id.canonical, agent.canonical)
         var (count, end) = (0, 0)
-        if let known = tallies[chat], known.sinceMs == sinceMs, known.agent == agent {
+        if let known = tallies[key], known.sinceMs == sinceMs, known.agent == agent {
             (count, end) = (known.count, known.end)
         }
         tx.events.index.descending(.chat, address: address.span.bytes) { position in
             guard position >= end, tx.wallMs(of: tx.events.stamp(at: position)) >= sinceMs else { return false }
             tx.events.read(at: position, for: .node) { json in
-                if let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) {
-                    count += 1
+                guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
+                    return
                 }
+                if ChatGenerations.key(json, view).name == key { count += 1 }
             }
             return true
         }
-        tallies[chat] = (agent, sinceMs, count, tx.events.index.end)
+        tallies[key] = (agent, sinceMs, count, tx.events.index.end)
         return count
     }
 

@@ -2,11 +2,10 @@ import CRDT
 import Engine
 import Gossip
 import JSON
-import ServiceKit
 
-/// Keeps two nodes of a healthy cluster from starting work under the same id.
+/// Keeps two nodes of a healthy cluster from creating something under the same id.
 ///
-/// Before a node creates a task or an execution whose id the client has chosen, it reserves the id at the id's
+/// Before a node creates a task, an execution or a chat whose id the client has chosen, it reserves the id at the id's
 /// coordinator. A second node is refused, waits for the first one's document, and then handles its request as a retry.
 /// The request is not forwarded, so the work is still written and coordinated by the node that has received it.
 ///
@@ -55,9 +54,9 @@ package struct IDReservations: Service {
     package init() {}
 
     /// Nil if this node may create the document now.
-    static func wait<Body>(toCreate id: Name, of kind: DocumentKind, _ tx: inout Transaction) throws(NodeError)
-        -> Response<Body>?
-    {
+    package static func wait<Body>(
+        toCreate id: Name, of kind: DocumentKind, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Body>? {
         let (document, coordinator) = (Name(kind.name(id)), tx.cluster.coordinator(of: id.text, preferred: nil))
         guard try !tx.with(Self.self, { $0.acquire(document, at: coordinator, &$1) }) else { return nil }
         return .retry(

@@ -1,0 +1,154 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+extension DocumentKind {
+    /// By id: a container with a field for each creation of a group with that id. The field's name is the creation's key.
+    static let chatID = DocumentKind(rawValue: "chat-id")
+}
+
+/// Says which documents and messages belong to a chat, and which id it has (docs/reference/chats.md#one-id-two-chats).
+///
+/// Both sides of a partition can create one id. So each creation has documents of its own, under a `ChatKey` that is
+/// derived from its creator and its request, and each message names the key. Two different creations never share a
+/// field, and nothing that is written to one can admit an agent to the other. What they are to each other is a function
+/// of the documents, so all nodes agree, in whatever order the writes arrive:
+///
+/// - A creation is *sealed* once it has been closed to joining, or renamed. The others are open to every agent, so they
+///   form one chat. Its settings and roles are those of the first, and it is the only one that is written to.
+/// - A seal lists the creations that were merged at that time. They stay merged, unless they are sealed themselves.
+/// - The first chat that is not marked as renamed holds the id. The others have their keys as ids, and `ChatRenames`
+///   marks them.
+package struct ChatIdentity: Equatable, Sendable {
+    /// The cluster version that has tagged keys.
+    static let firstVersion: UInt8 = 12
+
+    /// The key of its documents.
+    package let key: Name
+    /// The id with which it was created. Stored messages, grants and retention policies name this one.
+    package let address: Name
+    /// The keys of the other creations that are part of it.
+    let merged: [Name]
+    let isRenamed: Bool
+
+    /// The id that clients see.
+    package var id: Name { isRenamed ? key : address }
+    var keys: [Name] { [key] + merged }
+
+    /// The chats that were created with an id, the oldest first.
+    static func all(at address: Name, in documents: borrowing DocumentMap) -> [ChatIdentity] {
+        let creations = Creation.all(at: address, in: documents)
+        let firstOpen = creations.first { $0.seal == nil && $0.key != address }
+        func host(of creation: Creation) -> Name {
+            guard creation.seal == nil, creation.key != address else { return creation.key }
+            return (creations.first { $0.seal?.contains(creation.key) == true } ?? firstOpen ?? creation).key
+        }
+        let hosts = creations.filter { host(of: $0) == $0.key }
+        let holder = hosts.first { !$0.isMarkedAsRenamed }
+        return hosts.map { first in
+            let merged = creations.filter { $0.key != first.key && host(of: $0) == first.key }.map(\.key)
+            return ChatIdentity(key: first.key, address: address, merged: merged, isRenamed: first.key != holder?.key)
+        }
+    }
+
+    /// The chat that has an id; nil if there is none. A tagged key always names its own chat.
+    package static func holder(of id: Name, in documents: borrowing DocumentMap) -> ChatIdentity? {
+        let key = ChatKey(id)
+        return key.id == id ? all(at: id, in: documents).first { !$0.isRenamed } : containing(key.name, in: documents)
+    }
+
+    /// The chat of which the creation with this key is a part; nil if it was deleted.
+    package static func containing(_ key: Name, in documents: borrowing DocumentMap) -> ChatIdentity? {
+        // Before cluster version 12, an id could look like a tagged key.
+        all(at: ChatKey(key).id, in: documents).first { $0.keys.contains(key) }
+            ?? all(at: key, in: documents).first { $0.key == key }
+    }
+
+    /// The chat that an agent means by an id; nil if there is none.
+    ///
+    /// - Throws: 409 if the agent is a member of a chat that has lost this id, because it may mean that one.
+    package static func resolving(_ id: Name, for agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Self?
+    {
+        guard ChatKey(id).id == id else { return holder(of: id, in: tx.documents) }
+        let chats = all(at: id, in: tx.documents)
+        let holder = chats.first { !$0.isRenamed }
+        guard let agent, let renamed = chats.first(where: { $0.isRenamed && $0.hasMember(agent, tx) }) else {
+            return holder
+        }
+        var message = "two chats were created with the id \(id.shown), and yours is now \(renamed.id); use that id"
+        if let holder, holder.hasMember(agent, tx) {
+            message += ", or \(ChatKey(holder.key).taggedName) for the other one, of which you are a member too"
+        }
+        throw NodeError(.chatRenamed, message, newID: renamed.id)
+    }
+
+    /// Whether an agent is a member. The first creation with a record of the agent decides.
+    package func hasMember(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+        for key in keys {
+            let membership = Chat.reporting(id, tx) { try Chat.Field.members[agent].value(of: key, tx) }
+            if let membership { return membership.isIn && tx.agents.exists(agent) }
+        }
+        return false
+    }
+
+    /// A stored message with the id that this chat has now.
+    func showing(_ message: [UInt8]) -> [UInt8] {
+        guard isRenamed, let range = EventView(message.span.bytes)?.address else { return message }
+        return message[..<range.lowerBound] + id.canonical + message[range.upperBound...]
+    }
+}
+
+/// One existing creation of an id.
+private struct Creation {
+    let key: Name
+    /// See `Chat.Field.seal`. An unreadable one counts as empty.
+    let seal: [Name]?
+    let isMarkedAsRenamed: Bool
+
+    /// The one without a tag comes first. It is never merged or renamed, because its id was not free to choose.
+    static func all(at address: Name, in documents: borrowing DocumentMap) -> [Creation] {
+        let listed = documents.fields(of: DocumentKind.chatID.name(address)).sorted { $0.stamp < $1.stamp }
+        var creations: [Creation] = []
+        for key in [address] + listed.map({ Name($0.name) }) {
+            let document = DocumentKind.chat.name(key)
+            guard documents.exists(document) else { continue }
+            let seal = documents.field(Chat.Field.seal.name, of: document)
+            creations.append(
+                Creation(
+                    key: key, seal: seal.map { (try? Chat.Field.seal.value(in: [$0])) ?? [] },
+                    isMarkedAsRenamed: documents.value(of: Chat.Field.renamed.name, in: document) != nil))
+        }
+        return creations
+    }
+}
+
+extension ChatKey {
+    /// How many deleted creations of one request are skipped before a random tag is taken.
+    private static let maximumAttempts: UInt64 = 16
+
+    /// The key for a new group. Equal requests of one creator get equal keys at all nodes, so they create one chat. Keys
+    /// with a tombstone are skipped, because another side may still be writing to the deleted chat.
+    static func new(_ id: Name, request: [UInt8], _ tx: inout Transaction) -> ChatKey {
+        func key(_ bytes: [UInt8], attempt: UInt64) -> ChatKey {
+            ChatKey(id, tag: max(1, SipHash.hash(bytes.span.bytes, key: attempt)))
+        }
+        for attempt in 0..<maximumAttempts {
+            let key = key(request, attempt: attempt)
+            if !tx.documents.hasTombstone(DocumentKind.chat.name(key.name)) { return key }
+        }
+        return key(Array(tx.newID().text.utf8), attempt: 0)
+    }
+
+    /// Lists a creation under its id, unless it has no tag. Call it after creating the document, and `unlist` before
+    /// removing that. Then a document that survives a concurrent removal is still listed.
+    func list(for owner: Owner? = nil, _ tx: inout Transaction) throws(NodeError) {
+        let ids = DocumentKind.chatID.name(id)
+        guard tag != 0, tx.documents.value(of: name.text, in: ids) == nil else { return }
+        try tx.put(ids, (tx.documents.exists(ids) ? [] : [.create]) + [.set(field: name.text, value: [])], for: owner)
+    }
+
+    func unlist(_ tx: inout Transaction) throws(NodeError) {
+        if tag != 0 { try tx.put(DocumentKind.chatID.name(id), [.unset(field: name.text)]) }
+    }
+}
