@@ -168,7 +168,10 @@ extension Cluster {
         else { return }
         // Count the response only if the coordinator has written this grant itself. It may instead be reporting a grant
         // with the same token that a node on the other side of a partition has made.
-        let grants = asked.core?.engine.documents.fields(of: "turn/\(chat)", prefix: "grant/\(node.replica)") ?? []
+        guard let documents = asked.core?.engine.documents,
+            let key = ChatIdentity.holder(of: Name(chat), in: documents)?.key
+        else { return }
+        let grants = documents.fields(of: "turn/\(key.text)", prefix: "grant/\(node.replica)")
         let grant = grants.filter { node.logs.contains($0.stamp.replica.rawValue) }.max { $0.stamp < $1.stamp }
         let own = grant.flatMap { try? JSONReader.parse($0.value) }
         guard own?["agent"] == .string(speaker), own?["token"] == response["token"] else { return }

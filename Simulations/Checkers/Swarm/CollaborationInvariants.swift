@@ -349,6 +349,6 @@ extension Request {
     /// Whether the request may be forwarded to a coordinator, or may reserve an id there.
     var mayAwaitCoordinator: Bool {
         ["turns", "tasks"].contains(endpoint?.operation.tag.label)
-            || endpoint?.operation.tag.label == "workflows" && traits.kind == .write
+            || ["workflows", "chats"].contains(endpoint?.operation.tag.label) && traits.kind == .write
     }
 }

@@ -101,7 +101,8 @@ final class StrictWorkload: Workload {
 }
 
 extension Cluster {
-    /// Creates an agent, a task and a chat, all with this name. `done` is called when the task and the chat are acknowledged.
+    /// Creates an agent, a task and a chat, all with this name. `done` is called when the task and the chat's rules
+    /// are acknowledged. The creation of a chat may wait for a coordinator, so only a second call is sure to set the rules.
     func createTaskAndChat(
         _ name: String, isStrict: Bool, slotMs: Int, at node: Node, done: @escaping (Acknowledgement) -> Void
     ) {
