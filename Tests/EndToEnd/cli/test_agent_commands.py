@@ -82,6 +82,19 @@ def test_a_chat_is_created_joined_and_left(one, terminal):
     assert "plans" in terminal.error("chats plans --agent cy --create")
 
 
+def test_an_owner_or_an_operator_ends_a_turn(one, terminal):
+    for agent in ("ada", "bob", "cy"):
+        terminal.rows(f"agents {agent} --register")
+    terminal.rows("chats debate --agent ada --create --with bob,cy")
+    assert "no agent has the turn" in terminal.error("chats debate --end-turn")
+    for agent in ("bob", "cy"):
+        call(one, "POST", "/api/chats/debate/speaker/request", {}, agent)
+    assert "may not" in terminal.error("chats debate --agent cy --end-turn")
+    assert terminal.values("chats debate --agent ada --end-turn")[0]["current_speaker"] == "cy"
+    terminal.rows("chats debate --end-turn")
+    assert call(one, "GET", "/api/chats/debate/speaker")["current_speaker"] is None
+
+
 def test_logs_costs_and_executions_are_filtered(one, terminal):
     call(one, "PUT", "/api/prices/large", {"input": 1_000, "output": 1_000})
     first, second = (Run(one, [{"id": "a", "agent_id": "@ada"}]) for _ in range(2))

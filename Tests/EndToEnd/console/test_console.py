@@ -540,6 +540,22 @@ def test_the_first_cards_of_the_overview_have_a_loading_and_an_error_state(page,
     poll(fail, 30, "both cards show the error")
 
 
+def test_agents_show_their_presence_and_an_operator_ends_a_turn(page, make_cluster):
+    node = make_cluster(1).start()[0]
+    for name, status in {"ada": "active", "bob": "active", "cy": "offline"}.items():
+        call(node, "PUT", f"/api/agents/{name}", {"status": status})
+    call(node, "POST", "/api/chats", {"id": "debate", "participants": ["bob"]}, agent="ada")
+    for name in "ada", "bob":
+        call(node, "POST", "/api/chats/debate/speaker/request", {}, agent=name)
+    visit(page, f"{node.url}/#/agents")
+    expect(page.get_by_role("row", name="ada")).to_contain_text("present")
+    expect(page.get_by_role("row", name="cy")).to_contain_text("offline")
+    visit(page, f"{node.url}/#/chats/debate")
+    click(page, "End turn")
+    click(page.get_by_role("dialog"), "End the turn")
+    expect(region(page, "Conversation")).to_contain_text("bob has the turn")
+
+
 def test_a_manifest_is_shown_as_fields(page, make_cluster):
     node = make_cluster(1).start()[0]
     markup = "<img src=x onerror=hit=1>"
