@@ -4,20 +4,19 @@ import JSON
 
 /// Which of the agents that hold or await a turn are present, as the chat's coordinator sees it.
 ///
-/// It is `AgentDirectory.isPresent`, with one addition. An agent without a connection is as present as the node that took
-/// its request (`TurnState.requestNodes`). That replaces its heartbeats, which count on both sides of a partition.
+/// It is `AgentDirectory.isPresent`, except that a request for the turn takes the place of heartbeats, which would count on
+/// both sides of a partition. An agent without a connection is as present as the node that took its request
+/// (`TurnState.requestNodes`). If no such node is known, as after a moderator's grant, `slot_ms` alone limits its turn.
 struct Attendance: Sendable {
     /// Coordinators of an earlier release would neither record nor remove the nodes of requests.
     static let firstVersion: UInt8 = 12
 
     enum Standing: Sendable {
         case connected
-        /// Present without a connection, by its request or its heartbeats.
-        case heard
+        /// It uses no connection, and counts as present.
+        case unconnected
         /// Its connection has ended, and it is present for `Presence.reconnectMs`.
         case reconnecting
-        /// Its heartbeats have timed out.
-        case silent
         /// Its connection has ended, or the node of its request is gone.
         case lost
         /// It has the status `offline`.
@@ -25,8 +24,8 @@ struct Attendance: Sendable {
 
         var isPresent: Bool {
             switch self {
-            case .connected, .heard, .reconnecting: true
-            case .silent, .lost, .offline: false
+            case .connected, .unconnected, .reconnecting: true
+            case .lost, .offline: false
             }
         }
     }
@@ -65,7 +64,7 @@ struct Attendance: Sendable {
     }
 
     subscript(agent: Name) -> Standing {
-        get { standings[agent] ?? .heard }
+        get { standings[agent] ?? .unconnected }
         set { standings[agent] = newValue }
     }
 
@@ -74,9 +73,9 @@ struct Attendance: Sendable {
         if stored.isOffline { return .offline }
         if tx.clients.presence.isConnected(agent) { return .connected }
         if let node = requestNode {
-            return tx.cluster.isPresent(node) || tx.clients.presence.isAttached(node: node) ? .heard : .lost
+            return tx.cluster.isPresent(node) || tx.clients.presence.isAttached(node: node) ? .unconnected : .lost
         }
-        if tx.agents.isPresent(agent) { return stored.hasConnected ? .reconnecting : .heard }
-        return stored.hasConnected ? .lost : .silent
+        guard stored.hasConnected else { return .unconnected }
+        return tx.agents.isPresent(agent) ? .reconnecting : .lost
     }
 }

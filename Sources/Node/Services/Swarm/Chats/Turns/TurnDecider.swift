@@ -146,8 +146,6 @@ struct TurnDecider: Sendable {
         guard let next = agent ?? nextPresent else {
             throw .conflict("no present agent is waiting for the turn in chat \(chat.shown); name one with agent_id")
         }
-        // An agent that uses neither connections nor heartbeats can be called on. The grant then counts as its request.
-        if attendance[next] == .silent { noteRequestNode(of: next, into: &effects) }
         guard attendance[next].isPresent else {
             throw .conflict(
                 "\(next.shown) is not present, and cannot have the turn in chat \(chat.shown); grant it to another "
@@ -203,7 +201,7 @@ struct TurnDecider: Sendable {
 
     private mutating func noteRequestNode(of agent: Name, into effects: inout [Effect]) {
         guard let node = attendance.requestNode else { return }
-        attendance[agent] = .heard
+        attendance[agent] = .unconnected
         guard state.requestNodes.updateValue(node, forKey: agent) != node else { return }
         effects.append(.set(field: TurnState.requestTable[agent].name, .string(node.description)))
     }

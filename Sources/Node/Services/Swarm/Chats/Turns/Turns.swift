@@ -272,7 +272,7 @@ package struct Turns: Service {
         let hasYielded = event.change == "speaker_released"
         guard let grant = event.grant, hasYielded || event.change == "speaker_expired" && isCertain else { return }
         // An agent that has crashed or is cut off has not overrun its turn.
-        guard hasYielded || [.connected, .heard].contains(decider.attendance[grant.agent]) else { return }
+        guard hasYielded || [.connected, .unconnected].contains(decider.attendance[grant.agent]) else { return }
         let (merit, chat) = (hasYielded ? Merit.yielded : .overran, decider.chat)
         if !grant.isRequested {
             guard try tx.with(Chats.self, { try $0.counts(merit, of: grant.agent, in: key, $1) }) else { return }
