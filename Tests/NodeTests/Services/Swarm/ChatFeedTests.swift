@@ -5,14 +5,14 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 
-/// A member that follows the chat `c`, and keeps its cursor.
+/// A member that follows a chat, and keeps its cursor.
 private struct Follower {
-    var agent = "b", cursor: String?
+    var agent = "b", chat = "c", cursor: String?
 
     /// The numbers of the messages on one page, and whether more follow.
     mutating func page(_ world: inout NodeWorld, at node: Int, limit: Int) -> (numbers: [Int], hasMore: Bool) {
         let response = world.chats(
-            node, .get("/api/chats/c/feed", query: ["cursor": cursor, "limit": limit]), by: agent)
+            node, .get("/api/chats/\(chat)/feed", query: ["cursor": cursor, "limit": limit]), by: agent)
         #expect(response.status == 200 && response.object["recovered"] as? Bool == true, "\(response.text)")
         cursor = response.object["cursor"] as? String
         let messages = response.object["messages"] as? [[String: Any]] ?? []
@@ -111,6 +111,20 @@ struct ChatFeedTests {
         heal()
         var late = Follower(agent: "c")
         #expect(follower.catchUp(&world, at: 1) == [] && late.catchUp(&world, at: 1) == [1])
+    }
+
+    @Test("accepts the cursors of both sides once two creations of an open chat have merged")
+    mutating func mergedChats() {
+        world.cutOff = [2]
+        world.run(milliseconds: 10_000)
+        var followers = [Follower(agent: "a", chat: "lab"), Follower(agent: "b", chat: "lab")]
+        for (side, node) in [0, 2].enumerated() {
+            #expect(world.group(node, "lab", [followers[side].agent]).status == 201)
+            world.postMessage(node, followers[side].agent, side, in: "lab")
+            #expect(followers[side].catchUp(&world, at: node) == [side])
+        }
+        heal()
+        #expect(followers[0].catchUp(&world, at: 1) == [1] && followers[1].catchUp(&world, at: 1) == [0])
     }
 
     @Test("shows a private message only to its sender and its addressee, and nothing to an outsider")
