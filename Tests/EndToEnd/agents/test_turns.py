@@ -91,7 +91,7 @@ def test_a_restart_keeps_the_turn_of_an_agent_that_reconnects_and_forgets_no_cra
     with connect(cluster, 0, "ada"), connect(cluster, 0, "bob"):
         token = ask(node, "ada")["token"]
         ask(node, "bob")
-        call(node, "POST", "/api/chats/lab/messages?ack=disk", {"content": "Before the restart"}, "ada")
+        call(node, "POST", "/api/chats/lab/messages?ack=local", {"content": "Before the restart"}, "ada")
         node.kill()
     node.start()
     cluster.wait_ready()
