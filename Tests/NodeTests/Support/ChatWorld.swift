@@ -55,8 +55,11 @@ extension NodeWorld {
 
     /// Sends a request as an agent, or as the operator if `agent` is nil.
     mutating func chats(_ i: Int, _ request: Request, by agent: String? = nil, _ body: String = "") -> TestResponse {
-        send(i, request, by: agent.map { Name($0) }, body)
+        sendAndWait(i, request, by: agent.map { Name($0) }, body)
     }
+
+    /// The key of the documents of the chat `c`.
+    func chatKey(at i: Int = 0) -> Name { ChatIdentity.holder(of: "c", in: nodes[i].engine.documents)?.key ?? "" }
 
     /// Creates a group chat of these agents. The first one is the owner.
     @discardableResult

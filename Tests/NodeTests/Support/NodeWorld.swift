@@ -248,6 +248,21 @@ struct NodeWorld {
     mutating func send(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> TestResponse {
         send(i, request, by: agent, Array(body.utf8))
     }
+
+    /// Sends a request, and runs the cluster until the response arrives.
+    mutating func sendAndWait(_ i: Int, _ request: Request, by agent: Name? = nil, _ body: String = "") -> TestResponse
+    {
+        forget(i, 7)
+        if let response = feed(
+            .request(RequestID(7), request, by: Credential(agent, .loopback)), Array(body.utf8), to: i)
+        {
+            return response
+        }
+        deliver()
+        for _ in 0..<400 where responses(i).isEmpty { run(milliseconds: 20) }
+        return responses(i).last ?? TestResponse(status: 0, text: "no answer", tick: nil)
+    }
+
     /// Sends a request whose response may come later; `responses` returns it.
     mutating func begin(_ request: Request, by agent: Name? = nil, _ body: String = "", at i: Int, id: UInt64 = 7) {
         feed(.request(RequestID(id), request, by: Credential(agent, .loopback)), Array(body.utf8), to: i)

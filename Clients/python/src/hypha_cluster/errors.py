@@ -218,6 +218,12 @@ class ExecutionPaused(Conflict):
     code = "paused"
 
 
+class ChatRenamed(Conflict):
+    """Two chats were created with one id, and the agent's chat has lost it. The message names the new id."""
+
+    code = "chat_renamed"
+
+
 class Gone(APIError):
     """The position is no longer available."""
 

@@ -169,7 +169,7 @@ struct ChatTests {
         #expect(chat["acting_admin"] as? String == "b", "the guest has been here longer")
         #expect(world.rights() == ["a": "member", "b": "admin", "c": "guest"])
         #expect(
-            world.nodes[0].engine.documents.value(of: "role/b", in: "chat/c").map {
+            world.nodes[0].engine.documents.value(of: "role/b", in: "chat/\(world.chatKey())").map {
                 String(decoding: $0, as: UTF8.self)
             }
                 == "\"member\"")

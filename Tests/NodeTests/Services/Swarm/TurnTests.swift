@@ -18,16 +18,9 @@ extension NodeWorld {
     fileprivate mutating func turn(
         _ i: Int, _ request: Request, as agent: Name? = nil, _ body: String = ""
     ) -> TestResponse {
-        forget(i, 7)
-        if let response = feed(
-            .request(RequestID(7), request, by: Credential(agent, .loopback)), Array(body.utf8), to: i)
-        {
-            deliver()
-            return response
-        }
+        let response = sendAndWait(i, request, by: agent, body)
         deliver()
-        for _ in 0..<400 where responses(i).isEmpty { run(milliseconds: 20) }
-        return responses(i).last ?? TestResponse(status: 0, text: "no answer", tick: nil)
+        return response
     }
 
     fileprivate mutating func speaker(_ i: Int) -> String? {
@@ -46,7 +39,7 @@ extension NodeWorld {
         for agent in ["ada", "bob", "cyd", "gus", "out"] { registerAgent(agent, at: 0) }
         let body =
             "{\"id\":\"c\",\"chat_type\":\"group\",\"created_by\":\"ada\",\"participants\":[\"ada\",\"bob\",\"cyd\"]}"
-        #expect(send(0, .post("/api/chats"), body).status == 201)
+        #expect(sendAndWait(0, .post("/api/chats"), body).status == 201)
         let guest = send(0, .put("/api/chats/c/members/gus"), by: "ada", "{\"role\":\"guest\"}")
         #expect(guest.status < 300, "\(guest.text)")
         deliver()
@@ -214,7 +207,7 @@ struct TurnTests {
                 ])
             #expect(world.send(i, .delete("/api/chats/c"), by: "ada").status < 300)
             world.deliver()
-            for j in 0..<3 { #expect(!world.nodes[j].engine.documents.exists("turn/c")) }
+            for j in 0..<3 { #expect(world.nodes[j].engine.documents.names(prefix: "turn/").isEmpty) }
             #expect((0..<3).compactMap { world.metric($0, "turns_active") }.reduce(0, +) == 0)
         }
     }

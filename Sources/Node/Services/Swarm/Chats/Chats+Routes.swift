@@ -44,7 +44,8 @@ extension Chats {
             tag: tag, needs: [.write(.chat)],
             statuses: [
                 201: "The new chat.", 200: "The chat already exists.", 403: "`created_by` is not the calling agent.",
-                404: "Unknown agent.", 409: "Another chat has this id, or an agent is in too many chats.",
+                404: "Unknown agent.",
+                409: "Another chat has this id, the creator's chat has been renamed, or an agent is in too many chats.",
                 413: "Too many participants at once.", 507: "The limit of chats is reached.",
             ], handler: served { try $0.create($1, &$2) }
         ).idempotent(.byID),
