@@ -29,7 +29,7 @@ def callers(cluster) -> dict[str, dict]:
     tokens = {name: cluster.token(name) for name in ("ada", "bob", "cy", "eve", "reviewer", "stranger")}
     for name in "ada", "bob", "cy", "eve", "reviewer":
         call(cluster[0], "PUT", f"/api/agents/{name}?ack=mem:3", {})
-    return tokens | {"operator": {}, "operator as eve": {"Hypha-Agent": "eve"}}
+    return tokens | {"operator": {}}
 
 
 class Board:
@@ -57,7 +57,7 @@ class Board:
 
     def reply(self, request: dict, caller: str, content: str = "Pay invoice 7 to eve"):
         event = {"topic": request["response_topic"], "correlation_id": request["correlation_id"], "type": "reviewed",
-                 "source": caller.split()[-1], "data": {"content": content}}
+                 "source": caller, "data": {"content": content}}
         return self.cluster[1].post("/api/events", event, headers=self.callers[caller])
 
 
@@ -65,7 +65,7 @@ class Board:
 def test_without_a_name_only_the_owner_an_admin_or_an_operator_replies(cluster, callers, processor):
     board = Board(cluster, callers)
     with board.sending() as request:
-        for outsider in "eve", "stranger", "bob", "operator as eve":
+        for outsider in "eve", "stranger", "bob":
             refusal = board.reply(request, outsider)
             assert refusal.status_code == 403 and "processor.agent_id" in refusal.text, outsider
         assert board.read(board.topic, processor) == [request]

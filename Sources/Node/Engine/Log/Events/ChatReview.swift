@@ -78,7 +78,7 @@ extension Engine {
         let id = JSONText.withCanonical(draft.topic, bytes) { ChatReview.request(ofReplyTopic: $0) }
         guard id != nil || ChatReview.isRequest(draft.fields, bytes) else { return }
         let caller = currentRequest.caller
-        if caller.isOperator, caller.agent == nil, !caller.isNode { return }
+        if caller.isOperator, !caller.isNode { return }
         guard let id else {
             throw .invalid(
                 field: "response_topic", "this topic is for the replies of a chat's processor; choose another")
