@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.events import event
 from support.world import call
@@ -47,7 +48,8 @@ def test_piled_up_signals_make_no_list_fail(secured):
     call(cluster[0], "POST", "/api/events", reward("ui", "passkeys", 0.8))
     noisy = cluster.client("noisy", "act agent noisy", "write scope junk")
     for batch in range(35):
-        noisy.ok("POST", "/api/events", [reward("junk", f"{batch}-{number}".ljust(1_024, "x"), agent="noisy") for number in range(500)])
+        junk = [reward("junk", f"{batch}-{number}".ljust(1_024, "x"), agent="noisy") for number in range(500)]
+        poll(lambda junk=junk: noisy.ok("POST", "/api/events", junk), 60, "the writer is below its rate limit", every=0.5)
     assert keys(cluster.client("reader", "read scope ui").ok("GET", "/api/signals")) == [("ui", "passkeys")]
     assert keys(cluster.operator.ok("GET", "/api/signals?strongest=1")) == [("ui", "passkeys")]
     lines = succeeded(hypha("signals", "--json", "--node", cluster[0].url, HYPHA_TOKEN=cluster.operator.token)).splitlines()

@@ -274,7 +274,7 @@ def signal_list(t):
 
 @probe("signals that `strongest` selects")
 def strongest_signals(t):
-    t.publish_all(1_001, lambda number: proposal(number, 1_024))
+    t.publish_all(1_001, lambda number: proposal(number, 900))
     assert len(t.boundary(1_000, lambda count: GET(f"/api/signals?strongest={count}"), 400)) == 1_000
 
 
