@@ -64,14 +64,16 @@ extension Chats {
             out.append(member: "source", from, json)
             out.append(constant: ",\"data\":{\"message_id\":")
             JSONText.compact(id, json, into: &out)
-            _ = out.append(member: "chat_id", canonical: chatID)
-            _ = out.append(member: "chatId", canonical: chatID)
             for (name, field) in [
-                ("from", .from), ("to", .to), ("content", .content),
+                ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content),
                 ("message_type", .messageType), ("is_private", .isPrivate), ("langchain_context", .langchainContext),
-                ("metadata", .metadata), ("messageId", .id), ("timestamp", .timestamp),
+                ("metadata", .metadata), ("messageId", .id), ("chatId", .chatID), ("timestamp", .timestamp),
             ] as [(StaticString, ChatField)] {
-                if let value = fields[field] { out.append(member: name, value, json) }
+                if field == .chatID {
+                    _ = out.append(member: name, canonical: chatID)
+                } else if let value = fields[field] {
+                    out.append(member: name, value, json)
+                }
             }
             out.append(constant: ",\"eventType\":\"MessageSent\"")
             if index[chat].isAfterRemoval(entry) { out.append(constant: ",\"after_removal\":true") }
