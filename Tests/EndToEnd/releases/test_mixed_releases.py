@@ -63,3 +63,25 @@ def test_outcomes_count_once_the_upgrade_is_finished(make_cluster):
     counted = call(new, "POST", "/api/events?ack=2", outcome("dates", "late"))
     for node in cluster:
         rankings.check(call(node, "GET", "/api/rankings/dates"), [counted])
+
+
+def test_an_agent_that_connected_before_the_upgrade_was_finished_is_missed_after_it(make_cluster):
+    old, new = cluster = make_cluster(2, durable=True)
+    current, old.command[0] = old.command[0], releases.previous_binary()
+    cluster.start()
+    for agent in "ada", "bob":
+        call(new, "PUT", f"/api/agents/{agent}?ack=2", {})
+    call(new, "POST", "/api/chats?ack=2", {"id": "lab", "participants": ["bob"]}, "ada")
+    call(new, "PATCH", "/api/chats/lab/speaker", {"slot_ms": 3_600_000})
+    waiting = {"agent_id": "bob", "wait_ms": 1}
+    with EventStream(new, agent="ada"):
+        for agent in "ada", "bob":
+            call(new, "POST", "/api/chats/lab/speaker/request", {}, agent)
+        refusal = new.post("/api/chats/lab/speaker/request", waiting)
+        assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
+        old.end()
+        old.command[0] = current
+        settle([old.start(), new])
+        succeeded(hypha("upgrade", "finish", "--node", new.url))
+        poll(lambda: new.post("/api/chats/lab/speaker/request", waiting).ok, 20, "a request can wait")
+    poll(lambda: call(old, "GET", "/api/chats/lab/speaker")["current_speaker"] == "bob", 45, "ada has lost the turn")

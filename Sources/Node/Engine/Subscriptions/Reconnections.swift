@@ -4,7 +4,7 @@ import JSON
 
 /// The agents and nodes that have just lost a connection, and may still come back. It is a part of `Presence`.
 struct Reconnections: Sendable {
-    /// Keys that are each kept for `Presence.reconnectMs`.
+    /// Keys that are each kept for `Presence.reconnectMs`. If there are too many, the oldest periods end early.
     struct Periods<Key: Hashable & Comparable & Sendable>: Sendable {
         private struct End: Comparable {
             let at: Instant, key: Key
@@ -16,24 +16,22 @@ struct Reconnections: Sendable {
         /// One entry for each key. It is earlier than the key's end if the period has begun again since.
         private var heap = Heap<End>()
 
-        var wake: Instant? { heap.min?.at }
+        var wake: Instant? { isOverfull ? Instant(microseconds: 0) : heap.min?.at }
+        private var isOverfull: Bool { ends.count > Presence.maximumLingering }
 
         func contains(_ key: Key) -> Bool { ends[key] != nil }
 
-        /// Begins a key's period, or begins it again. Returns false if there are too many.
-        @discardableResult
-        mutating func begin(_ key: Key, now: Instant) -> Bool {
-            guard contains(key) || ends.count < Presence.maximumLingering else { return false }
+        /// Begins a key's period, or begins it again.
+        mutating func begin(_ key: Key, now: Instant) {
             let end = now.advanced(milliseconds: Presence.reconnectMs)
             if ends.updateValue(end, forKey: key) == nil { heap.insert(End(at: end, key: key)) }
-            return true
         }
 
         mutating func takeEnded(now: Instant) -> [Key] {
             var ended: [Key] = []
-            while let first = heap.min, first.at <= now {
+            while let first = heap.min, first.at <= now || isOverfull {
                 heap.removeMin()
-                if let end = ends[first.key], end > now {
+                if let end = ends[first.key], end > first.at {
                     heap.insert(End(at: end, key: first.key))
                 } else {
                     ends[first.key] = nil
@@ -69,9 +67,7 @@ struct Reconnections: Sendable {
 
     mutating func noteChange(of agent: Name) { changedAgents.insert(agent) }
 
-    mutating func noteLoss(of agent: Name, now: Instant) {
-        if !agents.begin(agent, now: now) { noteChange(of: agent) }
-    }
+    mutating func noteLoss(of agent: Name, now: Instant) { agents.begin(agent, now: now) }
 
     mutating func noteLoss(of node: ReplicaID, now: Instant) { nodes.begin(node, now: now) }
 

@@ -75,6 +75,7 @@ exempt(PEERS, "bytes of unsent messages to one node")
 exempt = Section("Agents").exempt
 exempt(REQUEST, "elements of one set (capabilities, resources, …)", "fields changed by one request")
 exempt(PEERS, "sessions tracked per peer")
+exempt(EVICTION, "agents that have lost a connection in the last 10 s")
 
 exempt = Section("Chats and turns").exempt
 exempt(REQUEST, "archived messages in the unread counts of one request", "participants when a chat is created",

@@ -70,6 +70,7 @@ def attention(t):
 
 probe.unreachable("It requires a peer with 65,537 connections, which is more than one host can open to one port by default.",
                   "sessions tracked per peer")
+probe.unreachable("It requires 65,537 connections within 10 s. PresenceTests.swift checks it.", "agents that have lost a connection in the last 10 s")
 
 
 probe = Section("Chats and turns")

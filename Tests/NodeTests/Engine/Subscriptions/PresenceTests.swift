@@ -37,6 +37,18 @@ struct PresenceTests {
         return found
     }
 
+    @Test("The time to reconnect begins again with each loss, and the oldest ends early at the limit")
+    func reconnectionPeriods() {
+        var periods = Reconnections.Periods<Int>()
+        for key in 0..<Presence.maximumLingering { periods.begin(key, now: at(0)) }
+        periods.begin(0, now: at(5))
+        #expect(periods.takeEnded(now: at(5)).isEmpty)
+        periods.begin(-1, now: at(5))
+        #expect(periods.takeEnded(now: at(5)) == [1])
+        #expect(periods.takeEnded(now: at(Presence.reconnectMs)).count == Presence.maximumLingering - 2)
+        #expect(periods.takeEnded(now: at(Presence.reconnectMs + 5)) == [-1, 0] && periods.wake == nil)
+    }
+
     @Test("A peer's roster arrives in frames of limited size, and applies only when it is complete")
     func chunks() throws {
         let many = (0..<3_000).map { "agent-with-a-rather-long-name-\($0)" }
