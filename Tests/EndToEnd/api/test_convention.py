@@ -38,7 +38,7 @@ def fill(node):
     # The writes of one batch are as close in time as writes can be.
     ok(node, "POST", "/api/batch", {"writes": [{"node": {"type": "t"}} for _ in range(COUNT)]})
     for n in range(COUNT):
-        node.emit({"type": "ready", "scope": "s", "trace_id": "c", "agent_id": "a0", "payload": {}})
+        node.emit({"type": "reward", "scope": "s", "trace_id": "c", "agent_id": "a0", "payload": {"pattern": f"p{n}", "value": 1}})
         node.emit({"topic": "t", "type": "x", "source": "a0", "data": {}})
         ok(node, "POST", "/api/access/tokens", {"subject": f"s{n}", "roles": ["reader"]})
         ok(node, "PUT", f"/api/access/roles/r{n}", {"grants": ["read topic t"]})
@@ -80,7 +80,7 @@ def lists(document: dict) -> list[str]:
 
 
 def identity(item: dict) -> str:
-    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model", "digest")
+    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model", "digest", "pattern")
     return str(next(item[key] for key in keys if key in item))
 
 

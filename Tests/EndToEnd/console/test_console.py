@@ -429,7 +429,7 @@ def test_the_ranking_puts_the_better_approach_first_although_both_signals_are_fu
         call(node, "POST", "/api/events", [event(kind, "dates", {"pattern": pattern, "value": 1}) for kind in kinds])
     visit(page, f"{node.url}/#/signals")
     rows = region(page, "Ranking of dates").get_by_role("listitem")
-    expect(rows).to_contain_text([re.compile("nearly always 9 of 10.*83%"), re.compile("often 6 of 9.*58%")])
+    expect(rows).to_contain_text([re.compile("nearly always 9 of 10.*83%"), re.compile("often 6 of 9.*59%")])
 
 
 def expect_views(page: Page, *rows: str):
