@@ -45,7 +45,7 @@ def test_a_heal_admits_nobody_to_a_closed_chat(hosts, secured, tmp_path):
         cluster.role("no-board", "read chat >", "not read chat board")
         cy = cluster.agent("cy", role="no-board")
         settle(list(cluster))
-        listener = eve.stream("/api/events/stream?topic=Messages&agent=eve")
+        listener = eve.stream("/api/stream?topic=Messages&agent=eve")
 
         hosts.cut(2)
         create(eve, "board", "from eve")
