@@ -41,8 +41,8 @@ def test_a_heal_admits_nobody_to_a_closed_chat(hosts, secured, tmp_path):
     places = {"hosts": hosts.client_addresses, "gossip_hosts": hosts.peer_addresses, "wrap": hosts.on}
     with running(tmp_path, 3, durable=True, **places) as cluster:
         ada, eve = cluster.agent("ada"), cluster.agent("eve").at(cluster[2])
-        bob = cluster.agent("bob", "read chat board", "write chat board", "read topic Messages")
-        cluster.role("no-board", "read chat >", "not read chat board")
+        bob = cluster.agent("bob", "act agent bob", "read chat board", "write chat board", "read topic Messages")
+        cluster.role("no-board", "act agent cy", "read chat >", "not read chat board")
         cy = cluster.agent("cy", role="no-board")
         settle(list(cluster))
         listener = eve.stream("/api/stream?topic=Messages&agent=eve")
@@ -60,7 +60,7 @@ def test_a_heal_admits_nobody_to_a_closed_chat(hosts, secured, tmp_path):
         new = refusal.json()["new_id"]
         # The grants name the original id.
         assert bob.ok("POST", f"/api/chats/{new}/messages?ack=mem:3", {"content": "for ada only"})["chat_id"] == new
-        cy.denied("GET", f"/api/chats/{new}/messages")
+        assert "read chat" in cy.get(f"/api/chats/{new}/messages").json()["message"]
         eve.ok("POST", "/api/chats/board/messages?ack=mem:3", {"content": "the last one"})
         assert " only" not in read_until(listener, "the last one")
 
@@ -86,7 +86,8 @@ def test_a_heal_admits_nobody_to_a_closed_chat(hosts, secured, tmp_path):
         file = export(cluster, tmp_path / "file", "--only", "agent", "--only", "chat/board", "--only", "chat/lab")
 
     target = secured()
-    assert load(target, file)["omitted"] == 0
+    imported = load(target, file)
+    assert "chat" not in imported["report"]
     check(target[0])
     assert load(target, file)["imported"] == 0
 
