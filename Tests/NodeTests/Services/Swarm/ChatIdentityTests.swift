@@ -183,12 +183,16 @@ struct ChatIdentityTests {
         world.heal()
         let refusal = world.postMessage(1, "bob", 3)
         let named = refusal.message.matches(of: /c~[0-9a-f]{16}/).map { String($0.output) }
-        try #require(refusal.status == 409 && named.count == 2, "\(refusal.text)")
+        try #require(refusal.status == 409 && named.count == 2 && refusal.object["new_id"] == nil, "\(refusal.text)")
         #expect(world.postMessage(1, "bob", 3, in: named[0]).object["chat_id"] as? String == named[0])
         #expect(world.postMessage(1, "bob", 3, in: named[1]).status == 409, "it is no retry of the other message")
         #expect(world.postMessage(1, "bob", 4, in: named[1]).object["chat_id"] as? String == "c")
         #expect(world.messageIDs(1, as: "eve") == [id(1), id(4)])
         #expect(world.messageIDs(1, as: "ada", in: named[0]) == [id(2), id(3)])
+
+        // The renamed chat cannot take the old id from an agent by adding it.
+        #expect(world.chats(1, .put("/api/chats/\(named[0])/members/eve"), by: "ada").status == 201)
+        #expect(world.postMessage(1, "eve", 5).object["chat_id"] as? String == "c")
     }
 
     @Test("An agent that another side adds to a deleted chat is no member of its successor")

@@ -67,29 +67,38 @@ package struct ChatIdentity: Equatable, Sendable {
 
     /// The chat that an agent means by an id; nil if there is none.
     ///
-    /// - Throws: 409 if the agent is a member of a chat that has lost this id, because it may mean that one.
+    /// - Throws: 409 if the agent has joined a chat that has since lost this id, because it may mean that one.
     package static func resolving(_ id: Name, for agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Self?
     {
         guard ChatKey(id).id == id else { return holder(of: id, in: tx.documents) }
         let chats = all(at: id, in: tx.documents)
         let holder = chats.first { !$0.isRenamed }
-        guard let agent, let renamed = chats.first(where: { $0.isRenamed && $0.hasMember(agent, tx) }) else {
-            return holder
+        guard let agent else { return holder }
+        let lost = chats.filter { $0.isRenamed && $0.membership(of: agent, tx)?.isAfterRenaming == false }
+        guard let renamed = lost.first else { return holder }
+        let own = lost + chats.filter { !$0.isRenamed && $0.hasMember(agent, tx) }
+        guard own.count > 1 else {
+            throw NodeError(
+                .chatRenamed,
+                "two chats were created with the id \(id.shown), and yours is now \(renamed.id); use that id",
+                newID: renamed.id)
         }
-        var message = "two chats were created with the id \(id.shown), and yours is now \(renamed.id); use that id"
-        if let holder, holder.hasMember(agent, tx) {
-            message += ", or \(ChatKey(holder.key).taggedName) for the other one, of which you are a member too"
-        }
-        throw NodeError(.chatRenamed, message, newID: renamed.id)
+        // A stranger can add an agent to its chat, so a client must not be sent to one of several.
+        let names = own.map { ChatKey($0.key).taggedName.text }.joined(separator: " or ")
+        throw NodeError(
+            .chatRenamed,
+            "\(agent.shown) is a member of several chats that were created with the id \(id.shown); use \(names)")
     }
 
-    /// Whether an agent is a member. The first creation with a record of the agent decides.
-    package func hasMember(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
+    package func hasMember(_ agent: Name, _ tx: borrowing Transaction) -> Bool { membership(of: agent, tx) != nil }
+
+    /// Nil unless the agent is a member. The first creation with a record of the agent decides.
+    private func membership(of agent: Name, _ tx: borrowing Transaction) -> ChatMembership? {
         for key in keys {
             let membership = Chat.reporting(id, tx) { try Chat.Field.members[agent].value(of: key, tx) }
-            if let membership { return membership.isIn && tx.agents.exists(agent) }
+            if let membership { return membership.isIn && tx.agents.exists(agent) ? membership : nil }
         }
-        return false
+        return nil
     }
 
     /// A stored message with the id that this chat has now.

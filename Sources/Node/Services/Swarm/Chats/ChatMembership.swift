@@ -32,6 +32,8 @@ struct ChatMembership: JSONRecord {
     var lastRole: ChatRole?
     /// The earlier periods during which the agent was not a member, oldest first, as hybrid clock times.
     var away: [(from: UInt64, to: UInt64)] = []
+    /// Whether it has joined under the chat's new id, and so never means this chat by the old one.
+    var isAfterRenaming = false
 
     static let maximumAway = 64
 
@@ -51,6 +53,7 @@ struct ChatMembership: JSONRecord {
         .field("why", \.absence, .optional(.choice)).omittingNull,
         .field("role", \.lastRole, .optional(.record)).omittingNull,
         .field("away", \.away, .list(of: period, count: 0...maximumAway)),
+        .field("after_renaming", \.isAfterRenaming, .bool).omitting(json: "false"),
     ]
 }
 

@@ -131,7 +131,8 @@ extension Chats {
             away.append((before.changed.time, tx.cluster.uniqueStamp().time))
         }
         let membership = ChatMembership(
-            isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway))
+            isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway),
+            isAfterRenaming: index[chat].identity?.isRenamed == true)
         return try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
     }
 
