@@ -103,6 +103,11 @@ struct ChatLeaders: Sendable {
 }
 
 extension Conflict {
+    /// Replaces the key in the name of a chat's document with the id under which the chat was created.
+    var withChatID: Conflict {
+        Conflict(kind: kind, subject: ChatKey(Name(subject)).id.text, detail: detail, kept: kept, lost: lost)
+    }
+
     /// Reclassifies a conflict on a role field in which one value is "removed". Roles are only removed together with
     /// their member, so one side of a partition removed the agent while the other changed its role.
     var asRoleOfRemoved: Conflict {

@@ -17,7 +17,7 @@ package struct Chats: Service {
 
     package static let declarations = Declarations(
         reportedFields: [.chat: .all], reports: [Report(eventsTopic, on: .chat), Report("Messages", on: .chat)],
-        interpretations: [.chat: { $0.asRoleOfRemoved }],
+        interpretations: [.chat: { $0.withChatID.asRoleOfRemoved }],
         limits: [
             CountLimit(
                 "chats", ChatIndex.maximum, ceiling: ChatIndex.maximum, of: [.chat],

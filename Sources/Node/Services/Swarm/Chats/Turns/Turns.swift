@@ -13,7 +13,8 @@ package struct Turns: Service {
     private static let grantPrefix = TurnState.grantTable.prefix
 
     package static let declarations = Declarations(
-        reportedFields: [.turn: .except([grantPrefix, TurnState.requestTable.prefix, TurnState.coordinatorField])])
+        reportedFields: [.turn: .except([grantPrefix, TurnState.requestTable.prefix, TurnState.coordinatorField])],
+        interpretations: [.turn: { $0.withChatID }])
 
     package static let reconcilers: [Reconciler<Self>] = [
         Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.key, $1.state, $2, &$3) })
