@@ -69,11 +69,9 @@ final class ProgressWorkload: Workload {
     /// every other node.
     func replaceCoordinator(_ victim: Node, after fault: Fault) throws(Violation) {
         let take = Request.post("/api/bus/mailbox/\(Self.name)/take?max=1")
-        for _ in 0..<2 {
-            cluster.createTaskAndChat(Self.name, isStrict: false, slotMs: 86_400_000, at: victim) { _ in }
-            cluster.send(take, to: victim)
-            try cluster.run(milliseconds: 1_000)
-        }
+        try cluster.establishTaskAndChat(Self.name, isStrict: false, slotMs: 86_400_000, at: victim)
+        cluster.send(take, to: victim)
+        try cluster.run(milliseconds: 1_000)
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 30_000 + cluster.clockSpreadMs)
 
         cluster.inject(fault)

@@ -101,8 +101,17 @@ final class StrictWorkload: Workload {
 }
 
 extension Cluster {
-    /// Creates an agent, a task and a chat, all with this name. `done` is called when the task and the chat's rules
-    /// are acknowledged. The creation of a chat may wait for a coordinator, so only a second call is sure to set the rules.
+    /// Calls `createTaskAndChat` until it has succeeded.
+    func establishTaskAndChat(_ name: String, isStrict: Bool, slotMs: Int, at node: Node) throws(Violation) {
+        var isDone = false
+        try eventually("a task and a chat can be created", withinMs: 30_000) { _ in
+            if !isDone { createTaskAndChat(name, isStrict: isStrict, slotMs: slotMs, at: node) { _ in isDone = true } }
+            return isDone ? nil : "\(name) at node \(node.index)"
+        }
+    }
+
+    /// Creates an agent, a task and a chat, all with this name. `done` is called when the task and the chat's rules are
+    /// acknowledged. The rules are refused while the creation of the chat waits for its coordinator, so repeat the call.
     func createTaskAndChat(
         _ name: String, isStrict: Bool, slotMs: Int, at node: Node, done: @escaping (Acknowledgement) -> Void
     ) {

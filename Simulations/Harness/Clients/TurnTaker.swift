@@ -49,6 +49,8 @@ final class TurnTaker {
         case .joining: join()
         case .waiting: ask()
         case .holding(let token):
+            // Another agent's release has just passed the turn on, and no checker has seen that yet.
+            guard cluster.now > grantedAt else { return }
             if let message = exchange(&message, with: nil) {
                 cluster.workloads.hasSentChatMessages = true
                 agent.send(.post("/api/chats/\(Self.chat)/messages"), #"{"content":"\#(message)","token":\#(token)}"#)

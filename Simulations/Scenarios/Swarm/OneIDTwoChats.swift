@@ -61,10 +61,7 @@ struct OneIDTwoChats: Scenario {
         guard ids.count(where: { $0 == chat.id }) == (chat.mayMerge ? 2 : 1) else {
             throw Violation("one chat keeps the id, and only open groups share it", "\(ids)")
         }
-        let reports = try cluster.reportedConflicts().filter { $0["kind"] == .string("double_creation") }
-        guard chat.mayMerge || reports.contains(where: { "\($0)".contains(chat.id) }) else {
-            throw Violation("a cluster.healed event reports the conflict", "\(chat.id): \(reports)")
-        }
+        try cluster.expectReports(1, "double_creation", of: "chat/\(chat.id)")
     }
 
     private func checkReads(of chat: ContestedChat, by team: Int, _ ids: [String], _ cluster: Cluster) throws(Violation)

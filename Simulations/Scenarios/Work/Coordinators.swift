@@ -107,7 +107,7 @@ struct StrictAtTheCut: Scenario {
             let name = "wire\(round)"
             // Also create an unrelated task. Requests for it keep the coordinator's lease from the majority current.
             for id in [name, "warm-\(round)"] {
-                cluster.createTaskAndChat(id, isStrict: true, slotMs: 900_000, at: first) { _ in }
+                try cluster.establishTaskAndChat(id, isStrict: true, slotMs: 900_000, at: first)
             }
             cluster.introduce("other", at: first)
             cluster.send(.put("/api/chats/\(name)/members/other"), "{}", to: first)
