@@ -24,7 +24,7 @@ class Follower:
     def catch_up(self, node, limit: int = 7) -> list[str]:
         ids = []
         for _ in range(100):
-            page = call(node, "GET", f"/api/chats/lab/feed?limit={limit}&cursor={self.cursor}", agent="bob")
+            page = call(node, "GET", f"/api/chats/lab/feed?max_messages={limit}&cursor={self.cursor}", agent="bob")
             ids += [message["id"] for message in page["messages"]]
             self.cursor, self.is_recovered = page["cursor"], self.is_recovered and page["recovered"]
             if not page["more"]:

@@ -12,7 +12,7 @@ private struct Follower {
     /// The numbers of the messages on one page, and whether more follow.
     mutating func page(_ world: inout NodeWorld, at node: Int, limit: Int) -> (numbers: [Int], hasMore: Bool) {
         let response = world.chats(
-            node, .get("/api/chats/\(chat)/feed", query: ["cursor": cursor, "limit": limit]), by: agent)
+            node, .get("/api/chats/\(chat)/feed", query: ["cursor": cursor, "max_messages": limit]), by: agent)
         #expect(response.status == 200 && response.object["recovered"] as? Bool == true, "\(response.text)")
         cursor = response.object["cursor"] as? String
         let messages = response.object["messages"] as? [[String: Any]] ?? []

@@ -10,7 +10,7 @@ struct FeedQuery: JSONRecord {
     static let fields: [JSONField<Self>] = [
         .chat(\.id),
         .field("cursor", \.cursor, .text, "From the previous response. Without it, the feed starts with the chat."),
-        .limit(\.limit),
+        .field("max_messages", \.limit, .integer(1...Paging.maximumLimit), "The most messages in the response."),
     ]
 }
 
