@@ -130,7 +130,7 @@ final class ChatWorkload: Workload {
             // Another node may not know the creation to which a cursor belongs, and a visitor may be in both chats.
             let (reader, process) = (Reader(chat: chat.id, agent: agent), JobHistory.Process(node))
             let cursor = team != nil && feeds[reader]?.process == process ? feeds[reader]?.cursor : nil
-            send(.get("/api/chats/\(id)/feed?limit=3", query: ["cursor": cursor])) {
+            send(.get("/api/chats/\(id)/feed?max_messages=3", query: ["cursor": cursor])) {
                 [self] (response) throws(Violation) in
                 try note(response.json, of: reader)
                 feeds[reader]?.process = process
