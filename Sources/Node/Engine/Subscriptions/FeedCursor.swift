@@ -95,10 +95,13 @@ extension LogReader {
             (next.seen, next.searched) = (applied, nil)
             return next
         }
+        var returned = VersionVector()
         for event in page {
             let entry = name(of: event)
-            next.seen.advance(entry.log, to: entry.sequence)
+            returned.advance(entry.log, to: entry.sequence)
         }
+        // Use whole ids. A prefix that is unique among these logs could be ambiguous among all.
+        for entry in returned.entries { next.seen.merge(CompactVector(entry.replica, sequence: entry.sequence)) }
         next.searched = (applied, end.time)
         return next
     }

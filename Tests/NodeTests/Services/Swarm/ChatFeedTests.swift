@@ -44,6 +44,8 @@ struct ChatFeedTests {
         world.run(milliseconds: 2_000)
         world.registerAgent(["a", "b", "c", "eve"])
         world.group(0, "c", ["a", "b", "c"])
+        // The ids of these nodes share their prefixes, so a cursor tells their logs apart only once each has an entry.
+        for node in 0..<3 { _ = world.post(node, #"{"topic":"t","type":"hello","source":"a"}"#) }
         world.run(milliseconds: 500)
     }
 
