@@ -91,7 +91,7 @@ extension Agents {
         guard let (id, load) = best, let view = AgentView(id, tx.documents) else {
             let having = query.capability.map { " with the capability \($0.shown)" } ?? ""
             throw NodeError.notFound(
-                "no agent\(having) is present; see GET /api/agents, or wait for a heartbeat")
+                "no agent\(having) is available; see GET /api/agents, or wait for a heartbeat")
         }
         return .ok(Load(agent: try show(self, view, &tx), waiting: load.waiting))
     }

@@ -144,7 +144,8 @@ struct TurnDecider: Sendable {
                     + "that, or revoke it with POST /api/chats/{id}/speaker/revoke")
         }
         guard let next = agent ?? nextPresent else {
-            throw .conflict("no present agent is waiting for the turn in chat \(chat.shown); name one with agent_id")
+            throw .conflict(
+                "no agent is waiting for the turn in chat \(chat.shown) and present; name one with agent_id")
         }
         guard attendance[next].isPresent else {
             throw .conflict(
