@@ -88,10 +88,11 @@ struct ReferenceTests {
         let operation = operations[index]
         let (title, traits) = (Comment(rawValue: operation.title), operation.traits)
         switch traits.kind {
-        // A search takes its query as a body. A model call writes only later, when it has a route.
+        // A search or a choice takes its input as a body. A model call writes only later, when it has a route.
         case .read:
             #expect(
-                operation.kind == .read || ["query", "estimate"].contains { operation.path.hasSuffix("/\($0)") }
+                operation.kind == .read
+                    || ["query", "estimate", "choose"].contains { operation.path.hasSuffix("/\($0)") }
                     || operation.tag.dialect.readsModelKey, title)
         case .write: #expect(operation.kind == .write, title)
         case .status: #expect(operation.kind == .status, title)
