@@ -164,6 +164,20 @@ def test_a_processor_is_named_only_after_the_upgrade(stored, past):
     assert call(past[0], "PATCH", "/api/chats/planning", patch)["processor"]["agent_id"] == "bob"
 
 
+def test_a_chat_keeps_its_id_through_the_upgrade_and_a_successor_starts_empty(stored, past):
+    stored.start(past)
+    call(past[0], "POST", "/api/chats", {"id": "early", "participants": ["bob"]}, "ada")
+    call(past[0], "POST", "/api/chats/early/messages", {"content": "before"}, "ada")
+    if stored.manifest["cluster_version"] < 12:
+        stored.upgrade(past)
+    assert [one["content"] for one in call(past[0], "GET", "/api/chats/early/messages", agent="bob")] == ["before"]
+    for chat in "planning", "early":
+        assert past[0].post("/api/chats", {"id": chat, "created_by": "bob"}).status_code == 409
+        call(past[0], "DELETE", f"/api/chats/{chat}")
+        call(past[0], "POST", "/api/chats", {"id": chat}, "bob")
+        assert call(past[0], "GET", f"/api/chats/{chat}/messages", agent="bob") == []
+
+
 def test_events_are_imported_only_after_the_upgrade(stored, past):
     if stored.manifest["cluster_version"] >= 12:
         pytest.skip("its nodes know imported events")
