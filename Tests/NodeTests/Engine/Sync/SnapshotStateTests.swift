@@ -99,6 +99,7 @@ struct SnapshotStateTests {
     func quiet() {
         var world = Self.old()
         world.add(replication: .short(), profile: .fast)
+        world.tick(2)
         world.open(1, at: 2)
         world.run(milliseconds: 2_000)
         #expect(world.nodes[2].engine.index.eventCount > 10)
