@@ -135,7 +135,7 @@ extension Cluster {
             nodes[of].commitsCloned = min(nodes[of].commitsRequested, nodes[of].commitsSynced + 1)
             install(takeImage(of: nodes[of]), on: nodes[on])
             // A data directory includes the file `keys`, which the simulated disk does not store.
-            nodes[on].secrets = nodes[of].secrets
+            nodes[on].secrets = nodes[of].savedSecrets ?? nodes[of].secrets
             start(on)
         }
     }

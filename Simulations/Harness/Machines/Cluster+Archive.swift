@@ -22,6 +22,7 @@ extension Cluster {
         guard hasArchive(node) else {
             return fail("a node without an archive issues no archive jobs", "node \(node.index): \(job.summary)")
         }
+        saveKeys(of: node)
         node.archiveRunner.jobs.append(job)
         if node.archiveRunner.jobs.count == 1 { beginArchiveJob(node) }
     }

@@ -40,6 +40,7 @@ extension Cluster {
         guard node.disk != nil else {
             return fail("an in-memory node issues no disk jobs", "node \(node.index): \(job.summary)")
         }
+        saveKeys(of: node)
         switch job {
         case .commit(let bytes), .segment(_, let bytes):
             node.commitsRequested += 1

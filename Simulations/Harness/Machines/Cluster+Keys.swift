@@ -51,9 +51,15 @@ extension Cluster {
         )
     }
 
+    /// Saves the core's keys, as the server's `KeyBarrier` does before each job. A core encrypts with a new key at once.
+    func saveKeys(of node: Node) {
+        if let secrets = node.core?.engine.cluster.secrets, secrets.trial == nil { node.savedSecrets = secrets }
+    }
+
     /// Records a node's new keys, and closes its connections that use a dropped key.
     func use(_ secrets: Gossip.Cluster.Secrets, _ node: Node) {
         node.secrets = secrets
+        saveKeys(of: node)
         let live = secrets.ring.live.map(\.id)
         for wire in wires.indices {
             guard let key = wires[wire].key, !live.contains(key) else { continue }

@@ -201,6 +201,7 @@ extension Cluster {
         node.readAtEnd = node.disk == nil ? VersionVector() : node.read
         pastApproximations += node.core?.engine.signals.map.approximations ?? 0
         interruptBlobJobs(node)
+        node.secrets = node.savedSecrets.take() ?? node.secrets
         node.core = nil
         node.state = state
         node.isPaused = false

@@ -114,6 +114,8 @@ final class Node {
 
     /// The node's cluster keys. They survive a restart if the machine has a disk.
     var secrets: Gossip.Cluster.Secrets?
+    /// The keys that the running process has written to the file `keys`. They may be newer than `secrets`.
+    var savedSecrets: Gossip.Cluster.Secrets?
     /// Nil for a machine whose nodes run in memory.
     var disk: Disk?
     /// The machine's disk while its node runs without it.
