@@ -266,6 +266,8 @@ extension Cluster {
         func side(of node: Node) -> [Int] { running.map(\.index).filter { !network.isCut(node.index, $0) } }
         return running.allSatisfy { node in
             guard node.takesClients, node.isMember, !node.isInSafeMode else { return false }
+            // A node with a damaged disk refuses requests until it has met the members that may have its lost entries.
+            guard !node.diskDamage.wasEverDamaged else { return false }
             if let disk = node.disk, disk.capacity != nil || max(disk.slowUntil, disk.stuckUntil) > now { return false }
             let own = side(of: node)
             return own.allSatisfy { side(of: nodes[$0]) == own && !network.isImpaired(node.index, $0) }
