@@ -217,12 +217,16 @@ final class ChatWorkload: Workload {
             throw Violation("a chat keeps its acknowledged messages", "\(agent) lacks \(message.content) in \(id)")
         }
         let reader = Reader(chat: chat.id, agent: agent)
+        var caughtUp: Set<String> = []
         for _ in 0...listed.count {
-            let page = try get(.get("/api/chats/\(id)/feed", query: ["cursor": feeds[reader]?.cursor]))
+            let page = try get(.get("/api/chats/\(id)/feed?max_messages=3", query: ["cursor": feeds[reader]?.cursor]))
             guard page.status == 200 else {
                 throw Violation("a cursor works at every node", "\(agent) in \(id): \(page.json)")
             }
             try note(page.json, of: reader)
+            for content in Self.contents(page.json["messages"]?.array ?? []) where !caughtUp.insert(content).inserted {
+                throw Violation("the pages of a feed repeat no message", "\(agent) gets \(content) twice")
+            }
             if page.json["more"] == .bool(false) { break }
         }
         if let missing = listed.subtracting(feeds[reader]?.contents ?? []).min() {
