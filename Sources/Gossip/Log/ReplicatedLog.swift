@@ -317,6 +317,13 @@ import CRDT
         return try body(bytes.span.bytes.extracting(range))
     }
 
+    /// The bytes that `read` passes, without a copy. Use them to change another part of the value that owns this log: inside
+    /// `read`, that would make the compiler copy the whole log. Release them before the next write.
+    package func body(at position: Int) -> ArraySlice<UInt8> {
+        let (slab, range) = position >= start ? place(at: position) : keptPlace(at: position)
+        return slab[range]
+    }
+
     @inline(__always) private func place(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
         let record = records[position]
         return (slabs[Int(record.slab) - firstSlab].bytes, Int(record.offset)..<Int(record.offset) + Int(record.length))

@@ -52,13 +52,10 @@ extension Engine {
     /// sum cannot be undone.
     @inline(__always) mutating func applyToRankings(_ position: Int, _ view: EventView) {
         guard view.rankingClock > 0, cluster.log.holds(position) else { return }
-        let (stamp, offset) = (cluster.log.stamp(at: position), index.jsonOffset(at: position) ?? 0)
-        let addedBytes = cluster.log.read(position) {
-            rankings.apply(view, $0.extracting(offset..<$0.byteCount), at: stamp)
-        }
+        let (stamp, json) = (cluster.log.stamp(at: position), json(ofEventAt: position))
+        let addedBytes = rankings.apply(view, json.span.bytes, at: stamp)
         guard addedBytes > 0 else { return }
-        let scope = readEvent(at: position) { $0.extracting(view.address).array }
-        rankings.charge(addedBytes, in: scope.span.bytes, to: owner(ofEventAt: position))
+        rankings.charge(addedBytes, in: json.span.bytes.extracting(view.address), to: owner(ofEventAt: position, stamp))
     }
 
     mutating func apply(ranking position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {

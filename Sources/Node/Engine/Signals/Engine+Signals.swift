@@ -43,19 +43,21 @@ extension Engine {
     mutating func applyToSignals(_ position: Int, _ known: EventView? = nil) {
         guard known?.updatesSignals ?? true else { return }
         guard cluster.log.holds(position) else { return counters.unresolvedCopies += 1 }
-        let (stamp, offset) = (cluster.log.stamp(at: position), index.jsonOffset(at: position) ?? 0)
-        let addedBytes = cluster.log.read(position) { entry -> Int in
-            let json = entry.extracting(offset..<entry.byteCount)
-            guard let view = known ?? EventView(json) else { return 0 }
-            return signals.apply(view, json, at: stamp)
-        }
-        signals.growth.add(addedBytes, to: owner(ofEventAt: position), atMs: stamp.milliseconds)
+        let (stamp, json) = (cluster.log.stamp(at: position), json(ofEventAt: position))
+        guard let view = known ?? EventView(json.span.bytes) else { return }
+        let addedBytes = signals.apply(view, json.span.bytes, at: stamp)
+        signals.growth.add(addedBytes, to: owner(ofEventAt: position, stamp), atMs: stamp.milliseconds)
+    }
+
+    /// The stored text of an event that the log holds.
+    @inline(__always) func json(ofEventAt position: Int) -> ArraySlice<UInt8> {
+        cluster.log.body(at: position).dropFirst(index.jsonOffset(at: position) ?? 0)
     }
 
     /// The owner that is charged for the effects of an event that is being applied.
-    func owner(ofEventAt position: Int) -> Owner {
+    @inline(__always) func owner(ofEventAt position: Int, _ stamp: HybridTimestamp) -> Owner {
         // An entry has no role, and no name without a credential, so the current caller is the better source.
-        let isOfCaller = cluster.log.stamp(at: position).replica == cluster.log.me && !currentRequest.caller.isNode
+        let isOfCaller = stamp.replica == cluster.log.me && !currentRequest.caller.isNode
         guard isOfCaller else { return Owner(writer: cluster.log.writer(at: position)) }
         return currentRequest.caller.isOperator ? .operator : currentRequest.caller.owner
     }
