@@ -220,6 +220,21 @@ struct AttendanceTests {
         #expect(lab.turn() == ["-"])
     }
 
+    @Test("A request that is decided after its agent's crash does not keep the agent present", arguments: 0..<3)
+    func requestOvertakenByCrash(node: Int) {
+        var lab = Lab()
+        lab.connect("ada", at: node)
+        lab.world.lostFrames = [0: [.forward], 1: [.forward], 2: [.forward]]
+        lab.world.begin(.post("/api/chats/c/speaker/request"), by: "ada", "", at: node, id: 9)
+        lab.world.deliver()
+        lab.crash("ada")
+        lab.world.lostFrames = [:]
+        lab.world.run(milliseconds: Presence.reconnectMs / 2)
+        #expect(lab.turn() == ["ada"])
+        lab.world.run(milliseconds: Presence.reconnectMs)
+        #expect(lab.turn() == ["-"])
+    }
+
     @Test("Each side of a partition skips the agents of the other, which keep their places", arguments: [true, false])
     func partition(areConnected: Bool) {
         var lab = Lab()

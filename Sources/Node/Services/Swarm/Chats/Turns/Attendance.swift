@@ -56,11 +56,21 @@ struct Attendance: Sendable {
         if standings.values.contains(where: { !$0.isPresent }), tx.clients.presence.isSettled {
             certainty = tx.agents.isAbsenceCertain ? .inWholeCluster : .onThisSide
         }
+        guard (tx.call.attachment as? JSONValue)?[Self.connectedKey] == nil else { return }
         switch tx.call.client {
         case .none: break
         case .request, .command: requestNode = tx.cluster.me
         case .peer(let node, _): requestNode = node
         }
+    }
+
+    private static let connectedKey = "connected"
+
+    /// Tells the coordinator that an agent had a connection when its request arrived. Such a request is no sign of life: it
+    /// may be decided after the connection has ended with the agent's crash.
+    static func attachment(for input: TurnDecider.Input, _ tx: borrowing Transaction) -> JSONValue? {
+        guard case .ask(let agent, _) = input, tx.clients.presence.isConnected(agent) else { return nil }
+        return .object([(key: connectedKey, value: .bool(true))])
     }
 
     subscript(agent: Name) -> Standing {
