@@ -52,6 +52,8 @@ final class TurnWorkload: Workload {
         let crashedAt = cluster.now
         try takeTurns { living.allSatisfy { $0.grantedAt > crashedAt } }
         for speaker in speakers { speaker.crash() }
+        // Let the nodes see the connections end, before the final checks count their sessions.
+        try cluster.run(milliseconds: 1)
     }
 
     private func takeTurns(until isDone: () -> Bool) throws(Violation) {
