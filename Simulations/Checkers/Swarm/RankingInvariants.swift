@@ -15,12 +15,15 @@ struct OutcomeHistory {
     /// The number of requests that were recognised as retries, by place. They have stored nothing.
     private(set) var repeats: [Int: Int] = [:]
 
-    mutating func note(_ response: AgentResponse, of place: Int, _ given: Acknowledgement) {
+    /// `hasShortRetention` says whether nodes may have dropped an event by the time of its retry.
+    mutating func note(_ response: AgentResponse, of place: Int, _ given: Acknowledgement, hasShortRetention: Bool) {
         if response.status == 200 { repeats[place, default: 0] += 1 }
         let body = try? JSONReader.parse(response.body)
         guard let event = response.status == 504 ? body?["written"] : body, let stamp = event["stamp"]?.text else {
             return
         }
+        // A node that has dropped the event responds to a retry with the request's fields, and no signals or reading.
+        if hasShortRetention, response.status != 201, event["signals"] == .array([]) { return }
         var copy = copies[place]?[stamp] ?? Copy(event: event)
         if response.status == 201 { copy.acknowledgement = given }
         copies[place, default: [:]][stamp] = copy

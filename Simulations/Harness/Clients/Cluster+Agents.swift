@@ -192,7 +192,8 @@ extension Cluster {
         case (_, .event(let place, _)): writeHistory[place].refusals += 1
         }
         if case .event(let place, _) = clientPool.calls[call].purpose, writeHistory.traits(of: place).isOutcome {
-            outcomes.note(response, of: place, acknowledgement(of: clientPool.calls[call]))
+            let given = acknowledgement(of: clientPool.calls[call])
+            outcomes.note(response, of: place, given, hasShortRetention: options.keptEntries > 0)
         }
         if let broken = ackLevelViolation(response, clientPool.calls[call], node) {
             fail(broken.invariant, broken.detail)
