@@ -296,6 +296,7 @@ struct GroupDeciderTests {
             .assign(key, attempt: 5_001, SessionID(.max), deadlineMs: 86_400_000), .free(SessionID(3), room: 16),
             .reject(key, attempt: 1, SessionID(1), isGone: true), .ack(entry(1)),
             .nack(key, attempt: 0, delayMs: 0), .revoke(key, attempt: 1), .missing(key),
+            .unreadable(key, attempt: 1, SessionID(7)),
             .page(BacklogPage(.failure), filter: 7),
         ]
         var bytes: [UInt8] = []

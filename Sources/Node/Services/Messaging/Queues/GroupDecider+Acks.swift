@@ -16,9 +16,27 @@ extension GroupDecider {
         counters.rejected += 1
         release(key)
         if let at = index(of: consumer) { consumers[at].credit = 0 }
+        retryUndelivered(key, item)
+    }
+
+    /// Takes an event back from a consumer that may not read it. That costs an attempt only if no other consumer is left.
+    mutating func bar(
+        _ consumer: ConsumerID, from key: EntryKey, _ attempt: UInt32, now: Instant, into effects: inout [Effect]
+    ) {
+        guard var item = items[key], item.attempt == attempt, item.state == .assigned(consumer) else { return }
+        item.barred = item.barred.filter { index(of: $0) != nil }.union([consumer])
+        items[key] = item
+        guard !skipped(for: item).isEmpty else {
+            return takeBack(key, from: consumer.node, delayMs: GroupMessage.unreadableDelayMs, now: now, into: &effects)
+        }
+        release(key)
+        retryUndelivered(key, item)
+    }
+
+    private mutating func retryUndelivered(_ key: EntryKey, _ item: Item) {
         // The consumer did not receive the event, so do not count the attempt. The exception is an assignment that was
         // sent twice, since the other copy may still be accepted.
-        if !item.wasResent { items[key]?.attempt = attempt - 1 }
+        if !item.wasResent { items[key]?.attempt = item.attempt - 1 }
         items[key]?.state = .waiting
         retry(key)
     }

@@ -72,7 +72,7 @@ struct GroupDecider: Sendable {
         case left(ConsumerID)
         /// A link to a node was established or lost.
         case linked(ReplicaID, Bool)
-        /// A node sent a `reject`, `free`, `missing`, `ack` or `nack`.
+        /// A node sent a `reject`, `unreadable`, `free`, `missing`, `ack` or `nack`.
         case received(GroupMessage, from: ReplicaID)
         /// The members or the logs have changed.
         case clusterChanged(ClusterView)
@@ -121,6 +121,8 @@ struct GroupDecider: Sendable {
         var wasResent = false
         /// Whether a consumer's node has reported that it lacks the event, so that it is sent with each assignment.
         var isSentAlong = false
+        /// The consumers that may not read the event.
+        var barred: Set<ConsumerID> = []
 
         func isAssigned(at node: ReplicaID) -> Bool {
             if case .assigned(let consumer) = state { consumer.node == node } else { false }
@@ -248,6 +250,8 @@ struct GroupDecider: Sendable {
         switch message {
         case .reject(let key, let attempt, let session, _):
             reject(key, attempt, ConsumerID(node: node, session: session))
+        case .unreadable(let key, let attempt, let session):
+            bar(ConsumerID(node: node, session: session), from: key, attempt, now: now, into: &effects)
         case .free(let session, let room):
             guard let at = index(of: ConsumerID(node: node, session: session)) else { return }
             consumers[at].credit = min(consumers[at].limit, consumers[at].credit + room)
@@ -340,7 +344,7 @@ struct GroupDecider: Sendable {
     mutating func handOut(now: Instant, isWanted: (EntryKey, Int?) -> Bool, into effects: inout [Effect]) {
         guard !consumers.isEmpty else { return }
         while let key = nextWaiting(isWanted, into: &effects), var item = items[key],
-            let at = nextConsumer(item.affinity)
+            let at = nextConsumer(item.affinity, except: skipped(for: item))
         {
             if item.wasTried {
                 retries.removeLast()
@@ -399,14 +403,23 @@ struct GroupDecider: Sendable {
         return false
     }
 
+    /// The consumers to which an item is not assigned. If it has barred all, none is skipped, so that it uses up its
+    /// attempts and does not block the group.
+    func skipped(for item: Item) -> Set<ConsumerID> {
+        guard !item.barred.isEmpty else { return [] }
+        return consumers.contains { !item.barred.contains($0.id) && !unreachable.contains($0.id.node) }
+            ? item.barred : []
+    }
+
     /// Chooses a consumer with capacity: by affinity if possible, otherwise by `sharing`, with round-robin on ties.
-    private func nextConsumer(_ affinity: Affinity) -> Int? {
-        if affinity.key != 0, let at = consumer(for: affinity), hasCapacity(consumers[at]) { return at }
+    private func nextConsumer(_ affinity: Affinity, except skipped: Set<ConsumerID>) -> Int? {
+        func accepts(_ consumer: Consumer) -> Bool { hasCapacity(consumer) && !skipped.contains(consumer.id) }
+        if affinity.key != 0, let at = consumer(for: affinity), accepts(consumers[at]) { return at }
         var best: (rank: (Int, Int), at: Int)?
         for offset in 0..<consumers.count {
             let at = (cursor + offset) % consumers.count
             let consumer = consumers[at]
-            guard hasCapacity(consumer) else { continue }
+            guard accepts(consumer) else { continue }
             let distance = consumer.id.node == view.me ? 0 : 1
             let rank = options.sharing == .nearest ? (distance, consumer.inFlight) : (consumer.inFlight, distance)
             if let best, best.rank <= rank { continue }

@@ -20,6 +20,8 @@ enum GroupMessage: Equatable, Sendable {
     case assign(EntryKey, attempt: UInt32, SessionID, deadlineMs: UInt64)
     /// To the coordinator: the event was not delivered, because the session is full or (`isGone`) not in the group.
     case reject(EntryKey, attempt: UInt32, SessionID, isGone: Bool)
+    /// To the coordinator: the event was not delivered, because the session may not read it.
+    case unreadable(EntryKey, attempt: UInt32, SessionID)
     /// To a coordinator that received a `reject`: the session can accept `room` more events.
     case free(SessionID, room: Int)
     /// To the coordinator, before a `reject`: the consumer's node no longer has the event in memory.
@@ -43,16 +45,20 @@ enum GroupMessage: Equatable, Sendable {
 /// | field | bytes | |
 /// |---|---|---|
 /// | group | varint length and UTF-8 | |
-/// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing |
-/// | log, sequence | 8, varint | in 1, 2, 4, 5, 6 and 10 |
-/// | attempt | varint | in 1, 2, 5 and 6 |
-/// | session | varint | in 1, 2 and 3 |
+/// | message | 1 | 1 assign, 2 reject, 3 free, 4 ack, 5 nack, 6 revoke, 7 event, 8 read, 9 page, 10 missing, 11 unreadable |
+/// | log, sequence | 8, varint | in 1, 2, 4, 5, 6, 10 and 11 |
+/// | attempt | varint | in 1, 2, 5, 6 and 11 |
+/// | session | varint | in 1, 2, 3 and 11 |
 /// | rest | varint | 1: deadline in ms; 2: whether the session is gone; 3: room; 5: delay in ms |
 /// | filter | 8 | in 8 and 9 |
 /// | contents | | 7: an `ArchivedEvent`; 8: an `EntrySet`; 9: a `BacklogPage` |
 extension GroupMessage {
     /// The maximum deadline or delay in a message, in milliseconds: one day.
     static let maximumMs = 86_400_000
+    /// The cluster version that has `unreadable`.
+    static let firstVersionWithUnreadable: UInt8 = 12
+    /// The delay before the next attempt if no consumer may read an event.
+    static let unreadableDelayMs: UInt64 = 1_000
 
     func encode(_ group: String, into out: inout [UInt8]) {
         out.append(text: group)
@@ -67,6 +73,7 @@ extension GroupMessage {
             head(1, key, UInt64(attempt), session.rawValue, deadlineMs)
         case .reject(let key, let attempt, let session, let isGone):
             head(2, key, UInt64(attempt), session.rawValue, isGone ? 1 : 0)
+        case .unreadable(let key, let attempt, let session): head(11, key, UInt64(attempt), session.rawValue)
         case .free(let session, let room):
             out.append(3)
             out.append(varint: session.rawValue)
@@ -124,6 +131,7 @@ extension GroupMessage {
             return (group, .reject(key, attempt: attempt, session, isGone: try cursor.u8(bytes) == 1))
         case 5: return (group, .nack(key, attempt: attempt, delayMs: UInt64(try cursor.count(bytes, limit: maximumMs))))
         case 6: return (group, .revoke(key, attempt: attempt))
+        case 11: return (group, .unreadable(key, attempt: attempt, SessionID(try cursor.varint(bytes))))
         default: throw .badValue(field: "group message")
         }
     }

@@ -194,6 +194,13 @@ struct LocalConsumers: Sendable {
         return true
     }
 
+    /// Returns an event that its consumer may not read, so that the coordinator tries the other consumers.
+    mutating func returnUnreadable(_ key: EntryKey, into effects: inout [Effect]) {
+        guard let delivery = deliveries[key] else { return }
+        end(key, delivery, into: &effects)
+        effects.append(.send(delivery.coordinator, .unreadable(key, attempt: delivery.attempt, delivery.session)))
+    }
+
     /// Called when a session's pending output has been written to its socket. Acknowledges the events in that output,
     /// and waits for the next write if more events were sent in the meantime.
     mutating func emptied(_ session: SessionID, into effects: inout [Effect]) {

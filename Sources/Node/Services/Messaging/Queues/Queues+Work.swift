@@ -176,7 +176,7 @@ extension Queues {
                 deliver(name, &tx)
             case .revoke(let key, let attempt):
                 update(name, &tx) { $0.revoke(key, attempt: attempt, into: &$1) }
-            case .reject, .free, .missing, .ack, .nack: decide(name, .received(message, from: node), &tx)
+            case .reject, .unreadable, .free, .missing, .ack, .nack: decide(name, .received(message, from: node), &tx)
             }
         }
         inbox.removeAll(keepingCapacity: true)
@@ -305,10 +305,14 @@ extension Queues {
                 continue
             }
             // Return the event if the consumer may not read it. Its grants were checked against the group's filter when
-            // it joined, but they may not cover a dead letter, or a different filter that the group got when a
-            // partition healed.
+            // it joined, but they may not cover a dead letter, a `ChatReview`, or a different filter that the group
+            // got when a partition healed.
             guard tx.events.isReadable(event, for: tx.clients.caller(of: delivery.session)) else {
-                update(name, &tx) { _ = $0.nack(key, delayMs: 1_000, into: &$1) }
+                if tx.cluster.hasVersion(GroupMessage.firstVersionWithUnreadable) {
+                    update(name, &tx) { $0.returnUnreadable(key, into: &$1) }
+                } else {
+                    update(name, &tx) { _ = $0.nack(key, delayMs: GroupMessage.unreadableDelayMs, into: &$1) }
+                }
                 continue
             }
             guard groups[name]?.consumers.isAmbiguous(id, for: delivery.session) == false else {
