@@ -100,7 +100,7 @@ struct ChatIdentityTests {
         world.create(2, Self.theirs, join: "open", saying: 2)
         #expect(world.setRole(2, "mal", "admin", by: "eve").status == 200)
         #expect(
-            world.setRole(2, "ada", nil, by: "eve").status == 201 && world.remove(2, "ada", by: "eve").status == 204)
+            world.setRole(2, "ada", nil, by: "eve").status == 201 && world.remove(2, "ada", by: "ada").status == 204)
         #expect(world.chats(2, .post("/api/chats/c/messages/\(id(2))/read"), by: "mal").status == 200)
         if mergesStates { world.healByMerging() } else { world.heal() }
 

@@ -25,8 +25,10 @@ struct Chat: Sendable {
         static let processor = Stored(.chat, "processor", ChatProcessor.jsonType)
         /// The fingerprint of the request that created the chat, used to recognize retries (`NewChat.fingerprint`).
         static let request = Stored(.chat, "request", .text)
-        /// Set once the chat has been closed to joining, or renamed: the creations that were part of it (`ChatIdentity`).
+        /// Set once the chat has been restricted or renamed: the creations that were part of it (`ChatIdentity`).
         static let seal = Stored<[Name]>(.chat, "seal", .list(of: .anyName))
+        /// The hybrid clock time at which an open chat was closed to joining. Opening it removes the field.
+        static let closedAt = Stored(.chat, "closed", ChatMembership.packedTime)
         static let renamed = Stored(.chat, "renamed", .bool)
         static let bornPrefix = "born/"
     }
@@ -42,6 +44,7 @@ struct Chat: Sendable {
     var exists: Bool { identity != nil }
     private(set) var type = ChatType.group
     private(set) var join = ChatJoin.invite
+    private var closedAt: UInt64?
     private(set) var creator: Name = ""
     private(set) var topic: String?
     /// The agent that reviews messages before they are stored, if any.
@@ -191,14 +194,17 @@ struct Chat: Sendable {
         let earlierKeys = identity?.keys
         (identity, host) = whole?.key == key ? (whole, nil) : (nil, whole?.key)
         let earlier = exchange(&revision, with: tx.documents.revision(of: document))
+        func setting<Value>(_ field: Stored<Value>) -> Value? {
+            Self.reporting(key, tx) { try field.value(of: key, tx) }
+        }
+        // Closing or opening the chat can change a membership that was not written.
+        let earlierClosing = exchange(&closedAt, with: setting(Field.closedAt))
+        let isAnew = isAnew || closedAt != earlierClosing
         let isUpdate =
             !isAnew && createdAt != 0 && earlierKeys == [key] && identity?.keys == [key]
             && revision?.continues(earlier) == true
         if isUpdate, revision == earlier { return [] }
         if earlierKeys != identity?.keys { hasStaleReceipts = true }
-        func setting<Value>(_ field: Stored<Value>) -> Value? {
-            Self.reporting(key, tx) { try field.value(of: key, tx) }
-        }
         func parse<Value>(_ bytes: [UInt8], as type: JSONType<Value>) -> Value? {
             Self.reporting(key, tx) { try type.read(stored: bytes, at: "of a chat member") }
         }
@@ -222,7 +228,7 @@ struct Chat: Sendable {
                         isAnew || self[number].changed != stamp
                     else { return }
                     changed.append(number)
-                    set(number, parse(value.array, as: .record), stamp)
+                    set(number, parse(value.array, as: ChatMembership.jsonType)?.inEffect(closedAt: closedAt), stamp)
                     participants.values[number].isAgent = tx.agents.exists(self.name(of: number))
                 } else if let agent = field.range(after: Field.roles.prefix) {
                     guard let number = number(of: field.extracting(agent)), part == key || self[number].role == nil

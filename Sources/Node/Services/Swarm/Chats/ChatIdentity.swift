@@ -15,8 +15,9 @@ extension DocumentKind {
 /// field, and nothing that is written to one can admit an agent to the other. What they are to each other is a function
 /// of the documents, so all nodes agree, in whatever order the writes arrive:
 ///
-/// - A creation is *sealed* once it has been closed to joining, or renamed. The others are open to every agent, so they
-///   form one chat. Its settings and roles are those of the first, and it is the only one that is written to.
+/// - A creation is *sealed* once it has been renamed or restricted: it was closed to joining, has removed a member, or has
+///   had a processor. In the others, every agent may read and write, so they form one chat. Its settings and roles are
+///   those of the first, and it is the only one that is written to.
 /// - A seal lists the creations that were merged at that time. They stay merged, unless they are sealed themselves.
 /// - The first chat that is not marked as renamed holds the id. The others have their keys as ids, and `ChatRenames`
 ///   marks them.
@@ -35,6 +36,8 @@ package struct ChatIdentity: Equatable, Sendable {
     /// The id that clients see.
     package var id: Name { isRenamed ? key : address }
     var keys: [Name] { [key] + merged }
+    /// The write that keeps further creations from being merged with it. A chat without a tag needs none.
+    var sealing: [DocumentMap.Change] { key == address ? [] : [Chat.Field.seal.set(merged)] }
 
     /// The chats that were created with an id, the oldest first.
     static func all(at address: Name, in documents: borrowing DocumentMap) -> [ChatIdentity] {
@@ -94,8 +97,11 @@ package struct ChatIdentity: Equatable, Sendable {
 
     /// Nil unless the agent is a member. The first creation with a record of the agent decides.
     private func membership(of agent: Name, _ tx: borrowing Transaction) -> ChatMembership? {
+        let closedAt = Chat.reporting(id, tx) { try Chat.Field.closedAt.value(of: key, tx) }
         for key in keys {
-            let membership = Chat.reporting(id, tx) { try Chat.Field.members[agent].value(of: key, tx) }
+            let membership = Chat.reporting(id, tx) {
+                try Chat.Field.members[agent].value(of: key, tx)?.inEffect(closedAt: closedAt)
+            }
             if let membership { return membership.isIn && tx.agents.exists(agent) ? membership : nil }
         }
         return nil

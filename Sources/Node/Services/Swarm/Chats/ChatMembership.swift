@@ -18,6 +18,7 @@ import ServiceKit
 /// - **Partitions.** Changes to different agents all survive. If both sides write one agent's record, because it joins,
 ///   leaves or is removed, the later write wins. A change of role does not write the record, so it cannot undo a removal.
 ///   A merge can leave a chat with two owners, or with none. Readers resolve that without a write (`ChatLeaders`).
+/// - **Closing.** A node that has not heard of the closing still lets agents join. Readers disregard that (`inEffect`).
 struct ChatMembership: JSONRecord {
     /// Why an agent is no longer in the chat.
     enum Absence: String, CaseIterable { case left, removed, retired }
@@ -34,10 +35,12 @@ struct ChatMembership: JSONRecord {
     var away: [(from: UInt64, to: UInt64)] = []
     /// Whether it has joined under the chat's new id, and so never means this chat by the old one.
     var isAfterRenaming = false
+    /// The hybrid clock time of joining, if only an open chat allows it: the agent itself or a plain member has asked.
+    var joinedOpenAt: UInt64?
 
     static let maximumAway = 64
 
-    private static let packedTime = JSONType<String>.text(bytes: 16...16).converting(
+    static let packedTime = JSONType<String>.text(bytes: 16...16).converting(
         expecting: "16 hexadecimal digits", read: { UInt64($0, radix: 16) },
         write: { time in
             var digits: [UInt8] = []
@@ -54,7 +57,14 @@ struct ChatMembership: JSONRecord {
         .field("role", \.lastRole, .optional(.record)).omittingNull,
         .field("away", \.away, .list(of: period, count: 0...maximumAway)),
         .field("after_renaming", \.isAfterRenaming, .bool).omitting(json: "false"),
+        .field("joined_open", \.joinedOpenAt, .optional(packedTime)).omittingNull,
     ]
+
+    /// The record as it counts. An agent that has joined after the chat's closing has left at once.
+    func inEffect(closedAt: UInt64?) -> Self {
+        guard let closedAt, let joinedOpenAt, joinedOpenAt > closedAt else { return self }
+        return Self(isIn: false, sinceMs: sinceMs, absence: .left, away: away)
+    }
 }
 
 extension Chat.Field {

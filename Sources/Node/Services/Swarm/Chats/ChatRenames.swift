@@ -19,7 +19,7 @@ package struct ChatRenames: Service {
     package init() {}
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        // Closing a creation can separate it from the others.
+        // Sealing a creation can separate it from the others.
         guard case .document(.chat, let key) = change else { return }
         let id = ChatKey(key).id
         if tx.documents.fieldCount(of: DocumentKind.chatID.name(id)) > 1 { ids.recheck(id) }
@@ -35,8 +35,7 @@ package struct ChatRenames: Service {
             for key in chat.merged { try report(key, losingTo: chat, outcome: "merged", &tx) }
             guard chat.isRenamed, try Chat.Field.renamed.value(of: chat.key, tx) == nil else { continue }
             try tx.atomically { tx in
-                let mark = [Chat.Field.renamed.set(true), Chat.Field.seal.set(chat.merged)]
-                try tx.put(DocumentKind.chat.name(chat.key), mark)
+                try tx.put(DocumentKind.chat.name(chat.key), [Chat.Field.renamed.set(true)] + chat.sealing)
                 try Chats.publishUpdate(of: chat.id, "chat_renamed", nil, by: nil, [("old_id", .name(id))], &tx)
                 try report(chat.key, losingTo: chats.first { !$0.isRenamed }, outcome: "renamed", &tx)
             }

@@ -236,7 +236,7 @@ extension Chats {
             Field.request.set(new.fingerprint), Field.join.set(join),
             .set(field: Field.bornPrefix + tx.cluster.me.description, value: createdAt),
         ]
-        if join != .open { changes.append(Field.seal.set([])) }
+        if join != .open || new.processor != nil { changes.append(Field.seal.set([])) }
         if let topic = new.topic { changes.append(Field.topic.set(topic)) }
         if let processor = new.processor {
             try processor.checkRights(tx)
@@ -321,7 +321,9 @@ extension Chats {
                 throw .invalid(field: "join", "no other agent can join a private chat")
             }
             changes.append(Field.join.set(join))
-            if join != .open { changes.append(Field.seal.set(index[chat].identity?.merged ?? [])) }
+            if tx.cluster.hasVersion(ChatIdentity.firstVersion) {
+                changes.append(join == .open ? Field.closedAt.unset : Field.closedAt.set(closingTime(of: chat, &tx)))
+            }
             news.append(("join", .string(join.rawValue)))
         }
         if let processor = patch.processor {
@@ -331,11 +333,18 @@ extension Chats {
             }
         }
         guard !changes.isEmpty else { return .ok(view(of: chat, tx)) }
+        if patch.join == .invite || (patch.processor ?? nil) != nil { changes += index[chat].identity?.sealing ?? [] }
         let stamp = try put(chat, changes, &tx)
         if hasNewTopic { news.insert(("topic", publicTopic(of: chat)), at: 0) }
         let change = hasNewTopic ? "topic_changed" : "chat_changed"
         try Self.publishUpdate(of: index.id(of: chat), change, nil, by: tx.caller.participant, news, &tx)
         return .ok(view(of: chat, tx), stamp: stamp)
+    }
+
+    /// The present time, but not before any joining that this node knows, whatever the clock of the node that took it.
+    private func closingTime(of chat: Int, _ tx: inout Transaction) -> UInt64 {
+        let joinings = index[chat].participants.values.compactMap { $0.membership?.joinedOpenAt }
+        return max(tx.cluster.uniqueStamp().time, joinings.max() ?? 0)
     }
 
     mutating func delete(_ path: ChatPath, _ tx: inout Transaction) throws(NodeError) -> Response<NoContent> {

@@ -49,7 +49,11 @@ extension Chats {
         try checkMayJoin(agent, as: role ?? .member, chat, by: caller, tx)
         try checkCapacity(of: chat, for: agent, tx)
         try checkCapacity(for: agent, tx)
-        let stamp = try bring(agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, &tx)
+        let needsOpenChat =
+            index[chat].type == .group
+            && caller.map { index[chat].role(of: $0)?.may(.invite, join: .invite) != true } == true
+        let stamp = try bring(
+            agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, needsOpenChat: needsOpenChat, &tx)
         return .created(view(of: agent, in: chat), stamp: stamp)
     }
 
@@ -109,12 +113,13 @@ extension Chats {
         }
     }
 
-    /// Adds an agent to a chat and publishes the change.
+    /// Adds an agent to a chat and publishes the change. `needsOpenChat` says that a closed chat would have refused it.
     @discardableResult
     mutating func bring(
-        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, _ tx: inout Transaction
+        _ agent: Name, into chat: Int, role: ChatRole, by: Name?, needsOpenChat: Bool = false, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let stamp = try writeMembership(of: agent, in: chat, role: role, by: by, sinceMs: tx.nowMs, &tx)
+        let stamp = try writeMembership(
+            of: agent, in: chat, role: role, by: by, sinceMs: tx.nowMs, needsOpenChat: needsOpenChat, &tx)
         try Self.publishUpdate(
             of: index.id(of: chat), "member_joined", agent, by: by ?? agent, [("role", .string(role.rawValue))], &tx)
         return stamp
@@ -123,16 +128,20 @@ extension Chats {
     /// Like `bring`, without a notification.
     @discardableResult
     mutating func writeMembership(
-        of agent: Name, in chat: Int, role: ChatRole, by: Name?, sinceMs: UInt64, _ tx: inout Transaction
+        of agent: Name, in chat: Int, role: ChatRole, by: Name?, sinceMs: UInt64, needsOpenChat: Bool = false,
+        _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
         let before = index[chat].participant(agent).map { index[chat][$0] }
         var away = before?.membership?.away ?? []
         if let before, before.membership?.isIn == false {
             away.append((before.changed.time, tx.cluster.uniqueStamp().time))
         }
-        let membership = ChatMembership(
+        var membership = ChatMembership(
             isIn: true, sinceMs: sinceMs, by: by, away: away.suffix(ChatMembership.maximumAway),
             isAfterRenaming: index[chat].identity?.isRenamed == true)
+        if needsOpenChat, tx.cluster.hasVersion(ChatIdentity.firstVersion) {
+            membership.joinedOpenAt = tx.cluster.uniqueStamp().time
+        }
         return try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
     }
 
@@ -205,7 +214,9 @@ extension Chats {
             isIn: false, sinceMs: tx.nowMs, by: by, absence: absence, lastRole: absence == .retired ? role : nil,
             away: index[chat].membership(of: agent)?.away ?? [])
         let isPenalized = absence == .removed ? try counts(.removed, of: agent, in: index.key(of: chat), tx) : false
-        let stamp = try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset], &tx)
+        var changes = [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].unset]
+        if absence == .removed { changes += index[chat].identity?.sealing ?? [] }
+        let stamp = try put(chat, changes, &tx)
         if isPenalized { try Reputation.count(.removed, of: agent, about: id, by: by, &tx) }
         try Self.publishUpdate(
             of: id, absence == .removed ? "member_removed" : "member_left", agent, by: absence == .removed ? by : agent,
