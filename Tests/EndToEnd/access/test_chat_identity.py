@@ -92,6 +92,44 @@ def test_a_heal_admits_nobody_to_a_closed_chat(hosts, secured, tmp_path):
     assert load(target, file)["imported"] == 0
 
 
+def test_a_heal_undoes_no_restriction_of_an_open_chat(world):
+    left, right = nodes = world.launch("left right")
+    for agent in "ada", "bob", "eve", "mal":
+        call(left, "PUT", f"/api/agents/{agent}?ack=2", {})
+    call(left, "POST", "/api/chats?ack=2", {"id": "closed"}, "ada")
+    world.cut([left], [right])
+
+    processor = {"processor": {"topic": "review", "timeout_ms": 10}}
+    for chat, settings in ("removed", {"participants": ["eve"]}), ("reviewed", processor), ("reviewed-later", {}):
+        call(right, "POST", "/api/chats", {"id": chat}, "eve")
+        call(left, "POST", "/api/chats", {"id": chat} | settings, "ada")
+    call(left, "DELETE", "/api/chats/removed/members/eve", agent="ada")
+    call(left, "PATCH", "/api/chats/reviewed-later", processor, "ada")
+
+    call(right, "PUT", "/api/chats/closed/members/bob", {}, "bob")
+    call(left, "POST", "/api/chats/closed/messages", {"content": "for members"}, "ada")
+    call(left, "PATCH", "/api/chats/closed", {"join": "invite"}, "ada")
+    call(left, "POST", "/api/chats/closed/messages", {"content": "for members"}, "ada")
+    call(right, "PUT", "/api/chats/closed/members/eve", {}, "eve")
+    call(right, "PUT", "/api/chats/closed/members/mal", {}, "eve")
+    call(right, "POST", "/api/chats/closed/messages", {"content": "too late"}, "eve")
+    world.heal()
+    settle(nodes)
+
+    def status(node, agent: str, method: str, path: str) -> int:
+        return respond(node, method, f"/api/chats/closed/{path}", headers={"Hypha-Agent": agent}).status_code
+
+    for node in nodes:
+        rights = {chat["id"]: chat["access_rights"] for chat in call(node, "GET", "/api/chats")}
+        assert rights.pop("closed") == {"ada": "owner", "bob": "member"}
+        assert sorted(map(list, rights.values())) == [["ada"]] * 3 + [["eve"]] * 3
+        for agent in "eve", "mal":
+            assert status(node, agent, "GET", "messages") == status(node, agent, "POST", "speaker/request") == 403
+        assert [one["content"] for one in call(node, "GET", "/api/chats/closed/messages", agent="bob")] == ["for members"] * 2
+    call(left, "PUT", "/api/chats/closed/members/eve?ack=2", {}, "ada")
+    assert [status(right, agent, "GET", "messages") for agent in ("eve", "mal")] == [200, 403]
+
+
 @pytest.mark.soak
 def test_the_archive_keeps_two_chats_with_one_id_apart(world):
     left, right = nodes = world.launch("left right", *SMALL_LOG)

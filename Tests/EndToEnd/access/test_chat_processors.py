@@ -3,7 +3,7 @@
 import json
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from websockets.sync.client import connect
@@ -93,6 +93,28 @@ def test_an_outsider_cannot_make_itself_a_reviewer(cluster, callers):
 def events_so_far(socket) -> str:
     socket.send(json.dumps({"type": "ping"}))
     return "".join(iter(lambda: "" if '"pong"' in (text := socket.recv(timeout=20)) else text, ""))
+
+
+def test_outsiders_in_its_queue_group_keep_no_review_from_the_processor(cluster, callers):
+    board = Board(cluster, callers, agent_id="reviewer")
+    with ExitStack() as stack:
+        def consume(node, caller: str):
+            socket = stack.enter_context(connect(node.ws_url, additional_headers=callers[caller], proxy=None))
+            socket.send(json.dumps({"type": "subscribe", "group": board.id, "filter": {"topic": board.topic}, "max_attempts": 1}))
+            assert "error" not in events_so_far(socket)
+            return socket
+
+        # A group prefers the consumers at the node that has accepted the message.
+        outsiders = [consume(cluster[0], "eve") for _ in range(3)]
+        outsiders.append(consume(cluster[1], "eve"))
+        reviewer = consume(cluster[1], "reviewer")
+        poll(lambda: call(cluster[0], "GET", f"/api/groups/{board.id}")["consumers"] == 5, 20, "all consumers are known")
+        with board.sending() as request:
+            try:
+                assert ORIGINAL in reviewer.recv(timeout=20)
+            finally:
+                board.reply(request, "reviewer", REDACTED)
+        assert not any("invoice" in events_so_far(socket) for socket in outsiders)
 
 
 def test_an_outsider_reads_no_message_through_its_review(cluster, callers):
