@@ -243,3 +243,16 @@ package enum ResumeStep {
     /// Send this private event with `Connections.sendMissed`, if the client may see it.
     case showArchived(ArchivedEvent)
 }
+
+/// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
+/// run of the node, and a counter. So a claim for a poll that has ended is never sent to a later one.
+extension SessionID {
+    package var run: UInt64 { rawValue >> 40 }
+
+    /// The id for a service's next long poll, given that of its last one.
+    package static func poll(after last: SessionID?, _ tx: inout Transaction) -> SessionID {
+        if let last { return SessionID(last.rawValue + 1) }
+        let random = Array(tx.newID().text.utf8)
+        return SessionID((XXH64.hash(random.span.bytes) | 1 << 63) & ~(1 << 40 - 1))
+    }
+}

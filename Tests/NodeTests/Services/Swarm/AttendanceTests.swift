@@ -308,6 +308,26 @@ struct AttendanceTests {
         #expect(lab.turn() == ["bob"])
     }
 
+    @Test("A waiting request keeps its agent present without its connection, until it ends", arguments: 0..<3)
+    func waitingWithoutConnection(node: Int) {
+        var lab = Lab()
+        lab.ask("ada")
+        for (agent, id) in [("bob", 9), ("cyd", 10)] as [(Name, UInt64)] {
+            lab.connect(agent, at: 2)
+            lab.world.begin(.post("/api/chats/c/speaker/request"), by: agent, #"{"wait_ms":60000}"#, at: node, id: id)
+            lab.world.run(milliseconds: 100)
+            lab.crash(agent)
+        }
+        lab.world.feed(.requestAbandoned(RequestID(10)), [], to: node)
+        lab.world.run(milliseconds: Lab.absenceMs)
+        #expect(lab.turn() == ["ada", "bob"])
+        lab.release("ada")
+        lab.world.run(milliseconds: 500)
+        #expect(lab.world.responses(node, to: 9).map { $0.object["granted"] as? Bool } == [true])
+        lab.world.run(milliseconds: Lab.absenceMs)
+        #expect(lab.turn() == ["-"])
+    }
+
     @Test("Until the upgrade is finished, the old rules hold and a request cannot wait")
     func oldVersion() {
         var lab = Lab(nodes: 1, versions: 11...11)

@@ -15,7 +15,7 @@ struct Attendance: Sendable {
         case connected
         /// It uses no connection, and counts as present.
         case unconnected
-        /// Its connection has ended, and it is present for `Presence.reconnectMs`.
+        /// Its connection has ended, and it is present for `Presence.reconnectMs`, or while it has a long poll.
         case reconnecting
         /// Its connection has ended, or the node of its request is gone.
         case lost

@@ -147,7 +147,7 @@ extension Turns {
             ],
             coordinated: Coordination<Self, Request, Speaker>(
                 by: { try locate($1, $2) },
-                confirm: { _, request, _, tx in try confirm(request, tx) })
+                confirm: { turns, request, _, tx in try turns.confirm(request, &tx) })
         ) { try $0.decide($1, &$2) }
     }
 

@@ -29,6 +29,7 @@ package struct Turns: Service {
     private var counted: Set<Name> = []
     /// For each chat in `counted`: the current turn's message count, and the log position up to which it was counted.
     private var tallies: [Name: (agent: Name, sinceMs: UInt64, count: Int, end: Int)] = [:]
+    private var polls = TurnPolls()
     /// How many changes of each kind this node has published.
     private var published: [String: Int] = [:]
 
@@ -145,26 +146,35 @@ package struct Turns: Service {
 
     /// Responds at the node that took a request, after the coordinator has decided it. Returns nil while a proposed turn
     /// awaits a majority.
-    static func confirm(_ request: some TurnRequest, _ tx: borrowing Transaction) throws(NodeError)
-        -> Response<Speaker>?
+    mutating func confirm(_ request: some TurnRequest, _ tx: inout Transaction) throws(NodeError) -> Response<Speaker>?
     {
-        guard let speaker = try response(to: request, tx) else { return nil }
-        guard let agent = speaker.asker else { return .ok(speaker) }
-        return try awaitTurn(of: agent, in: request.chat, ms: request.waitMs, tx)
+        guard let speaker = try Self.response(to: request, tx) else { return nil }
+        guard let agent = speaker.asker, speaker.isAskerWaiting, request.waitMs > 0 else { return .ok(speaker) }
+        let due = tx.call.startedAt.advanced(milliseconds: UInt64(request.waitMs))
+        return try awaitTurn(of: agent, in: request.chat, until: due, nil, &tx)
     }
 
     /// Waits until an agent has the turn or has left the queue. It only reads, so it never puts the agent back there.
-    private static func awaitTurn(of agent: Name, in id: Name, ms: Int, _ tx: borrowing Transaction)
-        throws(NodeError) -> Response<Speaker>
-    {
+    ///
+    /// The core's own time limit is never reached, because the poll has to be closed when the wait ends.
+    private mutating func awaitTurn(
+        of agent: Name, in id: Name, until due: Instant, _ poll: SessionID?, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<Speaker> {
+        var isWaiting = false
+        defer { if !isWaiting { polls.close(poll, &tx) } }
         let chat = try Chats.identity(of: id, tx)
         let state = try TurnState(of: chat.key, tx)
-        var speaker = speaker(state, in: chat, state.proposal == nil ? state.granted : nil, tx)
+        var speaker = Self.speaker(state, in: chat, state.proposal == nil ? state.granted : nil, tx)
         speaker.asker = agent
-        guard speaker.isAskerWaiting else { return .ok(speaker) }
-        return .wait(for: .document(.turn, chat.key), ms: ms, isLongPoll: true, else: .ok(speaker)) {
-            (_: inout Self, tx) in
-            try awaitTurn(of: agent, in: id, ms: ms, tx)
+        isWaiting = speaker.isAskerWaiting && tx.now < due && !tx.call.isClosing
+        guard isWaiting else { return .ok(speaker) }
+        return .wait(
+            for: .document(.turn, chat.key), ms: Int(Int32.max), retryAt: due, isLongPoll: true, else: .ok(speaker)
+        ) {
+            (turns: inout Self, tx) in
+            // The core may refuse a first wait, so the poll is opened in the retry that follows a `confirm`.
+            let poll = poll ?? turns.polls.open(for: agent, &tx)
+            return try turns.awaitTurn(of: agent, in: id, until: due, poll, &tx)
         }
     }
 
@@ -302,9 +312,12 @@ package struct Turns: Service {
     }
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        guard case .presenceChanged(let agent) = occurrence else { return }
-        guard let agent else { return documents.recheckLive() }
-        for chat in chats[agent] ?? [] { documents.recheck(chat) }
+        switch occurrence {
+        case .presenceChanged(nil): documents.recheckLive()
+        case .presenceChanged(let agent?): for chat in chats[agent] ?? [] { documents.recheck(chat) }
+        case .abandoned(let request): polls.abandon(request, &tx)
+        default: break
+        }
     }
 
     package var followedEvents: EventKinds { counted.isEmpty ? [] : .chat }

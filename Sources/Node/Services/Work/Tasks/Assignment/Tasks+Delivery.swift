@@ -79,17 +79,6 @@ struct Delivery: Sendable {
     var ready: Tasks.ReadyNotice?
 }
 
-/// A long poll appears in presence as a session. Its id has the top bit set, then 23 random bits that differ for each
-/// run of the node, and a counter. So a claim for a poll that has ended is never sent to a later one.
-extension SessionID {
-    fileprivate var run: UInt64 { rawValue >> 40 }
-
-    fileprivate static func firstPoll(_ tx: inout Transaction) -> SessionID {
-        let random = Array(tx.newID().text.utf8)
-        return SessionID((XXH64.hash(random.span.bytes) | 1 << 63) & ~(1 << 40 - 1))
-    }
-}
-
 /// The connections of agents to this node: WebSockets and long polls that take work.
 extension Tasks {
     /// A request that waits for work.
@@ -188,7 +177,7 @@ extension Tasks {
         guard let request = tx.call.request, tx.call.canWait else {
             throw NodeError.unavailable("too many requests are waiting at this node; retry later or at another node")
         }
-        let session = lastPoll.map { SessionID($0.rawValue + 1) } ?? .firstPoll(&tx)
+        let session = SessionID.poll(after: lastPoll, &tx)
         lastPoll = session
         pollsByRequest[request, default: []].append(session)
         polls[session] = Poll(
