@@ -98,3 +98,17 @@ def test_a_restart_keeps_the_turn_of_an_agent_that_reconnects_and_forgets_no_cra
     with connect(cluster, 0, "ada"):
         poll(lambda: call(node, "GET", SPEAKER)["queue"] == [], PATIENCE_S, "bob has lost his place")
         assert say(node, "ada", token).ok and present(node) == ["ada", "cy"]
+
+
+def test_a_waiting_request_outlasts_the_connection_of_its_agent(make_cluster):
+    cluster = make_cluster(2).start()
+    create_chat(cluster, "ada", "bob", "cy")
+    token = ask(cluster[0], "ada")["token"]
+    with ThreadPoolExecutor() as pool:
+        with connect(cluster, 0, "cy"), connect(cluster, 0, "bob"):
+            ask(cluster[0], "cy")
+            waiting = pool.submit(ask, cluster[1], "bob", PATIENCE_S * 1_000)
+            poll(lambda: call(cluster[0], "GET", SPEAKER)["queue"] == ["cy", "bob"], PATIENCE_S, "both wait")
+        poll(lambda: "cy" not in call(cluster[0], "GET", SPEAKER)["queue"], PATIENCE_S, "cy is absent")
+        call(cluster[0], "POST", f"{SPEAKER}/release", {"token": token}, "ada")
+        assert waiting.result()["granted"]
