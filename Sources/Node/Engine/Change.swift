@@ -34,7 +34,7 @@ package struct AppliedEvent: Sendable {
 
 /// A notification about clients or peers, for services that hold waiting requests or communicate with other nodes.
 package enum Occurrence: Sendable {
-    /// The client of a waiting request has disconnected.
+    /// A waiting request will not be continued, because its client has disconnected or has got an error.
     case abandoned(RequestID)
     /// The client has stopped sending and may be gone. Respond to its long poll now, so that it is not handed an item
     /// that another client could process.

@@ -302,11 +302,17 @@ struct Dispatcher: Sendable {
             engine.meter.charge(steps: Self.stepsPerRun)
             resume(entry.job, &engine, &reaction) { (dispatcher, engine, reaction) throws(NodeError) in
                 let body = entry.body
-                try engine.check(entry.job.needs)
-                guard let outcome = try dispatcher.run(&entry.job, body.span.bytes, &engine, &reaction) else {
-                    return nil
+                do throws(NodeError) {
+                    try engine.check(entry.job.needs)
+                    guard let outcome = try dispatcher.run(&entry.job, body.span.bytes, &engine, &reaction) else {
+                        return nil
+                    }
+                    return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
+                } catch {
+                    // The handler may not have run, as on a full disk. Its service must still free what it keeps for the wait.
+                    if let id = entry.job.call.request { engine.note(.abandoned(id)) }
+                    throw error
                 }
-                return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
             }
             // If the handler wrote something, stop here. Services must update their indexes before the next handler
             // reads them.

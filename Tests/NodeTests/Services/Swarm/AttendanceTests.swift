@@ -19,6 +19,23 @@ private struct Lab {
     init(nodes: Int = 3, versions: ClosedRange<UInt8> = Frame.protocols) {
         world.hasNetwork = true
         for _ in 0..<nodes { world.add(profile: .fast) { $0.supportedVersions = versions } }
+        createChat()
+    }
+
+    /// One node with a disk.
+    static func durable() throws -> Lab {
+        var world = NodeWorld(clocksAheadMs: [], profile: .fast)
+        world.hasNetwork = true
+        try world.addWithStore(profile: .fast)
+        return Lab(world)
+    }
+
+    private init(_ world: NodeWorld) {
+        self.world = world
+        createChat()
+    }
+
+    private mutating func createChat() {
         world.run(milliseconds: 2_000)
         for agent in Self.members { register(agent) }
         let created = call(.post("/api/chats"), by: "ada", #"{"id":"c","participants":["bob","cyd"]}"#)
@@ -326,6 +343,23 @@ struct AttendanceTests {
         #expect(lab.world.responses(node, to: 9).map { $0.object["granted"] as? Bool } == [true])
         lab.world.run(milliseconds: Lab.absenceMs)
         #expect(lab.turn() == ["-"])
+    }
+
+    @Test("A waiting request that the node has refused keeps its agent present no longer")
+    func waitingOnFullDisk() throws {
+        var lab = try Lab.durable()
+        lab.ask("ada")
+        lab.connect("bob")
+        lab.world.begin(.post("/api/chats/c/speaker/request"), by: "bob", #"{"wait_ms":3000}"#, at: 0, id: 9)
+        lab.world.run(milliseconds: 1_000)
+        lab.world.fullDisks = [0]
+        lab.register("dee")
+        lab.world.run(milliseconds: 3_000)
+        #expect(lab.world.responses(0, to: 9).map(\.status) == [507])
+        lab.world.fullDisks = []
+        lab.crash("bob")
+        lab.world.run(milliseconds: Lab.absenceMs)
+        #expect(lab.turn() == ["ada"] && !lab.present().contains("bob"))
     }
 
     @Test("Until the upgrade is finished, the old rules hold and a request cannot wait")
