@@ -317,11 +317,11 @@ import CRDT
         return try body(bytes.span.bytes.extracting(range))
     }
 
-    /// The bytes that `read` passes, without a copy. Use them to change another part of the value that owns this log: inside
-    /// `read`, that would make the compiler copy the whole log. Release them before the next write.
-    package func body(at position: Int) -> ArraySlice<UInt8> {
+    /// The bytes that `read` passes, from an offset on and without a copy. Use them to change another part of the value that
+    /// owns this log: inside `read`, that would make the compiler copy the whole log. Release them before the next write.
+    @inline(__always) package func body(at position: Int, from offset: Int) -> ArraySlice<UInt8> {
         let (slab, range) = position >= start ? place(at: position) : keptPlace(at: position)
-        return slab[range]
+        return slab[(range.lowerBound + offset)..<range.upperBound]
     }
 
     @inline(__always) private func place(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {

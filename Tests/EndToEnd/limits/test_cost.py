@@ -18,7 +18,8 @@ from websockets.sync.client import connect
 from support.cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
 
 # Instructions of the whole node per event, with Swift 6.3 on x86-64.
-EXPECTED = {"posts": 12_450, "lists of 100": 8_150, "bus events": 12_850, "events with 10 subscribers": 17_550}
+EXPECTED = {"posts": 12_450, "lists of 100": 8_150, "bus events": 12_850, "events with 10 subscribers": 17_550,
+            "outcomes": 19_600}
 # A node checks its limits once a second, so that cost depends on the duration of a run and not on its events.
 WITHOUT_WARNINGS = ["--toggle-collect=*checkWarnings*F", "--collect-atstart=yes"]
 
@@ -26,6 +27,11 @@ WITHOUT_WARNINGS = ["--toggle-collect=*checkWarnings*F", "--collect-atstart=yes"
 def event(number: int) -> dict:
     return {"type": "reward", "scope": f"bench.s{number % 90 + 10}", "trace_id": f"trace-{number:016x}",
             "agent_id": "bench-agent-1", "parent_ids": [], "payload": {"value": 0.01, "note": f"{number:032x}"}}
+
+
+def outcome(number: int) -> dict:
+    """A reward that names its pattern, and so changes a signal and a ranking."""
+    return event(number) | {"payload": {"value": 0.01, "note": f"{number:032x}", "pattern": f"approach-{number % 7}"}}
 
 
 def bus_event(number: int) -> dict:
@@ -90,14 +96,15 @@ def costs(loads: list[list[bytes]], subscribers: int, directory) -> list[tuple[i
 
 @pytest.mark.parametrize("form", [
     pytest.param("posts", marks=pytest.mark.soak), pytest.param("lists of 100", marks=pytest.mark.soak),
-    pytest.param("bus events", marks=pytest.mark.soak), "events with 10 subscribers",
+    pytest.param("bus events", marks=pytest.mark.soak), pytest.param("outcomes", marks=pytest.mark.soak),
+    "events with 10 subscribers",
 ])
 def test_an_event_costs_no_more_than_before(form, tmp_path):
     if not shutil.which("valgrind") or platform.machine() != "x86_64":
         pytest.skip("this needs valgrind on x86-64: apt-get install valgrind")
     size = 100 if form == "lists of 100" else 1
     subscribers = 10 if form == "events with 10 subscribers" else 0
-    make = bus_event if form == "bus events" or subscribers else event
+    make = bus_event if form == "bus events" or subscribers else outcome if form == "outcomes" else event
 
     def bodies(count: int) -> list[bytes]:
         events = [make(number) for number in range(count)]
@@ -108,5 +115,5 @@ def test_an_event_costs_no_more_than_before(form, tmp_path):
     cost, allocated = ((a - b) / (many - few) for a, b in zip(more, less))
     print(f"{form}: {cost:.0f} instructions and {allocated:.2f} allocations per event")
     assert 0.8 * EXPECTED[form] < cost < 1.05 * EXPECTED[form]
-    # Requests that come together allocate a little; an event itself does not.
-    assert less[1] > 0 and allocated < 1
+    # Requests that come together allocate a little; an event itself does so only for its list of patterns.
+    assert less[1] > 0 and allocated < (3 if form == "outcomes" else 1)

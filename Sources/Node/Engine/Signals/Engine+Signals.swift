@@ -51,7 +51,7 @@ extension Engine {
 
     /// The stored text of an event that the log holds.
     @inline(__always) func json(ofEventAt position: Int) -> ArraySlice<UInt8> {
-        cluster.log.body(at: position).dropFirst(index.jsonOffset(at: position) ?? 0)
+        cluster.log.body(at: position, from: index.jsonOffset(at: position) ?? 0)
     }
 
     /// The owner that is charged for the effects of an event that is being applied.
