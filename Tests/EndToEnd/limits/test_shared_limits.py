@@ -25,6 +25,8 @@ def test_every_row_has_a_case_or_a_reason_why_no_caller_can_exhaust_it():
 
 def test_every_count_that_the_node_limits_has_a_case(one):
     limits = set(re.findall(r'^hypha_limit_refused_total{limit="(\w+)"}', one.get("/metrics").text, re.MULTILINE))
+    # A case expects an error, but this limit only leaves an outcome uncounted. agents/test_rankings.py takes the same steps.
+    limits.remove("rankings_bytes")
     assert "groups" in limits and sorted(limits - {case.name for case in CASES}) == []
 
 
