@@ -309,7 +309,7 @@ struct Dispatcher: Sendable {
                     }
                     return try dispatcher.settle(outcome, entry.job, body.span.bytes, &engine, &reaction)
                 } catch {
-                    // The handler may not have run, as on a full disk. Its service must still free what it keeps for the wait.
+                    // A full disk, for example, stops the handler from running. Its service must still end the wait.
                     if let id = entry.job.call.request { engine.note(.abandoned(id)) }
                     throw error
                 }

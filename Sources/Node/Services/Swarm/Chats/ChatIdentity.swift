@@ -70,7 +70,7 @@ package struct ChatIdentity: Equatable, Sendable {
 
     /// The chat that an agent means by an id; nil if there is none.
     ///
-    /// - Throws: 409 if the agent has joined a chat that has since lost this id, because it may mean that one.
+    /// - Throws: 409 if the agent has joined a chat that has since lost this id. It may mean the renamed chat.
     package static func resolving(_ id: Name, for agent: Name?, _ tx: borrowing Transaction) throws(NodeError) -> Self?
     {
         guard ChatKey(id).id == id else { return holder(of: id, in: tx.documents) }

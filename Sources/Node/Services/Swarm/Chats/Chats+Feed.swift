@@ -28,7 +28,7 @@ struct ChatFeed: JSONView {
     ]
 }
 
-/// Catching up with a chat. A cursor is the chat's tag, a dot, and a `FeedCursor`. That one covers the entries of all
+/// Catching up with a chat. A cursor is the chat's tag, a dot, and a `FeedCursor`. The latter covers the entries of all
 /// chats, so it would silently skip messages if it were accepted for another chat.
 extension Chats {
     mutating func feed(_ query: FeedQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<ChatFeed> {

@@ -30,7 +30,7 @@ struct Attendance: Sendable {
         }
     }
 
-    /// What the absence of an agent proves.
+    /// How certain it is that an agent which seems absent really is.
     enum Certainty: Comparable, Sendable {
         /// Nothing yet: its session may be about to become known (`Presence.isSettled`).
         case unsettled
