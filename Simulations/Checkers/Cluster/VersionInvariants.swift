@@ -11,6 +11,8 @@ struct VersionInvariants {
 
     /// The clusters in which the operator has asked to finish the upgrade, and has not been refused.
     var finishing: Set<ClusterID?> = []
+    /// The time at which all running nodes had reported the upgrade as finished.
+    var finishedAt: UInt64?
     /// The links on which the sender has stated that it uses the new version.
     fileprivate var announced: Set<LinkID> = []
     /// For each machine, the last process (`Node.life`) that has done so on any link.

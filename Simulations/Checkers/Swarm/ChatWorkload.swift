@@ -187,7 +187,9 @@ final class ChatWorkload: Workload {
     func check() throws(Violation) {
         for chat in chats {
             for agent in agents.map(\.name) {
-                guard let node = cluster.anyNode(&random) else { return }
+                guard let node = cluster.anyNode(&random) else {
+                    throw Violation("a node serves clients after the faults", "\(agent) cannot read \(chat.id)")
+                }
                 try checkHistory(of: chat, as: agent, at: node)
             }
         }

@@ -65,7 +65,7 @@ extension Cluster {
             let events = held.merging(seen.mapValues(\.event)) { own, _ in own }
             var oracle = oracles.removeValue(forKey: posting.scope) ?? RankingOracle()
             for (stamp, event) in events.sorted(by: { $0.key < $1.key }) {
-                try checkReading(of: event)
+                try checkReading(of: event, requestedAt: posting.requestedAt ?? 0)
                 guard let outcome = RankingOracle.Outcome(event) else { continue }
                 let exists = held[stamp] != nil || seen[stamp]?.acknowledgement.map(survives) == true
                 if exists, !mayHaveDroppedOutcomes {
@@ -82,13 +82,14 @@ extension Cluster {
     }
 
     /// Checks that an outcome has a reading exactly if it names patterns, itself or through its parents.
-    private func checkReading(of event: JSON) throws(Violation) {
+    private func checkReading(of event: JSON, requestedAt: UInt64) throws(Violation) {
         let hasPattern = event["payload"]?["pattern"] != nil || event["payload"]?["action"] != nil
         let hasParents = event["parent_ids"]?.array?.isEmpty == false
         let counts = (hasPattern || hasParents) && event["signals"] != .array([])
         let hasReading = event["ranking_clock"] != nil
         // Nodes set no readings until an upgrade is finished.
-        guard hasReading != counts, hasReading || upgrade == nil else { return }
+        let precedesUpgrade = upgrade.map { requestedAt <= $0.finishedAt ?? .max } ?? false
+        guard hasReading != counts, hasReading || !precedesUpgrade else { return }
         throw Violation("an outcome counts for the patterns that it names, and for no others", "\(event)")
     }
 }

@@ -242,5 +242,6 @@ extension Cluster {
             }
             return nil
         }
+        if state == "finished", upgrade?.finishedAt == nil { upgrade?.finishedAt = now }
     }
 }
