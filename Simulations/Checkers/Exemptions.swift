@@ -169,7 +169,8 @@ extension Cluster {
 
     /// Whether an event may have been evicted for good before any node knew both it and a queue group. Retention is
     /// short, no archive has to have the event, and the nodes that stored it had not received the group yet.
-    /// `foundings` has the entries that each node had applied when it confirmed a subscription to the group.
+    /// `foundings` has the entries that each node had applied when it confirmed a subscription to the group, before the
+    /// event was posted. A later one may have created the group again, without that event.
     func cannotPin(_ posting: PostedEvent, for foundings: [VersionVector]) -> Bool {
         guard options.keptEntries > 0, posting.requestedAt ?? 0 < faultFreeSince,
             !posting.acknowledgements.contains(where: { isArchived(posting, by: $0) })

@@ -27,7 +27,8 @@ extension Cluster {
             for (place, posting) in writeHistory.postings.enumerated() where kind.interest.wants(posting.traits) {
                 guard let asked = posting.requestedAt, asked > founded, asked < end, !isDone(place),
                     posting.otherBody == nil, posting.acknowledgements.contains(where: { survives($0) }),
-                    !cannotOrder(posting, after: foundings.map(\.by)), !cannotPin(posting, for: foundings.map(\.read))
+                    !cannotOrder(posting, after: foundings.map(\.by)),
+                    !cannotPin(posting, for: foundings.filter { $0.by.at < asked }.map(\.read))
                 else { continue }
                 return "\(posting.key.text) on \(posting.scope), accepted by \(posting.acknowledgements.map(\.node))"
             }
