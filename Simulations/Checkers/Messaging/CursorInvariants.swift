@@ -72,7 +72,7 @@ extension Cluster {
     /// Whether cursors may omit a log although this node lacks the entry that retires it. That includes a node that has
     /// joined only one of a clone and its original, because the other does not wait for its confirmation.
     private func mayMissRetirements(_ node: Node) -> Bool {
-        node.diskDamage.wasEverDamaged || node.wasCloned || statistics[.clones] > 0 && joinedAfterImage(node)
+        node.diskDamage.wasEverDamaged || node.clonedAt != nil || statistics[.clones] > 0 && joinedAfterImage(node)
     }
 
     /// Describes why a delivery is a forbidden duplicate; nil if it is allowed.

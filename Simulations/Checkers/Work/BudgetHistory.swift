@@ -8,7 +8,7 @@ import NodeCore
 ///
 /// Two invariants limit the bills of a period to the highest amount that the budget has had. The first counts the bills whose
 /// reservations had reached the calling node, and only a hole in a log excuses it. The second counts all bills, except those
-/// that a fault has hidden from a node which then got the same share.
+/// that a fault has hidden from a node which then got the same share. Both allow for `tokensRefundedTwice`.
 final class BudgetHistory {
     /// A write, with the entries that its machine had applied by then.
     struct Write {
@@ -73,6 +73,17 @@ final class BudgetHistory {
             ? offers.filter { !cluster.survives($0.source) }.reduce(0) { $0 + largestReservation(of: $1.call) } : 0
     }
 
+    /// The unused reservations of the calls that were open on a disk when it was cloned. The original refunds them, and so does
+    /// the clone if the gateway repeats its reports.
+    var tokensRefundedTwice: Int {
+        cluster.gateway.bills.reduce(0) { sum, bill in
+            guard bill.call.agent == agent, let clonedAt = cluster.nodes[bill.source.node].clonedAt,
+                (bill.began...bill.ends + SimulatedGateway.reportKeptUs).contains(clonedAt)
+            else { return sum }
+            return sum + max(0, largestReservation(of: bill.call) - bill.tokens)
+        }
+    }
+
     /// The most that the calls may cost. A call whose usage the gateway knows costs only that, even if its node has
     /// crashed, unless a disk has lost or refused the report, or a clock has ended the wait for it.
     var mostSpent: Int {
@@ -117,7 +128,7 @@ final class BudgetHistory {
     private func sum(_ bills: [Bill]) -> Int { bills.reduce(0) { $0 + $1.tokens } }
 
     private func expect(_ tokens: Int, within periods: Set<UInt64>, _ invariant: String) throws(Violation) {
-        guard tokens > highest * periods.count else { return }
+        guard tokens > highest * periods.count + tokensRefundedTwice else { return }
         throw Violation(invariant, "\(tokens) of \(highest) by \(agent) in the periods \(periods.sorted())")
     }
 

@@ -60,6 +60,8 @@ struct SimulatedGateway {
 
     /// The tokens that the gateway adds to those that it has seen of a stopped stream.
     static let margin = 5
+    /// How long the gateway keeps a report after it has sent it, in case that the link closes.
+    static let reportKeptUs: UInt64 = 5_000_000
     /// Session numbers lie between those of the subscribers and the request ids of workloads.
     fileprivate static let sessions: Range<UInt64> = 1 << 38..<1 << 39
 
@@ -191,7 +193,7 @@ extension Cluster {
         case .offer(let offer):
             guard offer.isBudgeted, let link = gateway.links[node.index] else { return }
             ending.receipt = Name("\(link.session.rawValue)-\(attempt)")
-            var reports = link.reports.filter { ($0.value.sentAt ?? now) + 5_000_000 > now }
+            var reports = link.reports.filter { ($0.value.sentAt ?? now) + SimulatedGateway.reportKeptUs > now }
             reports[attempt] = (ending, nil)
             gateway.links[node.index]?.reports = reports
         case .body(let bytes):

@@ -131,7 +131,7 @@ extension Cluster {
             statistics.add(.clones)
             noteRewind(twins: [of, on])
             oldestStartedImageAt = oldestStartedImageAt ?? now
-            nodes[of].wasCloned = true
+            nodes[of].clonedAt = now
             nodes[of].commitsCloned = min(nodes[of].commitsRequested, nodes[of].commitsSynced + 1)
             install(takeImage(of: nodes[of]), on: nodes[on])
             // A data directory includes the file `keys`, which the simulated disk does not store.

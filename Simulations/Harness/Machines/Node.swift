@@ -146,8 +146,8 @@ final class Node {
     /// The number of the last commit that a clone of this disk may contain. A copy can include the commit that was
     /// being written when it was taken.
     var commitsCloned = 0
-    /// Another machine was started from an image of its disk, under the same id.
-    var wasCloned = false
+    /// When another machine was started from an image of its disk, under the same id.
+    var clonedAt: UInt64?
     /// The previous process's session for all events. A restarted durable node must still have every event that this
     /// session received.
     var lastObserver: Session?
