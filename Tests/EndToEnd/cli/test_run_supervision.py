@@ -429,7 +429,7 @@ def test_a_published_mcp_file_with_servers_of_the_official_sdk(run, client, tmp_
         for name in ["local", "web", "old"]:
             assert client.execute(remote(agent=name), {"prefix": f"{name} "}) == {"result": f"{name} good"}
         assert "broken: the variable UNSET is not set" in folder.log.read_text()
-        assert [found.agent_id for found in client.agents(capability="web.secret")] == ["web"]
+        assert [found.agent_id for found in client.find_agents(capability="web.secret", present=None)] == ["web"]
         # A restarted server has forgotten the session.
         servers[0].kill()
         servers[0].wait()

@@ -8,7 +8,7 @@ from typing import Annotated, TypedDict
 
 import pytest
 from hypha_cluster import Retry, idempotency_key, step, workflow
-from hypha_cluster._client import conversation_place
+from hypha_cluster._context_client import conversation_place
 from hypha_cluster._frameworks import conversations
 from hypha_cluster.langgraph import Checkpointer, _threads
 from hypha_cluster.testing import LocalCluster, eventually

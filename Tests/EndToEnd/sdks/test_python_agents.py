@@ -51,7 +51,7 @@ def test_inputs_and_results_are_converted(hypha_node):
     client, order = hypha_node.client, Order("A1", 5, datetime.date(2026, 2, 1))
     assert client.execute(bill, order) == Receipt(order=order, at=at)
     assert client.execute(remote(capability="billing", returns=Receipt), order).at == at
-    assert [found.description for found in client.agents(capability="billing")] == ["Writes a receipt."]
+    assert [found.description for found in client.find_agents(capability="billing")] == ["Writes a receipt."]
     for wrong, problem in [({"id": "A1", "amount": "5"}, "amount: Input should be a valid number"),
                            ({"id": "A1", "amount": 5, "deu": None}, "deu: ")]:
         task = finish(hypha_node, "bill", wrong)

@@ -8,7 +8,7 @@ import re
 import threading
 
 import pytest
-from hypha_cluster import AsyncClient, Client, errors
+from hypha_cluster import AsyncChat, AsyncClient, Chat, Client, errors
 from hypha_cluster.testing import LocalCluster, eventually
 
 from support.cluster import ROOT
@@ -27,11 +27,12 @@ def test_each_error_code_has_an_exception(openapi):
     assert {type(errors.APIError.from_body({"code": code})).code for code in documented} == documented
 
 
-def test_both_clients_have_the_same_methods():
+@pytest.mark.parametrize(("blocking", "asynchronous"), [(Client, AsyncClient), (Chat, AsyncChat)])
+def test_both_forms_have_the_same_methods(blocking, asynchronous):
     def methods(client):
-        return {name.removeprefix("a") if name == "aclose" else name: list(inspect.signature(method).parameters)
-                for name, method in inspect.getmembers(client) if not name.startswith("_") or name == "__init__"}
-    assert methods(Client) == methods(AsyncClient)
+        return {name.removeprefix("a") if name == "aclose" else name: callable(method) and list(inspect.signature(method).parameters)
+                for name, method in inspect.getmembers(client) if not name.startswith("_") or (name == "__init__" and blocking is Client)}
+    assert methods(blocking) == methods(asynchronous)
 
 
 def test_errors_name_the_problem(shared):
@@ -64,7 +65,7 @@ def test_lists_are_paged(shared):
     assert [entry.value for entry in shared.client.list_context(namespace="pages")] == list(range(250))
 
 
-def test_context_signals_messages_and_chats(shared):
+def test_context_signals_and_messages(shared):
     ada, bob = shared.client_as("ada"), shared.client_as("bob")
     entry = ada.set_context("plan", {"due": datetime.date(2026, 1, 2), "text": "grow slowly"}, if_absent=True)
     assert bob.get_context("plan").value["due"] == "2026-01-02"
@@ -84,19 +85,6 @@ def test_context_signals_messages_and_chats(shared):
     ada.send("bob", {"a": 1})
     assert [(message.sender, message.content) for message in bob.receive(wait=10)] == [("ada", {"a": 1})]
     assert bob.receive() == []
-
-    ada.register(capabilities=["plans"])
-    bob.register()
-    assert [found.agent_id for found in bob.agents(capability="plans")] == ["ada"]
-    chat = ada.create_chat(topic="Friday", open=True)
-    bob.join_chat(chat.id)
-    turn = bob.request_turn(chat.id)
-    bob.send_to_chat(chat.id, "Ship?", turn=turn.token)
-    assert bob.release_turn(chat.id, turn.token).current_speaker is None
-    assert [(message.sender, message.content) for message in ada.chat_messages(chat.id)] == [("bob", "Ship?")]
-    assert [found.topic for found in bob.chats()] == ["Friday"]
-    bob.leave_chat(chat.id)
-    assert list(bob.chats()) == []
 
 
 def test_a_subscription_survives_its_handler_and_its_node(hypha_cluster, caplog):

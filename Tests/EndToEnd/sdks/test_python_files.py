@@ -165,8 +165,8 @@ def test_events_messages_and_context_values_may_be_large(hypha_node):
     with bob.events("echo") as stream:
         assert ada.request_reply("echo", "t", VALUE).data == next(stream).data == next(bob.history("echo")).data == VALUE
     assert ada.send("bob", VALUE).content == bob.receive()[0].content == VALUE
-    ada.send_to_chat(ada.create_chat(["bob"], id="c").id, TEXT)
-    assert list(bob.chat_messages("c"))[-1].content == TEXT
+    assert ada.chat("c", create=True, members=["bob"]).say(TEXT).content == TEXT
+    assert bob.chat("c").read()[-1].content == TEXT
     ada.set_context("a", VALUE)
     ada.request("POST", "/api/batch", {"writes": [{"context": {"namespace": "global", "key": "b", "value": [VALUE]}}]})
     assert [entry.value for entry in bob.list_context()] == [VALUE, [VALUE]]

@@ -1,6 +1,8 @@
-"""Agents, durable workflows and messaging on a Hypha cluster. See docs/reference/python.md."""
+"""Agents that learn together, chats, durable workflows and messaging on a Hypha cluster. See docs/reference/python.md."""
 
 from ._agent import Agent, agent
+from ._blocking_chat import Chat
+from ._chat import AsyncChat
 from ._client import AsyncClient
 from ._definition import Target, remote
 from ._durable.concurrency import gather, race
@@ -12,6 +14,7 @@ from ._durable.waits import Decision, Handle, approve, ask, call, receive, sleep
 from ._events import AsyncEventStream, EventStream, Subscription
 from ._file import File
 from ._process import run
+from ._streams import AsyncStream, Stream
 from ._sync import Client
 from ._task import AsyncTask, Task, current_task
 from ._worker import Worker
@@ -33,11 +36,14 @@ __version__ = "0.4.0.dev0"
 __all__ = [
     "APIError",
     "Agent",
+    "AsyncChat",
     "AsyncClient",
     "AsyncEventStream",
+    "AsyncStream",
     "AsyncTask",
     "CallFailed",
     "Cancelled",
+    "Chat",
     "Client",
     "Decision",
     "EventStream",
@@ -50,6 +56,7 @@ __all__ = [
     "Retry",
     "RetryAfter",
     "StepFailed",
+    "Stream",
     "Subscription",
     "Target",
     "Task",

@@ -7,7 +7,7 @@ from typing import Any, Protocol, TypeVar, overload
 
 from ._definition import Definition
 from ._task import AsyncTask, Task
-from ._values import Duration, milliseconds, present
+from ._values import Duration, milliseconds, names, present
 
 In = TypeVar("In")
 Out = TypeVar("Out")
@@ -31,12 +31,10 @@ class Agent(Definition[In, Out]):
     ) -> None:
         super().__init__("agent_id", function, name, concurrency, version, cleanup_timeout)
         self.is_durable, self.records_prompts = durable, record_prompts
-        if isinstance(capabilities, str):
-            raise TypeError(f"capabilities: expected a list, such as [{capabilities!r}]")
         if cluster_concurrency is not None and not 1 <= cluster_concurrency <= 100_000:
             raise ValueError(f"cluster_concurrency: expected 1 to 100,000, found {cluster_concurrency}")
         self.cluster_concurrency = cluster_concurrency
-        self.capabilities, self.timeout_ms = list(capabilities), milliseconds(timeout)
+        self.capabilities, self.timeout_ms = names("capabilities", capabilities), milliseconds(timeout)
 
     def _step(self) -> dict[str, Any]:
         return super()._step() | present(timeout_ms=self.timeout_ms)

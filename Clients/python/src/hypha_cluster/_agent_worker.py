@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from ._agent_client import merge_manifest
 from ._attempt import Attempt
 from ._cache import Cache
 from ._definition import Definition
@@ -85,12 +86,12 @@ class AgentWorker:
         # Each connection registers again, because a cluster without data directories forgets at a restart.
         definition, name = self.definition, segment(self.definition.name)
         if not self.is_draining:
-            manifest = {
-                "status": "active",
-                "capabilities": definition.capabilities,
-                "description": definition.description,
-            } | present(cluster_concurrency=definition.cluster_concurrency)
-            await self._transport.json("PUT", f"/api/agents/{name}", manifest | definition._manifest)
+            declared = present(
+                capabilities=definition.capabilities,
+                description=definition.description or None,
+                cluster_concurrency=definition.cluster_concurrency,
+            )
+            await merge_manifest(self._transport, definition.name, declared | definition._manifest)
             if (workflow := definition._stored_workflow()) is not None:
                 await self._transport.json("PUT", f"/api/workflows/{name}", workflow)
         self._announced_capacity = self._capacity()

@@ -11,6 +11,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TextIO
 
+from . import _tracing
 from ._durable.pools import watch_future
 from ._durable.scope import current_scope, watch_thread
 from ._task import BaseTask, current, current_task, models_only
@@ -116,17 +117,19 @@ def _with_current_task(submit: Any) -> Any:
         if (task := current_task()) is None or (scope := current_scope.get(None)) is None:
             return submit(executor, function, *args, **kwargs)
 
-        trail = scope.inheritance()
+        trail, traceparent = scope.inheritance(), _tracing.traceparent()
 
         def bound() -> Any:
             scope.engine.owners.inherit(trail)
             task_token, scope_token = current.set(task), current_scope.set(scope)
+            trace_token = _tracing.inherited.set(traceparent)
             try:
                 return function(*args, **kwargs)
             except Exception as error:
                 scope.note_exit(error, trail.siblings)
                 raise
             finally:
+                _tracing.inherited.reset(trace_token)
                 current_scope.reset(scope_token)
                 current.reset(task_token)
 

@@ -11,9 +11,11 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from ._attempt import Attempt
-from ._events import AsyncEventStream, Subscription
+from ._events import AsyncEventStream, E, Subscription
 from ._file import File, is_reference
 from ._loop import in_thread
+from ._presence import Presence
+from ._streams import AsyncStream
 from ._transport import POLL, Nodes, Transport
 from ._values import Duration, present, refuse_iterator, seconds
 from .errors import NotFound
@@ -58,7 +60,8 @@ class BaseClient:
         )
         self._holder: str | None = None
         self._subscriptions: set[Subscription] = set()
-        self._streams: weakref.WeakSet[AsyncEventStream] = weakref.WeakSet()
+        self._streams: weakref.WeakSet[AsyncStream[Any]] = weakref.WeakSet()
+        self._presence = Presence()
         #: Whether this client runs on the I/O loop, where a handler must not block.
         self._isolates_handlers = False
         #: The task whose `client` this is.
@@ -76,6 +79,23 @@ class BaseClient:
     async def _source(self) -> str:
         return await self._name("python")
 
+    async def _stay_present(self) -> None:
+        """Holds a connection for the agent. The client of a task needs none, because its worker has one."""
+        if self._attempt is None:
+            await self._presence.hold(self._transport)
+
+    async def _open_events(self, model: type[E], filters: list[dict[str, Any]], cursor: str) -> AsyncEventStream[E]:
+        self._streams.add(stream := AsyncEventStream(self._transport, model, filters, cursor))
+        await stream._open()
+        return stream
+
+    def _end_streams(self) -> None:
+        """Ends the subscriptions and streams without waiting for them. Any thread may call this."""
+        for subscription in list(self._subscriptions):
+            subscription.close()
+        for stream in list(self._streams):
+            stream._close_soon()
+
     def _waiting(self) -> contextlib.AbstractContextManager[None]:
         """Tells the worker that this client's task waits for other work, which may need the same worker."""
         return self._attempt.client_wait() if self._attempt else contextlib.nullcontext()
@@ -87,11 +107,12 @@ class BaseClient:
         return {"for_task": self._attempt.id} if self._attempt.has_paying_starters() else {}
 
     async def aclose(self) -> None:
-        """Ends the client's subscriptions and event streams, and closes its connections."""
+        """Ends the client's subscriptions and streams, and closes its connections, which ends the agent's presence."""
         for subscription in list(self._subscriptions):
             subscription.close()
         for stream in list(self._streams):
             await stream.aclose()
+        await self._presence.release()
         await self._transport.nodes.close()
 
     # Any route

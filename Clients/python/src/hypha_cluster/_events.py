@@ -6,24 +6,30 @@ import asyncio
 import contextlib
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, cast
 
+from typing_extensions import TypeVar
+
+from . import _tracing
 from ._loading import Loader
-from ._loop import block, call_soon
+from ._loop import call_soon
+from ._streams import AsyncStream, Stream
 from ._transport import Session, Transport, logger
 from ._values import present, references, segment
 from .errors import APIError, ClusterUnreachable, EventsMissed, NotFound, Unauthenticated
-from .models import Event
+from .models import Event, SignalEvent
+
+E = TypeVar("E", bound=Event | SignalEvent, default=Event)
 
 #: A plain function runs in a thread, and an async function on the client's event loop.
 Handler = Callable[[Event], object]
 
 
-async def _load(transport: Transport, event: dict[str, Any]) -> Event:
+async def _load(transport: Transport, event: dict[str, Any]) -> Any:
     """Like a subscription's connection, this waits for as long as the cluster is unavailable."""
     while True:
         try:
-            return Event.model_validate(await Loader(transport).resource(event))
+            return await Loader(transport).resource(event)
         except Unauthenticated:
             raise
         except (APIError, ClusterUnreachable) as error:
@@ -31,46 +37,46 @@ async def _load(transport: Transport, event: dict[str, Any]) -> Event:
             await asyncio.sleep(1)
 
 
-class AsyncEventStream:
+class AsyncEventStream(AsyncStream[E]):
     """An endless iterator over events. After the loss of a node it resumes at another, without gaps or duplicates.
 
     Raises `EventsMissed` if retention has deleted unread events. You can continue to iterate afterwards.
     """
 
-    def __init__(self, transport: Transport, selection: dict[str, Any], cursor: str) -> None:
+    def __init__(self, transport: Transport, model: type[E], filters: list[dict[str, Any]], cursor: str) -> None:
+        super().__init__()
         #: The position after the last returned event.
         self.cursor = cursor
-        self._transport, self._selection = transport, selection
+        self._transport, self._model, self._filters = transport, model, filters
         #: The next event, while its values are loaded. It outlives a cancelled `anext`.
-        self._loading: asyncio.Future[Event] | None = None
+        self._loading: asyncio.Future[Any] | None = None
         self._session = Session(transport, self._handshake)
         self._is_closed = False
 
     async def _handshake(self) -> list[dict[str, Any]]:
-        return [{"type": "subscribe", "filter": self._selection, "cursor": self.cursor}]
+        return [{"type": "subscribe", "filters": self._filters, "cursor": self.cursor}]
 
-    async def _open(self) -> AsyncEventStream:
+    async def _open(self) -> None:
         confirmation = await self._session.open()
         self.cursor = self.cursor or confirmation["cursor"]
-        return self
 
-    def __aiter__(self) -> AsyncEventStream:
-        return self
-
-    async def __anext__(self) -> Event:
+    async def __anext__(self) -> E:
         while not self._is_closed:
             if self._loading is None:
                 if event := self._accept(await self._session.receive()):
                     return event
             elif self._loading.done():
-                event, self._loading = self._loading.result(), None
+                event, self._loading = self._parse(self._loading.result()), None
                 self.cursor = event.cursor or self.cursor
                 return event
             else:
                 await asyncio.wait([self._loading])
         raise StopAsyncIteration
 
-    def _accept(self, message: dict[str, Any]) -> Event | None:
+    def _parse(self, fields: dict[str, Any]) -> E:
+        return cast(E, self._model.model_validate(fields))
+
+    def _accept(self, message: dict[str, Any]) -> E | None:
         """Returns the message's event, if it has one that needs no loading."""
         cursor = message.get("cursor") or self.cursor
         event = message["data"] | {"cursor": cursor, "attempt": None} if message["type"] == "event" else None
@@ -79,8 +85,9 @@ class AsyncEventStream:
             return None
         self.cursor = cursor
         if message["type"] == "resumed" and not message["recovered"]:
-            raise EventsMissed(f"events on {self._selection['topic']} may be missing: {message['gaps']}")
-        return Event.model_validate(event) if event else None
+            addresses = " and ".join(it.get("topic") or it["scope"] for it in self._filters)
+            raise EventsMissed(f"events on {addresses} may be missing: {message['gaps']}")
+        return self._parse(event) if event else None
 
     async def aclose(self) -> None:
         self._is_closed = True
@@ -88,41 +95,16 @@ class AsyncEventStream:
             self._loading.cancel()
         await self._session.aclose()
 
-    async def __aenter__(self) -> AsyncEventStream:
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
-
-
-class EventStream:
+class EventStream(Stream[E]):
     """The blocking form of `AsyncEventStream`."""
 
-    def __init__(self, stream: AsyncEventStream) -> None:
-        self._stream = stream
+    _stream: AsyncEventStream[E]
 
     @property
     def cursor(self) -> str:
         """The position after the last returned event."""
         return self._stream.cursor
-
-    def __iter__(self) -> EventStream:
-        return self
-
-    def __next__(self) -> Event:
-        try:
-            return block(self._stream.__anext__())
-        except StopAsyncIteration:
-            raise StopIteration from None
-
-    def close(self) -> None:
-        block(self._stream.aclose())
-
-    def __enter__(self) -> EventStream:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 class Subscription:
@@ -161,6 +143,8 @@ def runner(handler: Handler, *, isolated: bool) -> Callable[[Event], Awaitable[b
         return asyncio.run(result) if isolated and inspect.iscoroutine(result) else result
 
     async def invoke(event: Event) -> None:
+        # A handler is not part of the work that has subscribed it.
+        _tracing.inherited.set(None)
         is_inline = inspect.iscoroutinefunction(handler) and not isolated
         try:
             result = handler(event) if is_inline else await asyncio.to_thread(in_thread, event)
@@ -219,7 +203,7 @@ class Consumer:
 
         async def process(fields: dict[str, Any]) -> None:
             try:
-                event = await _load(self._transport, fields)
+                event = Event.model_validate(await _load(self._transport, fields))
                 has_succeeded = await handle(event)
             except Unauthenticated:
                 return  # The session ends with the same error, and another consumer gets the event.

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Awaitable, Sequence
 from typing import Any
 
+from . import _tracing
 from ._attempt import Attempt
 from ._definition import Definition
 from ._durable.interface import Ending, Entry, Evicted, Settings
@@ -54,6 +55,8 @@ class Invocation:
         self.ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
         self._has_run_before = any(entry["kind"] == "attempt" for entry in entries)
         self._task: asyncio.Future[None] | None = None
+        #: The task object that the function has received.
+        self._given_task: Task | AsyncTask | None = None
         #: The thread's id while it runs the function. The lock keeps an interruption from arriving later.
         self._thread: int | None = None
         self._lock = threading.Lock()
@@ -79,7 +82,17 @@ class Invocation:
     async def _encoded(self, result: Awaitable[Any]) -> Any:
         return self._output(await result)
 
+    def _enter(self, task: Task | AsyncTask) -> Task | AsyncTask:
+        """Attributes the calling code to a task."""
+        current.set(task)
+        _tracing.inherited.set(task.traceparent)
+        self._given_task = task
+        return task
+
     def _finish(self, ending: Ending) -> None:
+        if self._given_task is not None:
+            self._given_task._end_streams()
+
         def publish() -> None:
             self.ending.set_result(ending)
             self.attempt.changed.set()
@@ -91,14 +104,14 @@ class Invocation:
 
     async def _run_task(self) -> None:
         async def call() -> Any:
-            current.set(task := AsyncTask(self.attempt, self.definition.is_durable))
+            task = self._enter(AsyncTask(self.attempt, self.definition.is_durable))
             return await self._encoded(self.definition._apply(self._input(), task))
 
         self._finish(await self.run.execute(call))
 
     def _run_thread(self) -> None:
         def call() -> Any:
-            current.set(task := Task(self.attempt, self.definition.is_durable))
+            task = self._enter(Task(self.attempt, self.definition.is_durable))
             value = self.definition._apply(self._input(), task)
             # A plain decorator can hide that a function is async.
             return self._encoded(value) if inspect.iscoroutine(value) else self._output(value)

@@ -11,6 +11,8 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
+from . import _tracing
+
 T = TypeVar("T")
 
 # A signal handler may ask for the loop while its thread holds the lock.
@@ -27,18 +29,20 @@ def io_loop() -> asyncio.AbstractEventLoop:
         return _loops[os.getpid()]
 
 
-def submit(coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-    # An empty context keeps the log records of I/O libraries out of the current task's log.
-    return contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, io_loop())
+def submit(coroutine: Coroutine[Any, Any, T], traceparent: str | None = None) -> concurrent.futures.Future[T]:
+    # A new context keeps the log records of I/O libraries out of the current task's log.
+    context = contextvars.Context()
+    context.run(_tracing.inherited.set, traceparent)
+    return context.run(asyncio.run_coroutine_threadsafe, coroutine, io_loop())
 
 
 async def on_io_loop(coroutine: Coroutine[Any, Any, T]) -> T:
-    return await asyncio.wrap_future(submit(coroutine))
+    return await asyncio.wrap_future(submit(coroutine, _tracing.traceparent()))
 
 
 def block(coroutine: Coroutine[Any, Any, T], check: Callable[[], None] = lambda: None) -> T:
     """Runs a coroutine on the I/O loop and waits for it. An interruption, or an exception from `check`, cancels it."""
-    future = submit(coroutine)
+    future = submit(coroutine, _tracing.traceparent())
     try:
         # An exception from another thread is only raised between waits.
         while not concurrent.futures.wait([future], timeout=0.2).done:

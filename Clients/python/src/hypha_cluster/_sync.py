@@ -7,12 +7,15 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 from ._attempt import Attempt
+from ._blocking_chat import Chat
 from ._client import AsyncClient
 from ._definition import Target
 from ._events import EventStream
 from ._file import File
 from ._loop import block, iterate
+from ._streams import Stream
 from ._values import Duration
+from .models import Event, Signal, SignalEvent
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -71,9 +74,38 @@ class Client:
         """See `AsyncClient.file`."""
         return self._async.file(reference)
 
-    def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> EventStream:
+    def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> EventStream[Event]:
         """See `AsyncClient.events`."""
         return EventStream(block(self._async.events(topic, types=types, cursor=cursor)))
+
+    def watch_signals(self, scope: str | None = None) -> Stream[Signal]:
+        """See `AsyncClient.watch_signals`."""
+        return Stream(block(self._async.watch_signals(scope)))
+
+    def follow_signals(self, scope: str, *, cursor: str = "") -> EventStream[SignalEvent]:
+        """See `AsyncClient.follow_signals`."""
+        return EventStream(block(self._async.follow_signals(scope, cursor=cursor)))
+
+    def watch_agents(self, *, cursor: str = "") -> EventStream[Event]:
+        """See `AsyncClient.watch_agents`."""
+        return EventStream(block(self._async.watch_agents(cursor=cursor)))
+
+    def chat(
+        self,
+        id: str,
+        *,
+        create: bool = False,
+        topic: str | None = None,
+        open: bool = True,
+        members: Sequence[str] = (),
+        join: bool = True,
+    ) -> Chat:
+        """See `AsyncClient.chat`."""
+        return Chat(block(self._async.chat(id, create=create, topic=topic, open=open, members=members, join=join)))
+
+    def private_chat(self, other: str) -> Chat:
+        """See `AsyncClient.private_chat`."""
+        return Chat(block(self._async.private_chat(other)))
 
     @overload
     def result(self, id: str, of: Target[Any, T], *, timeout: Duration | None = None) -> T: ...
@@ -96,10 +128,17 @@ class Client:
     history = _iterating(AsyncClient.history)
     consume = _blocking(AsyncClient.consume)
     queue_group = _blocking(AsyncClient.queue_group)
+    propose = _blocking(AsyncClient.propose)
     reward = _blocking(AsyncClient.reward)
     penalize = _blocking(AsyncClient.penalize)
+    report = _blocking(AsyncClient.report)
+    choose = _blocking(AsyncClient.choose)
+    rank = _blocking(AsyncClient.rank)
     signals = _blocking(AsyncClient.signals)
     register = _blocking(AsyncClient.register)
+    show_agent = _blocking(AsyncClient.show_agent)
+    find_agents = _blocking(AsyncClient.find_agents)
+    retire = _blocking(AsyncClient.retire)
     agents = _iterating(AsyncClient.agents)
     set_prompt_agent = _blocking(AsyncClient.set_prompt_agent)
     prompt_agent = _blocking(AsyncClient.prompt_agent)
@@ -108,14 +147,11 @@ class Client:
     send = _blocking(AsyncClient.send)
     receive = _blocking(AsyncClient.receive)
     estimate_cost = _blocking(AsyncClient.estimate_cost)
-    create_chat = _blocking(AsyncClient.create_chat)
     chats = _iterating(AsyncClient.chats)
-    join_chat = _blocking(AsyncClient.join_chat)
-    leave_chat = _blocking(AsyncClient.leave_chat)
-    send_to_chat = _blocking(AsyncClient.send_to_chat)
-    chat_messages = _iterating(AsyncClient.chat_messages)
-    request_turn = _blocking(AsyncClient.request_turn)
-    release_turn = _blocking(AsyncClient.release_turn)
+    open_vote = _blocking(AsyncClient.open_vote)
+    cast_ballot = _blocking(AsyncClient.cast_ballot)
+    show_vote = _blocking(AsyncClient.show_vote)
+    wait_for_vote = _blocking(AsyncClient.wait_for_vote)
     get_context = _blocking(AsyncClient.get_context)
     set_context = _blocking(AsyncClient.set_context)
     delete_context = _blocking(AsyncClient.delete_context)

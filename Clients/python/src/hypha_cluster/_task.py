@@ -163,6 +163,11 @@ class BaseTask:
                 return
         self._attempt.usage.append(present(model=model, prompt_tokens=prompt_tokens, completion_tokens=completion_tokens))
 
+    def _end_streams(self) -> None:
+        """Ends the subscriptions and streams of `client`, whose connections would outlive the task."""
+        if (client := vars(self).get("client")) is not None:
+            (client._async if isinstance(client, Client) else client)._end_streams()
+
     def _model_key(self, token: str | None) -> str:
         """The API key with which model calls count toward this attempt."""
         agent = quote(self._attempt.transport.agent or "", safe="")
@@ -176,11 +181,19 @@ class BaseTask:
     async def _call_model(
         self, prompt: Prompt, model: str, system: str | None, parameters: dict[str, Any], read: BodyReader
     ) -> httpx.Response:
-        body = encode({"model": model, "messages": _messages(prompt, system)} | parameters)
-        transport = self._attempt.transport
+        request = {"model": model, "messages": _messages(prompt, system)} | parameters
+        return await self._ask_gateway("/v1/chat/completions", request, read)
+
+    async def _count_tokens(self, text: str, model: str) -> int:
+        request = {"model": model, "messages": _messages(text, None)}
+        response = await self._ask_gateway("/v1/messages/count_tokens", request, httpx.Response.aread)
+        return int(json.loads(response.content)["input_tokens"])
+
+    async def _ask_gateway(self, path: str, request: dict[str, Any], read: BodyReader) -> httpx.Response:
+        body, model, transport = encode(request), request["model"], self._attempt.transport
 
         async def send(server: str) -> httpx.Response:
-            url = f"{server.rstrip('/')}/v1/chat/completions"
+            url = server.rstrip("/") + path
             headers = {"Authorization": f"Bearer {self._model_key(transport.token)}", "Content-Type": "application/json"}
             try:
                 return await transport.nodes.send("POST", url, headers, body, _MODEL_TIMEOUT, read)

@@ -25,10 +25,11 @@ from websockets.asyncio.server import broadcast
 from websockets.exceptions import InvalidStatus, WebSocketException
 from websockets.frames import Frame, Opcode
 
+from . import _tracing
 from ._file import File
 from ._loading import Loader
 from ._packing import LARGE_BYTES, PackedBody
-from ._values import convert, dump, encode
+from ._values import convert, dump, encode, present
 from .errors import (
     AckTimeout,
     APIError,
@@ -196,6 +197,7 @@ class Nodes:
         `read` consumes the body of a successful response. The body of an error is always read whole.
         """
         limits = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
+        headers = {**headers, **present(traceparent=_tracing.traceparent())}
         request = httpx.Request(method, url, headers=headers, content=content, extensions={"timeout": limits})
         idle = self._idle_connections()
         connection = idle.pop() if idle else httpx.AsyncHTTPTransport(verify=_tls())
@@ -606,6 +608,11 @@ class Session:
         """Unlike `send`, `broadcast` never waits. The buffer stays small, because each command waits for its reply."""
         if self._socket is not None and self.node is not None:
             broadcast([self._socket], frame.decode())
+
+    async def move_to_current_node(self) -> None:
+        """Ends a connection to a node that requests have left. `receive` then reconnects."""
+        if self._socket is not None and self.node not in (None, self._transport.nodes.current):
+            await self._socket.close()
 
     async def aclose(self) -> None:
         self._is_closed = True

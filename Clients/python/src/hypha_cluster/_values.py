@@ -9,7 +9,7 @@ import json
 import math
 import secrets
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import Any, Literal, TypeVar, get_origin
 from urllib.parse import quote
@@ -59,6 +59,13 @@ def segment(name: str) -> str:
     if not name:
         raise ValueError("a name or an id must not be empty")
     return quote(name, safe="").replace(".", "%2E")
+
+
+def names(argument: str, given: Iterable[T]) -> list[T]:
+    """Lists the items of an argument. Refuses a string, which would be taken for its letters."""
+    if isinstance(given, str):
+        raise TypeError(f"{argument}: expected a list, such as [{given!r}]")
+    return list(given)
 
 
 def present(**fields: Any) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, ClassVar
 
+from . import _tracing
 from ._agent import Agent
 from ._definition import Definition
 from ._file import fingerprint
@@ -27,7 +28,7 @@ from ._loop import submit
 from ._pipeline import Pipeline
 from ._sync import Client
 from ._task import Task, current_task
-from ._values import segment
+from ._values import present, segment
 from .errors import HyphaError, TaskCancelled
 from .models import Message
 
@@ -75,7 +76,7 @@ class LLMProvider:
         """Yields the reply in pieces, and also streams each piece to the clients that follow the task."""
         task = self._task()
         pieces: queue.SimpleQueue[str | None] = queue.SimpleQueue()
-        call = submit(task._stream_chat(prompt, *self._settings(options), pieces.put))
+        call = submit(task._stream_chat(prompt, *self._settings(options), pieces.put), _tracing.traceparent())
         call.add_done_callback(lambda _: pieces.put(None))
         try:
             while not task.cancelled:
@@ -90,6 +91,12 @@ class LLMProvider:
             raise TaskCancelled
         finally:
             call.cancel()
+
+    def count_tokens(self, text: str, model: str | None = None) -> int:
+        """Returns the tokens of a prompt with this text. The gateway estimates them if the provider cannot count."""
+        task = self._task()
+        model, _, _ = self._settings({"model": model})
+        return task._block(task._count_tokens(text, model))
 
     @staticmethod
     def _task() -> Task:
@@ -259,10 +266,9 @@ def as_agent(instance: Any, *, name: str | None = None, concurrency: int = 1) ->
     name = name or getattr(instance, "name", None) or type(instance).__name__
     wrapped: Agent[Any, Any] = Agent(execute, name, [str(it) for it in capabilities], concurrency)
     wrapped.description = inspect.cleandoc(type(instance).__doc__ or "").partition("\n\n")[0]
-    wrapped._manifest = {
-        "agent_type": getattr(instance, "agent_type", None),
-        "metadata": getattr(instance, "metadata", {}),
-    }
+    wrapped._manifest = present(
+        agent_type=getattr(instance, "agent_type", None), metadata=getattr(instance, "metadata", None) or None
+    )
     return wrapped
 
 

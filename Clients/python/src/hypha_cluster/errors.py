@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, ClassVar
 
+from ._advice import error_message
 from ._base_errors import BlobError as BlobError
 from ._base_errors import HyphaError as HyphaError
 from .models import Execution
@@ -118,6 +119,8 @@ class APIError(HyphaError):
     """An error response of a node. `field` names the invalid field, parameter or header, if there is one."""
 
     code: str = "unknown"
+    #: For some errors, a more specific name than `code`, such as `turn_ended` (docs/reference/api.md).
+    reason: str | None = None
     _classes: ClassVar[dict[str, type[APIError]]] = {}
 
     def __init__(self, message: str, status: int | None = None, field: str | None = None) -> None:
@@ -135,8 +138,12 @@ class APIError(HyphaError):
     @staticmethod
     def from_body(body: dict[str, Any], status: int | None = None) -> APIError:
         code = str(body.get("code", APIError.code))
-        error = APIError._classes.get(code, APIError)(str(body.get("message", body)), status, body.get("field"))
+        error = APIError._classes.get(code, APIError)(error_message(body), status, body.get("field"))
         error.code = code
+        if "reason" in body:
+            error.reason = body["reason"]
+        if isinstance(error, ChatRenamed):
+            error.new_id = body.get("new_id")
         return error
 
 
@@ -219,9 +226,11 @@ class ExecutionPaused(Conflict):
 
 
 class ChatRenamed(Conflict):
-    """Two chats were created with one id, and the agent's chat has lost it. The message names the new id."""
+    """Two chats were created with one id, and the agent's chat has lost it. A `Chat` switches to `new_id` by itself."""
 
     code = "chat_renamed"
+    #: None for a member of both chats, which has to choose one of the ids in the message.
+    new_id: str | None = None
 
 
 class Gone(APIError):

@@ -11,6 +11,7 @@ from ._packing import LARGE_BYTES
 
 TaskStatus = Literal["open", "claimed", "waiting", "completed", "failed", "expired", "cancelled"]
 ExecutionStatus = Literal["running", "paused", "completed", "failed", "cancelled"]
+ChatRole = Literal["owner", "admin", "member", "guest"]
 #: A writer can put a reference to any value in the place of an object.
 _Metadata = Annotated[dict[str, Any], BeforeValidator(lambda it: it if isinstance(it, dict) else {"value": it})]
 
@@ -46,6 +47,8 @@ class Event(_Model):
     response_topic: Any = None
     response_event: Any = None
     timestamp: datetime
+    #: The publisher's trace (W3C Trace Context).
+    traceparent: Any = None
     #: In a subscription: the position after this event, at which any node can resume.
     cursor: str | None = None
     #: In a queue group: greater than 1 if the event may have been delivered before.
@@ -58,6 +61,38 @@ class Signal(_Model):
     scope: str
     pattern: str
     strength: float
+
+
+class SignalEvent(_Model):
+    """A proposal, a reward, a penalty or another event that changes the signals of a scope."""
+
+    id: str
+    type: Literal["proposal", "ready", "test", "reward", "penalty"]
+    scope: str
+    agent_id: str
+    trace_id: str
+    parent_ids: list[str] = Field(default_factory=list)
+    #: Has the `pattern`, the `value` and the sender's own fields.
+    payload: _Metadata
+    #: The patterns that it has changed.
+    signals: list[str] = Field(default_factory=list)
+    timestamp: datetime
+    #: The sender's trace (W3C Trace Context).
+    traceparent: Any = None
+    #: In a stream: the position after this event, at which any node can resume.
+    cursor: str | None = None
+
+
+class Rank(_Model):
+    """How often a pattern succeeds. The counts are sums of weights, in which older outcomes weigh less."""
+
+    pattern: str
+    successes: float
+    failures: float
+    #: From 0 to 1, with the limits of its 95 % interval.
+    success_rate: float
+    success_rate_low: float
+    success_rate_high: float
 
 
 class QueueGroup(_Model):
@@ -84,11 +119,22 @@ class Message(_Model):
     timestamp: datetime
 
 
-class Chat(_Model):
+class ChatInfo(_Model):
+    """A chat in a list."""
+
     id: str
+    chat_type: Literal["group", "private"]
     created_by: str
     participants: list[str]
     topic: str | None
+    join: Literal["open", "invite"]
+
+
+class ChatMember(_Model):
+    agent_id: str
+    role: ChatRole
+    #: As the client's node sees it. An agent on the other side of a partition is absent.
+    present: bool
 
 
 class ChatMessage(_Model):
@@ -99,15 +145,40 @@ class ChatMessage(_Model):
     content: Any
     is_private: bool
     timestamp: datetime
+    #: The sender's trace (W3C Trace Context).
+    traceparent: str | None = None
 
 
 class Speaker(_Model):
-    """The turn in a chat. `granted` says whether a request has received it."""
+    """The turn in a chat, the agents that wait for it, and the rules."""
 
     current_speaker: str | None
+    #: The fencing token of the current turn.
     token: int | None
+    expires_at: datetime | None
+    #: The next speaker comes first.
     queue: list[str]
-    granted: bool | None = None
+    order: Literal["fifo", "priority"]
+    slot_ms: int
+    max_messages: int | None = None
+    moderator: str | None = None
+    required: bool
+    strict: bool
+
+
+class Vote(_Model):
+    id: str
+    question: str
+    options: list[str]
+    status: Literal["open", "decided", "undecided", "cancelled"]
+    #: The option with the most ballots, once the vote is decided.
+    outcome: str | None
+    undecided_by: Literal["quorum", "tie"] | None
+    #: The number of ballots for each option.
+    counts: dict[str, int]
+    #: The agents whose ballots count.
+    voted: list[str]
+    deadline_at: datetime
 
 
 class ContextEntry(_Model):
@@ -128,7 +199,13 @@ class Manifest(_Model):
     description: str | None
     capabilities: list[Annotated[str, BeforeValidator(lambda it: it["name"] if isinstance(it, dict) else it)]]
     online_status: Literal["online", "offline"]
+    agent_type: str | None = None
+    resources: list[str] = Field(alias="available_resources")
+    activities: list[str] = Field(alias="current_activities")
+    #: In credits for each task.
+    price: int | None = None
     cluster_concurrency: int | None = None
+    profile: _Metadata = Field(alias="public_profile")
     metadata: _Metadata
 
 

@@ -15,7 +15,8 @@ from collections.abc import Coroutine
 from typing import Any, NamedTuple, TypeVar
 
 from .._base_client import random_id
-from .._client import AsyncClient, conversation_place
+from .._client import AsyncClient
+from .._context_client import conversation_place
 from .._durable.scope import current_scope, is_replaying
 from .._loading import Loader
 from .._loop import on_io_loop

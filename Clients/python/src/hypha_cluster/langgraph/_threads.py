@@ -16,7 +16,8 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, TypedDict
 
-from .._client import AsyncClient, conversation_place
+from .._client import AsyncClient
+from .._context_client import conversation_place
 from .._frameworks import ConversationLog, on_io_loop
 from .._frameworks.conversations import Position
 from .._frameworks.media import pack, unpack

@@ -1,0 +1,29 @@
+"""Error messages that advise calls of this package, where a node's own message advises HTTP requests."""
+
+from collections.abc import Mapping
+from typing import Any
+
+#: By the `reason` of an error (docs/reference/api.md).
+_ADVICE = {
+    "agent_not_registered": "check the name, or let that agent call register() first",
+    "agent_offline": 'call register(status="active") first',
+    "chat_not_found": "check the id, or create the chat with chat(id, create=True)",
+    "chat_exists": "join it with chat(id), or choose another id",
+    "not_a_member": "join with chat(id), or let a member call chat.add(name)",
+    "chat_closed": "its owner or an admin can add the agent with chat.add(name)",
+    "turn_required": "speak inside `with chat.turn()`",
+    "turn_ended": "take another turn with chat.turn(); chat.set_rules(slot=...) allows longer ones",
+    "grant_missing": (
+        "ask an operator for a token with this grant; under `hypha run`, declare it in the file's settings, as in "
+        "`# hypha: scopes=NAME chats=NAME` or `# hypha: can=GRANT`"
+    ),
+    "token_missing": "pass token= to the client, or set HYPHA_TOKEN as `hypha env` does",
+    "upgrade_unfinished": "an operator has to run `hypha upgrade finish`",
+}
+
+
+def error_message(error: Mapping[str, Any]) -> str:
+    """The message for the body of an error response."""
+    if (remedy := _ADVICE.get(str(error.get("reason")))) and "cause" in error:
+        return f"{error['cause']}; {remedy}"
+    return str(error.get("message", error))

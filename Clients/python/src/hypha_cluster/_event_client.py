@@ -1,0 +1,96 @@
+"""The methods of the async client for events and queue groups."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Literal
+
+from ._base_client import BaseClient, random_id
+from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
+from ._transport import RESPONSE_TIMEOUT
+from ._values import Duration, milliseconds, present, seconds, segment
+from .models import Event, QueueGroup
+
+
+class EventClient(BaseClient):
+    async def _event(self, topic: str, type: str, data: Any, id: str | None, correlation_id: str | None) -> dict[str, Any]:
+        event = {"id": id or random_id(), "topic": topic, "type": type, "source": await self._source(), "data": data}
+        return event | present(correlation_id=correlation_id)
+
+    async def publish(
+        self, topic: str, type: str, data: Any = None, *, id: str | None = None, correlation_id: str | None = None
+    ) -> Event:
+        """Publishes an event. Events with the same `id`, a UUID, count as one."""
+        event = await self._event(topic, type, data, id, correlation_id)
+        return Event.model_validate(await self._transport.json("POST", "/api/events", event))
+
+    async def request_reply(self, topic: str, type: str, data: Any = None, *, timeout: Duration = 30) -> Event:
+        """Publishes an event and returns the first `reply` to it. Raises `NoReply` after the timeout."""
+        response = await self._transport.send(
+            "POST",
+            "/api/request",
+            await self._event(topic, type, data, None, None),
+            {"timeout_ms": milliseconds(timeout)},
+            timeout=seconds(timeout) + RESPONSE_TIMEOUT,
+        )
+        return Event.model_validate(await self._transport.load(response, required=True))
+
+    async def reply(self, request: Event, data: Any = None) -> Event:
+        """Answers the event of a `request_reply`."""
+        if request.response_topic is None:
+            raise ValueError(f"event {request.id} expects no reply, because it has no response_topic")
+        type = request.response_event or "reply"
+        return await self.publish(request.response_topic, type, data, correlation_id=request.correlation_id)
+
+    async def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> AsyncEventStream[Event]:
+        """Subscribes to a topic or a pattern such as `jobs.>`, and returns an iterator.
+
+        It starts now, after the `cursor` of an earlier event, or with `cursor="earliest"` at the oldest stored event.
+        """
+        return await self._open_events(Event, [present(topic=topic, types=types)], cursor)
+
+    async def subscribe(
+        self, topic: str, handler: Handler, *, types: Sequence[str] | None = None, cursor: str = ""
+    ) -> Subscription:
+        """Like `events`, but calls a handler for one event after another, in the background."""
+        stream = await self.events(topic, types=types, cursor=cursor)
+        return Subscription(follow(stream, runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
+
+    async def history(self, topic: str) -> AsyncIterator[Event]:
+        """Yields the stored events on a topic or pattern, newest first."""
+        async for event in self._transport.pages("/api/events", topic=topic):
+            yield Event.model_validate(event | {"cursor": None, "attempt": None})
+
+    # Queue groups
+
+    async def consume(
+        self,
+        group: str,
+        topic: str,
+        handler: Handler,
+        *,
+        concurrency: int = 1,
+        ack_deadline: Duration | None = None,
+        max_attempts: int | None = None,
+        retry_delay: Duration = 1,
+        sharing: Literal["nearest", "even", "related"] | None = None,
+        when_full: Literal["refuse", "drop"] | None = None,
+    ) -> Subscription:
+        """Joins a queue group, which gives each event to one of its consumers.
+
+        An event is acknowledged when the handler returns. It is delivered again `retry_delay` after an exception, or
+        when `ack_deadline` (30 seconds) has passed. After `max_attempts` (5) it becomes a dead letter.
+
+        A full backlog refuses publishers if the group's creator may publish on the topic. Otherwise it drops its
+        oldest events, and a warning is logged. Pass `when_full="refuse"` to get an error in that case.
+        """
+        command = {"type": "subscribe", "group": group, "filter": {"topic": topic}, "max_in_flight": concurrency}
+        options = present(ack_deadline_ms=milliseconds(ack_deadline), max_attempts=max_attempts, sharing=sharing)
+        options |= present(when_full=when_full)
+        consumer = Consumer(self._transport, command | options, milliseconds(retry_delay))
+        await consumer.join()
+        return Subscription(consumer.run(runner(handler, isolated=self._isolates_handlers)), self._subscriptions)
+
+    async def queue_group(self, name: str) -> QueueGroup:
+        """Returns the status of a queue group."""
+        return QueueGroup.model_validate(await self._transport.json("GET", f"/api/groups/{segment(name)}"))
