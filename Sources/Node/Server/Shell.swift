@@ -529,12 +529,21 @@ final class Shell {
         return metrics.status(tenantProblem: tenantProblem)
     }
 
+    /// The URLs of the members that have been away for so long that they are only on the roster, and whose pages may still
+    /// use this node. Another machine may have taken such an address, so a cluster with a key trusts it only with TLS.
+    private var trustedAbsentURLs: [String] {
+        let hasKey = own.core.engine.cluster.secrets != nil
+        return own.core.engine.cluster.membership.absentMembers
+            .filter { !own.core.engine.cluster.removed.contains($0.replica) }
+            .compactMap(\.url).filter { !hasKey || $0.hasPrefix("https://") }
+    }
+
     /// Notifies the client side and the tenants' cores when the set of nodes has changed.
     private func announceMembers() {
         let now = own.core.engine.cluster.membership.members.compactMap(\.url)
+        clients.members = now + trustedAbsentURLs
         if now != members {
             members = now
-            clients.members = now
             let before = certificates.constraints
             certificates.members = own.core.engine.cluster.membership.members.map { (name: $0.name, url: $0.url) }
             if certificates.constraints != before { publishAuthorities() }

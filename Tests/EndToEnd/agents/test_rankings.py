@@ -85,6 +85,15 @@ def test_a_ranking_has_pages_and_any_names(one):
     assert patterns(one, "unknown") == []
 
 
+def test_the_scopes_with_counts_are_listed_in_pages(make_cluster):
+    node = make_cluster(1).start()[0]
+    stored = {scope: call(node, "POST", "/api/events", outcome(scope, "p")) for scope in ("c", "forgotten", "a/b", "b")}
+    call(node, "POST", "/api/events", event("proposal", "untried", {"pattern": "p"}))
+    call(node, "DELETE", "/api/rankings/forgotten")
+    expected = [{"scope": scope, "updated_at": stored[scope]["timestamp"]} for scope in ("a/b", "b", "c")]
+    assert node.pages("/api/rankings?limit=2") == [expected[:2], expected[2:]]
+
+
 @pytest.mark.parametrize("body, field", [
     ({}, "patterns"), ({"patterns": []}, "patterns"), ({"patterns": [str(number) for number in range(1_001)]}, "1000"),
     ({"patterns": ["a", ""]}, "patterns[1]"), ({"patterns": ["a", 7]}, "patterns[1]"), ({"patterns": ["x" * 1_025]}, "patterns[0]"),
@@ -139,6 +148,7 @@ def test_reading_needs_the_scope_and_forgetting_an_operator(shared):
     writer.ok("POST", "/api/events", [outcome(scope, "p", agent_id="writer") for scope in ("ui", "secret")])
     assert len(reader.ok("GET", "/api/rankings/ui")) == 1
     assert reader.ok("POST", "/api/rankings/ui/choose", {"patterns": ["p"]}) == {"pattern": "p"}
+    assert [ranked["scope"] for ranked in reader.ok("GET", "/api/rankings")] == ["ui"]
     reader.denied("GET", "/api/rankings/secret")
     reader.denied("POST", "/api/rankings/secret/choose", {"patterns": ["p"]})
     writer.denied("DELETE", "/api/rankings/ui")

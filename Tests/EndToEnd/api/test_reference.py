@@ -33,6 +33,16 @@ def test_the_reference_is_identical_at_every_node_and_self_contained(three):
         assert path in page.text, path
 
 
+def test_the_core_comes_first_and_the_compatibility_routes_last(one):
+    document = one.get("/openapi.json").json()
+    tags = [tag["name"] for tag in document["tags"]]
+    assert re.findall("<summary>(.*?)</summary>", one.get("/docs").text) == tags
+    assert tags[:7] == ["Signals", "Rankings", "Agents", "Chats", "Turns", "Votes", "Events"]
+    emulated = {operation["tags"][0] for path, methods in document["paths"].items() for operation in methods.values()
+                if path.startswith(("/compat/", "/v1/")) and operation["tags"] != ["Models"]}
+    assert set(tags[-len(emulated):]) == emulated
+
+
 def test_the_page_shows_one_operation_at_a_time_and_can_be_searched(three):
     page = Page(f"{three.url(0)}/docs#post_chats")
     try:

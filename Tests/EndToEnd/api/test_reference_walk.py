@@ -323,6 +323,7 @@ def events(walk):
     assert walk("GET", "/api/events/{id}", event["id"]) == event
     assert len(walk("GET", "/api/signals", query={"scope": scope})) == 1
     walk("GET", "/api/signals/{scope}/{pattern}", scope, "go")
+    assert scope in [ranked["scope"] for ranked in walk("GET", "/api/rankings")]
     assert len(walk("GET", "/api/rankings/{scope}", scope)) == 1
     walk("POST", "/api/rankings/{scope}/choose", scope, body={"patterns": ["go", "stay"]})
     walk("DELETE", "/api/rankings/{scope}", scope)

@@ -13,9 +13,9 @@ from hypha_cluster.testing import serving
 from playwright.sync_api import Page, expect
 
 from support.cluster import poll
-from support.console import DESKTOP, PHONE, click, expect_status, group, refund_desk, region, tab, violations, visit
+from support.console import DESKTOP, PHONE, click, expect_status, expect_views, group, refund_desk, region, tab, violations, visit
 from support.events import event
-from support.world import HOUR, call, settle
+from support.world import call, settle
 
 ASKING = [{"id": "ok", "approve": {"question": "Publish the report?"}}, {"id": "then", "wait": {"for_ms": 1}, "depends_on": "ok"}]
 
@@ -417,33 +417,15 @@ def test_a_reward_at_one_node_moves_the_signal_on_the_page_of_another(page, thre
     visit(page, f"{three.url(0)}/#/signals")
     three[1].emit(event("reward", "ui.login", {"pattern": "passkeys", "value": 0.5}) | {"agent_id": "eve"})
     # The strength is 0.57 if a step of decay, by the factor 0.95, falls between the reward and the read.
-    expect(page.get_by_role("row", name="passkeys")).to_contain_text(re.compile(r"0\.(60|57)"))
+    expect(region(page, "Recent activity").get_by_role("row", name="passkeys")).to_contain_text(re.compile(r"0\.(60|57)"))
     page.get_by_role("link", name="passkeys").click()
     expect(page.get_by_role("list", name="Events")).to_contain_text("eve sent a reward: passkeys 0.5")
-
-
-def test_the_ranking_puts_the_better_approach_first_although_both_signals_are_full(page, make_cluster):
-    node = make_cluster(1).start()[0]
-    for pattern, failures in ("often", 4), ("nearly always", 1):
-        kinds = ["penalty"] * failures + ["reward"] * (10 - failures)
-        call(node, "POST", "/api/events", [event(kind, "dates", {"pattern": pattern, "value": 1}) for kind in kinds])
-    visit(page, f"{node.url}/#/signals")
-    rows = region(page, "Ranking of dates").get_by_role("listitem")
-    expect(rows).to_contain_text([re.compile("nearly always 9 of 10.*83%"), re.compile("often 6 of 9.*59%")])
-
-
-def expect_views(page: Page, *rows: str):
-    """Waits for these rows in the card "Who sees whom". Each is a node's name, and then its view of each member."""
-    found = region(page, "Who sees whom").locator("tbody").get_by_role("row")
-    expect(found).to_have_count(len(rows))
-    for at, row in enumerate(rows):
-        expect(found.nth(at)).to_have_accessible_name(row)
 
 
 def test_the_overview_shows_a_partition_its_heal_and_an_unreachable_node(page, world):
     a, b, c = world.launch("a b c")
     visit(page, f"{a.url}/#/")
-    expect(page.get_by_role("heading", level=2)).to_contain_text(["Who sees whom", "Strongest signals", "Needs attention"])
+    expect(page.get_by_role("heading", level=2)).to_contain_text(["Who sees whom", "What works best", "Needs attention"])
     whole = [f"{name} alive alive alive" for name in "abc"]
     expect_views(page, *whole)
     world.cut([a, b], [c])
@@ -454,21 +436,8 @@ def test_the_overview_shows_a_partition_its_heal_and_an_unreachable_node(page, w
     expect_views(page, "a alive alive dead", "b alive alive dead", "c This browser cannot reach it.")
     a.kill()
     b.kill()
-    for name in "Who sees whom", "Strongest signals":
+    for name in "Who sees whom", "What works best":
         expect(region(page, name)).to_contain_text("This is the last known state.")
-
-
-def test_a_partition_stays_on_the_overview_after_the_sides_have_forgotten_each_other(page, world):
-    a, b, c = world.launch("a b c", durable=False)
-    world.cut([a, b], [c])
-    world.elapse(HOUR)
-    poll(lambda: [call(node, "GET", "/api/cluster/views")["members"] for node in (a, b, c)] == [2, 2, 1], 60, "the sides forget each other")
-    visit(page, f"{a.url}/#/")
-    expect(page.get_by_role("status")).to_have_text("c does not respond.")
-    # c now refuses the pages of a, because it no longer knows a's address.
-    expect_views(page, "a alive alive unknown", "b alive alive unknown", "c This browser cannot reach it.")
-    world.heal()
-    expect_views(page, *(f"{name} alive alive alive" for name in "abc"))
 
 
 @pytest.mark.parametrize("viewport, scheme", [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone"])
@@ -497,38 +466,11 @@ def test_the_cluster_view_shows_an_unfinished_upgrade(page, make_cluster):
     expect(region(page, "Roster")).to_contain_text(cluster[0].get("/health").json()["version"])
 
 
-def test_the_overview_ranks_the_strongest_signals_of_all_nodes(page, make_cluster):
-    cluster = make_cluster(2).start()
-    visit(page, f"{cluster.url(0)}/#/")
-    card = region(page, "Strongest signals")
-    expect(card).to_contain_text("hypha emit --type reward")
-
-    def send(kind: str, pattern: str, value: float):
-        cluster[1].emit(event(kind, "ui", {"pattern": pattern, "value": value}))
-
-    def expect_ranking(patterns: str):
-        expect(card.get_by_role("listitem").get_by_role("link")).to_have_text([f"ui {pattern}" for pattern in patterns])
-
-    for pattern, value in zip("abcdef", [0.5, 0.1, 0.8, 0.4, 0.7, 0.6]):
-        send("reward", pattern, value)
-    expect_ranking("cefad")
-    expect(card.get_by_role("listitem").first).to_contain_text(re.compile(r"0\.9\d"))
-    bars = [bar.bounding_box()["width"] for bar in card.locator(".meter i").all()]
-    assert bars[0] / bars[-1] == pytest.approx(2, rel=0.05)
-    # A signal that was far too weak for the card takes the free place.
-    send("penalty", "c", 1)
-    expect_ranking("efadb")
-    send("reward", "b", 0.8)
-    expect_ranking("befad")
-    click(card, "ui b", "link")
-    expect(page.get_by_role("heading", level=1)).to_have_text("b")
-
-
 def test_the_first_cards_of_the_overview_have_a_loading_and_an_error_state(page, one):
     held = []
-    page.route(re.compile("/api/(signals|cluster/views)"), lambda route: held.append(route))
+    page.route(re.compile("/api/(rankings|cluster/views)"), lambda route: held.append(route))
     page.goto(one.url)
-    cards = [region(page, name) for name in ("Who sees whom", "Strongest signals")]
+    cards = [region(page, name) for name in ("Who sees whom", "What works best")]
     for card in cards:
         expect(card).to_contain_text("Loading…")
 
@@ -540,20 +482,18 @@ def test_the_first_cards_of_the_overview_have_a_loading_and_an_error_state(page,
     poll(fail, 30, "both cards show the error")
 
 
-def test_agents_show_their_presence_and_an_operator_ends_a_turn(page, make_cluster):
+def test_agents_show_their_presence_and_their_capabilities(page, make_cluster):
     node = make_cluster(1).start()[0]
-    for name, status in {"ada": "active", "bob": "active", "cy": "offline"}.items():
-        call(node, "PUT", f"/api/agents/{name}", {"status": status})
-    call(node, "POST", "/api/chats", {"id": "debate", "participants": ["bob"]}, agent="ada")
-    for name in "ada", "bob":
-        call(node, "POST", "/api/chats/debate/speaker/request", {}, agent=name)
+    call(node, "PUT", "/api/agents/ada", {"capabilities": ["dates", {"name": "names", "description": "Finds names."}]})
+    call(node, "PUT", "/api/agents/cy", {"status": "offline", "capabilities": list("abcdef")})
     visit(page, f"{node.url}/#/agents")
-    expect(page.get_by_role("row", name="ada")).to_contain_text("present")
-    expect(page.get_by_role("row", name="cy")).to_contain_text("offline")
-    visit(page, f"{node.url}/#/chats/debate")
-    click(page, "End turn")
-    click(page.get_by_role("dialog"), "End the turn")
-    expect(region(page, "Conversation")).to_contain_text("bob has the turn")
+    ada, cy = page.get_by_role("row", name="ada"), page.get_by_role("row", name="cy offline")
+    expect(ada).to_contain_text("present")
+    expect(ada.get_by_role("listitem")).to_have_text(["dates", "names"])
+    expect(cy.get_by_role("listitem")).to_have_text([*"abcd", "2 more"])
+    click(ada, "names", "link")
+    expect(cy).to_have_count(0)
+    expect(ada).to_be_visible()
 
 
 def test_a_manifest_is_shown_as_fields(page, make_cluster):

@@ -41,6 +41,20 @@ def test_the_demo_fills_every_view_and_each_is_accessible(browser, sample, viewp
         assert not found and hosts == {"127.0.0.1"}, found
 
 
+@pytest.mark.parametrize("viewport, scheme", [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone"])
+def test_the_reference_has_the_style_of_the_console_and_is_accessible(browser, one, viewport, scheme):
+    colours = "[getComputedStyle(document.body).color, getComputedStyle(document.querySelector('.card')).backgroundColor]"
+    with tab(browser, viewport=viewport, color_scheme=scheme) as page:
+        visit(page, f"{one.url}/#/")
+        console = page.evaluate(colours)
+        for article in "overview", "tag-chats", "post_chats", "headers", "schema-Error":
+            page.goto(f"{one.url}/docs#{article}")
+            expect(page.get_by_role("article")).to_have_id(article)
+            assert page.evaluate(colours) == console
+            assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"], article
+            assert not violations(page), article
+
+
 def test_the_keys_of_hypha_cluster_show_on_the_page(page, sample):
     visit(page, f"{sample.url}/#/cluster")
     for key, text in [("p", "Partitioned: node-1, node-2 | node-3."), ("p", "3 nodes agree. Healed at"), ("2", "node-2 does not respond."),
@@ -118,6 +132,7 @@ def plant(node):
                                      "payload": {"x": value}, "topic": "hypha.cluster"}, name)
         send("POST", "/api/events", {"type": "ready", "scope": "s", "trace_id": name, "agent_id": name,
                                      "payload": nested, "data": value, "source": value}, name)
+        send("POST", "/api/events", {"type": "reward", "scope": name, "trace_id": name, "agent_id": name, "payload": {"pattern": name, "value": 1}}, name)
         send("PUT", f"/api/context/c/{path}", {"value": value}, name)
         send("POST", "/api/chats", {"id": f"c{number}", "chat_type": "group", "topic": name}, name)
         send("POST", f"/api/chats/c{number}/messages", {"content": value}, name)

@@ -85,6 +85,14 @@ def expect_status(page: Page, status: str):
     expect(page.locator("h1 + .badge")).to_have_text(status)
 
 
+def expect_views(page: Page, *rows: str):
+    """Waits for these rows in the card "Who sees whom". Each is a node's name, and then its view of each member."""
+    found = region(page, "Who sees whom").locator("tbody").get_by_role("row")
+    expect(found).to_have_count(len(rows))
+    for at, row in enumerate(rows):
+        expect(found.nth(at)).to_have_accessible_name(row)
+
+
 def violations(page: Page) -> list[tuple[str, str]]:
     """The WCAG 2.1 AA rules that the page breaks according to axe-core, each with the first element that breaks it."""
     return [(one["id"], one["nodes"][0]["html"][:200]) for one in Axe().run(page, options=WCAG_AA).response["violations"]]

@@ -94,6 +94,15 @@ extension LogReader {
         let text = scope.canonical
         return engine.rankings[text.span.bytes]
     }
+
+    /// The scopes that have counts, in no particular order.
+    package var rankedScopes: [Name] { engine.rankings.names }
+
+    /// When a scope's ranking has last changed, in milliseconds since the Unix epoch.
+    package func rankingUpdatedMs(of scope: Name) -> UInt64 {
+        let text = scope.canonical
+        return engine.cluster.log.leads.wallMs(atStampMs: engine.rankings.changed(text.span.bytes) >> 16)
+    }
 }
 
 extension EventWriter {

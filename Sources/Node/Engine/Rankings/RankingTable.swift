@@ -53,6 +53,9 @@ package struct RankingTable: Sendable {
         }
     }
 
+    /// The hybrid time of a scope's last outcome or deletion; 0 if the scope is unknown.
+    func changed(_ scope: RawSpan) -> UInt64 { scopes.index(of: scope).map { scopes.values[$0].changed } ?? 0 }
+
     func nextReading(in scope: RawSpan) -> UInt64 {
         scopes.index(of: scope).map { scopes.values[$0].ranking.nextReading } ?? Ranking().nextReading
     }

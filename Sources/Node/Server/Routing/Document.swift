@@ -18,7 +18,7 @@ struct Document: Sendable {
         contentType: "application/json", body: Router.standard.reference(release: Release.version).openAPI.encoded())
     static let reference = page(
         Array(Router.standard.reference(release: Release.version).page.utf8),
-        policy: "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'")
+        policy: "default-src 'none'; script-src 'unsafe-inline'; style-src 'self'")
     static let console = page(ConsolePage.html, policy: ConsolePage.securityPolicy)
     static let consoleFiles = ConsolePage.modules.mapValues { Document(contentType: "text/javascript", body: $0) }
         .merging(["console.css": Document(contentType: "text/css", body: ConsolePage.styleSheet)]) { $1 }

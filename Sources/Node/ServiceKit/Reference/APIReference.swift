@@ -25,12 +25,15 @@ package struct APIReference: Sendable {
         schemas = found
     }
 
-    /// The groups of operations, in the order of the routes.
-    package var tags: [Tag] {
+    /// The groups of operations, in the order of their parts.
+    package var tags: [Tag] { parts.flatMap(\.tags) }
+
+    /// The parts that have operations, with their groups.
+    var parts: [(part: ReferencePart, tags: [Tag])] {
         var tags: [Tag] = []
         for operation in operations where !tags.contains(where: { $0.name == operation.tag.name }) {
             tags.append(operation.tag)
         }
-        return tags
+        return ReferencePart.all.map { (part: $0, tags: $0.tags(among: tags)) }.filter { !$0.tags.isEmpty }
     }
 }

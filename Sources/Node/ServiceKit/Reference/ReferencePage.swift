@@ -1,6 +1,6 @@
 import JSON
 
-/// The route table as an HTML file that needs no other resources.
+/// The route table as an HTML page. It uses the style sheet of the console, and no other resources.
 ///
 /// Each group of routes, operation and schema is an `<article>`, and the style sheet shows only the one that the URL's
 /// fragment names. So each has a link, and navigation works without scripts. The only script adds the search, and
@@ -14,19 +14,25 @@ extension APIReference {
         <meta charset="utf-8">
         <meta name="viewport" content="width=device-width, initial-scale=1">
         <title>Hypha \(version) API reference</title>
-        <style>\(Self.style)</style>
+        <link rel="stylesheet" href="console/console.css">
         </head>
-        <body>
-        <nav>
-        <a class="home" href="#overview">Hypha API</a>
+        <body class="reference">
+        <header class="side">
+        <a class="brand" href="#overview"><svg viewBox="0 0 24 24" aria-hidden="true"><path d="M12 5 4 19h16z"/></svg>\
+        Hypha API</a>
         <input type="search" placeholder="Search operations (press /)" aria-label="Search operations">
-        <p id="count" role="status"></p>
-        <p><a href="#headers">Common headers</a> · <a href="#errors">Errors</a></p>
-        \(groups.map(menu).joined())
+        <p id="count" class="caption" role="status"></p>
+        <nav aria-label="Operations">
+        \(parts.map { "<h2>\($0.part.title)</h2>" + $0.tags.map(menu).joined() }.joined())
         </nav>
+        </header>
         <main>
-        \(overview)\(headers)\(errors)\(groups.map(index).joined())\(operations.map(article).joined())\
-        \(schemas.map(schema).joined())</main>
+        <nav class="top" aria-label="Further pages"><a href="#headers">Common headers</a><a href="#errors">Errors</a>\
+        <a href="openapi.json">OpenAPI</a><a href="./">Console</a></nav>
+        <div class="view">
+        \(overview)\(headers)\(errors)\(tags.map(index).joined())\(operations.map(article).joined())\
+        \(schemas.map(schema).joined())</div>
+        </main>
         <script>\(Self.script)</script>
         </body>
         </html>
@@ -35,8 +41,6 @@ extension APIReference {
     }
 
     // MARK: - Navigation
-
-    private var groups: [Tag] { tags.filter { !operations(in: $0).isEmpty } }
 
     private func operations(in tag: Tag) -> [Operation] { operations.filter { $0.tag.name == tag.name } }
 
@@ -48,7 +52,7 @@ extension APIReference {
 
     private func signature(_ operation: Operation) -> String {
         let method = operation.method.rawValue
-        return "<b class=\"\(method)\">\(method)</b> <code>\(escaped(operation.template))</code>"
+        return "<b class=\"badge \(method)\">\(method)</b> <code>\(escaped(operation.template))</code>"
     }
 
     private func menu(_ tag: Tag) -> String {
@@ -64,23 +68,31 @@ extension APIReference {
         "<article id=\"\(id)\"><h1>\(title)</h1>\(parts.joined())</article>\n"
     }
 
+    /// A card of the console. It has no heading if `title` is empty.
+    private func card(_ title: String, _ content: String) -> String {
+        "<section class=\"card stack\">\(title.isEmpty ? "" : "<h2>\(title)</h2>")\(content)</section>"
+    }
+
     private func table(rows: [[String]]) -> String {
         "<table>" + rows.map { "<tr>" + $0.map { "<td>\($0)</td>" }.joined() + "</tr>" }.joined() + "</table>"
     }
 
     private var overview: String {
-        article(
+        let cards = parts.map { part, tags in
+            let links = tags.map { "<li>\(link($0))</li>" }.joined()
+            return card(part.title, "<p class=\"muted\">\(part.about)</p><ul class=\"chips\">\(links)</ul>")
+        }
+        return article(
             id: "overview", "Hypha \(version) API reference", "<p>\(prose(Self.about))</p>",
-            "<p>The same reference for code generators: <a href=\"openapi.json\">openapi.json</a>.</p>",
-            "<ul class=\"groups\">\(groups.map { "<li>\(link($0))</li>" }.joined())</ul>")
+            "<div class=\"columns\">\(cards.joined())</div>")
     }
 
     private var headers: String {
         let responses = Reference.headers.map { ["<code>\($0.name)</code>", prose($0.about)] }
         return article(
             id: "headers", "Common headers and parameters", "<p>Each operation names those that apply to it.</p>",
-            "<h2>Requests</h2>", table(rows: Reference.parameters.map { row($0.parameter) }), "<h2>Responses</h2>",
-            table(rows: responses))
+            card("Requests", table(rows: Reference.parameters.map { row($0.parameter) })),
+            card("Responses", table(rows: responses)))
     }
 
     /// The errors that apply to all operations of this kind, except those that this operation declares itself.
@@ -93,31 +105,31 @@ extension APIReference {
         return article(
             id: "errors", "Common errors",
             "<p>The body is an <a href=\"#schema-Error\">Error</a>, except in the APIs of other products.</p>",
-            table(rows: meanings.sorted(by: <).map { ["\($0.key)", prose($0.value)] }))
+            card("", table(rows: meanings.sorted(by: <).map { ["\($0.key)", prose($0.value)] })))
     }
 
     private func index(_ tag: Tag) -> String {
         let rows = operations(in: tag).map {
             ["<a href=\"#\($0.operationID)\">\(prose($0.summary))</a>", signature($0)]
         }
-        return article(id: anchor(tag), escaped(tag.name), table(rows: rows))
+        return article(id: anchor(tag), escaped(tag.name), card("", table(rows: rows)))
     }
 
     private func article(_ operation: Operation) -> String {
         article(
             id: operation.operationID, "<a href=\"#\(operation.operationID)\">\(prose(operation.summary))</a>",
             "<p>\(link(operation.tag)) · \(signature(operation))</p><p>\(prose(operation.about))</p>",
-            "<pre>\(escaped(example(operation)))</pre>", request(operation), responses(operation))
+            card("Example", "<pre>\(escaped(example(operation)))</pre>"), request(operation), responses(operation))
     }
 
     private func request(_ operation: Operation) -> String {
         var html =
-            operation.parameters.isEmpty ? "" : "<h2>Parameters</h2>" + table(rows: operation.parameters.map(row))
+            operation.parameters.isEmpty ? "" : card("Parameters", table(rows: operation.parameters.map(row)))
         if let body = operation.body {
             let types = operation.bodyTypes.map { "<code>\($0)</code>" }
-            html +=
-                "<h2>Request body\(body.isRequired ? "" : " (optional)")</h2><p>\(types.joined(separator: ", "))</p>"
-            html += expanded(body.schema)
+            html += card(
+                "Request body\(body.isRequired ? "" : " (optional)")",
+                "<p>\(types.joined(separator: ", "))</p><div>\(expanded(body.schema))</div>")
         }
         return html
     }
@@ -130,14 +142,15 @@ extension APIReference {
         }
         func links(to id: String, _ title: String, _ names: [String]) -> String {
             guard !names.isEmpty else { return "" }
-            return "<p class=\"common\"><a href=\"#\(id)\">\(title)</a>: \(names.joined(separator: ", "))</p>"
+            return "<p class=\"caption\"><a href=\"#\(id)\">\(title)</a>: \(names.joined(separator: ", "))</p>"
         }
         let parameters = Reference.parameters.filter { operation.commonParameters.contains($0.key) }
         let headers = Set(operation.statuses.flatMap(operation.headers))
-        return "<h2>Responses</h2>" + table(rows: own)
-            + links(to: "errors", "Common errors", commonErrors(operation).map { "\($0.code)" })
+        let common =
+            links(to: "errors", "Common errors", commonErrors(operation).map { "\($0.code)" })
             + links(to: "headers", "Common parameters", parameters.map(\.parameter.name))
             + links(to: "headers", "Response headers", headers.sorted())
+        return card("Responses", "\(table(rows: own))<div>\(common)</div>")
     }
 
     private func row(_ parameter: Operation.Parameter) -> [String] {
@@ -148,11 +161,11 @@ extension APIReference {
     }
 
     private func label(_ name: String, isRequired: Bool) -> String {
-        "<code>\(escaped(name))</code>\(isRequired ? " <i>required</i>" : "")"
+        "<code>\(escaped(name))</code>\(isRequired ? " <small>required</small>" : "")"
     }
 
     private func schema(_ schema: (name: String, schema: Schema)) -> String {
-        article(id: "schema-\(schema.name)", escaped(schema.name), shape(schema.schema))
+        article(id: "schema-\(schema.name)", escaped(schema.name), card("", "<div>\(shape(schema.schema))</div>"))
     }
 
     // MARK: - Shapes
@@ -241,6 +254,7 @@ extension APIReference {
             group.hidden = !group.querySelector("li:not([hidden])");
             group.open = words.length > 0 || !!group.querySelector("[aria-current]");
           }
+          document.body.classList.toggle("is-searching", words.length > 0);
           const found = items.filter(({item}) => !item.hidden).length;
           document.getElementById("count").textContent = words.length ? `${found} of ${items.length} operations` : "";
         }
@@ -250,27 +264,6 @@ extension APIReference {
           if (event.key === "/" && event.target !== search) { event.preventDefault(); search.focus(); }
         });
         update();
-        """
-
-    private static let style = """
-        :root{color-scheme:light dark;--line:#8884;--quiet:light-dark(#666,#aaa)}
-        body{margin:0;font:15px/1.5 system-ui,sans-serif;display:grid;grid-template-columns:22rem minmax(0,1fr)}
-        nav{position:sticky;top:0;height:100vh;overflow:auto;padding:1rem;box-sizing:border-box;border-right:1px solid var(--line)}
-        nav .home{font-weight:700;font-size:1.1rem}nav .home,nav li a{text-decoration:none}
-        nav input{width:100%;box-sizing:border-box;margin-top:.6rem;padding:.4rem .6rem;font:inherit}
-        nav p{margin:.5rem 0}nav ul{list-style:none;margin:0 0 .5rem;padding:0}summary{cursor:pointer}
-        nav li a{display:block;padding:.2rem .6rem;border-radius:4px}nav small{display:block;overflow-wrap:anywhere}
-        nav li a:hover,nav [aria-current]{background:#8882}nav code,#count,.common,i{color:var(--quiet);font-size:13px}
-        main{padding:0 2rem 3rem;max-width:62rem}
-        article{display:none;scroll-margin-top:2rem}article:target,main:not(:has(:target)) #overview{display:block}
-        a{color:inherit;text-decoration-color:#888}h1 a{text-decoration:none}
-        h1{font-size:1.5rem}h2{font-size:1.05rem;margin:1.6rem 0 .4rem}.groups{columns:14rem}
-        table{border-collapse:collapse;width:100%}
-        td{border-top:1px solid var(--line);padding:.3rem .8rem .3rem 0;vertical-align:top}
-        code,pre{font:13px/1.5 ui-monospace,monospace}pre{background:#8881;padding:.8rem;overflow:auto;border-radius:4px}
-        b{font:700 12px ui-monospace,monospace}
-        .GET{color:#2a7}.POST{color:#38d}.PUT{color:#a6c}.PATCH{color:#b80}.DELETE{color:#d55}
-        @media(max-width:50rem){body{display:block}nav{position:static;height:auto;border:0}main{padding:0 1rem;overflow:auto}}
         """
 }
 

@@ -1,4 +1,4 @@
-import ServiceKit
+@testable import ServiceKit
 @testable import Engine
 import Foundation
 import NodeCore
@@ -136,6 +136,11 @@ struct ReferenceTests {
         #expect(wanted.subtracting(anchors).isEmpty)
         #expect(wanted.count > operations.count)
         #expect(!page.contains("src="), "the page loads nothing from elsewhere")
+    }
+
+    @Test("Every group of operations has a place in a part, and every place has a group")
+    func parts() {
+        #expect(reference.tags.map(\.name) == ReferencePart.all.flatMap(\.tagNames))
     }
 
     @Test("Both documents contain every operation")

@@ -4,7 +4,7 @@ import JSON
 import ServiceKit
 
 extension Events {
-    private static let events = Tag("Events and signals", label: "events", readsAgent: false)
+    private static let events = Tag("Events", label: "events", readsAgent: false)
 
     package static let routes: [Route<Self>] = [
         Route(posting) { (parameters, body, tx) throws(NodeError) in try post(parameters, body, &tx) },
@@ -57,7 +57,7 @@ extension Events {
                 your own `id`, the request is safe to repeat at any node, for ten minutes and as long as the event is \
                 stored. Unknown fields are kept. An array of events is applied atomically. In `application/x-ndjson`, \
                 each line is accepted or refused separately.
-                """, tag: Tag("Events and signals", label: "events_write", readsAgent: false), needs: [],
+                """, tag: Tag("Events", label: "events_write", readsAgent: false), needs: [],
             traits: RequestTraits(.write, needsState: false, needsWritable: false),
             statuses: [
                 201: "The event as it was accepted.",

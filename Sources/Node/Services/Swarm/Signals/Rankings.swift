@@ -9,13 +9,18 @@ import ServiceKit
 /// Agents report outcomes as rewards and penalties through `Events`, and the engine counts them (`RankingTable`), so this
 /// service has no state.
 package struct Rankings: Service {
-    private static let tag = Tag("Events and signals", label: "signals", readsAgent: false)
+    private static let tag = Tag("Rankings", label: "signals", readsAgent: false)
     private static let notUpgraded = "The upgrade from release 0.3.0 is not finished."
     private static let maximumPatterns = 1_000
 
     package init() {}
 
     package static let routes: [Route<Self>] = [
+        Route(
+            .get, "/api/rankings", "List the scopes that have a ranking",
+            about: "Ordered by name. A ranking outlives the signals of its scope.", tag: tag, needs: [.read(.scope)],
+            statuses: [200: "The scopes that have counts, and that the caller may read."]
+        ) { (_, page: Page<Name>, tx) in try scopes(page, tx) },
         Route(
             .get, "/api/rankings/{scope}", "Rank the patterns of a scope",
             about: "The highest success rate comes first, and equal ones are ordered by pattern.", tag: tag,
@@ -42,6 +47,18 @@ package struct Rankings: Service {
 
     private static func checkVersion(_ tx: borrowing Transaction) throws(NodeError) {
         try tx.cluster.checkVersion(RankingTable.firstVersion, for: "ranking patterns")
+    }
+
+    private static func scopes(_ page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+        [RankedScope]
+    > {
+        let names = tx.events.rankedScopes
+        let response = try page.response(sorting: names.filter { tx.may(.read, .scope, $0) }, tx.meter) {
+            RankedScope(name: $0, updatedMs: tx.events.rankingUpdatedMs(of: $0))
+        }
+        // Charged afterwards, so that the scopes of one writer cannot use up the budget of a reader's page.
+        tx.meter.charge(steps: 4 * names.count)
+        return response
     }
 
     private static func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[Standing]> {
@@ -97,6 +114,16 @@ package struct Rankings: Service {
     private struct Choice: JSONView {
         let pattern: Name
         static let fields: [JSONField<Self>] = [.computed("pattern", \.pattern, .name)]
+    }
+
+    private struct RankedScope: JSONView {
+        let name: Name, updatedMs: UInt64
+
+        static let schemaName: String? = "RankedScope"
+        static let fields: [JSONField<Self>] = [
+            .computed("scope", \.name, .name),
+            .computed("updated_at", \.updatedMs, .time, "The time of its last outcome."),
+        ]
     }
 
     private struct Standing: JSONView {

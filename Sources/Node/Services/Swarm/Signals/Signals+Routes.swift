@@ -4,12 +4,12 @@ import JSON
 import ServiceKit
 
 extension Signals {
-    private static let tag = Tag("Events and signals", label: "signals", readsAgent: false)
+    private static let tag = Tag("Signals", label: "signals", readsAgent: false)
     private static let tooOld = "The requested time is older than the retained history."
 
     package static let routes: [Route<Self>] = [
         Route(
-            .get, "/api/signals", "Signals", about: "Ordered by scope and pattern, unless `strongest` is set.",
+            .get, "/api/signals", "List signals", about: "Ordered by scope and pattern, unless `strongest` is set.",
             tag: tag,
             needs: [.read(.scope)],
             statuses: [200: "The signals.", 410: tooOld]

@@ -14,6 +14,8 @@ import {
 
 /** The most agents that are loaded, and the most rows that are shown. */
 const [MAX_LOADED, MAX_SHOWN] = [5_000, 200];
+/** The most capabilities in one row. */
+const MAX_CAPABILITIES = 4;
 
 /** All agents, whether they are registered, connected or have only done work. The connected ones come first, then the present ones. */
 function useAgents() {
@@ -39,7 +41,15 @@ function useAgents() {
 
 const status = ({ isPresent, isOnline }) => badge(!isPresent ? "offline" : isOnline ? "online" : "present");
 const nodeLinks = ({ nodes }) => separated(nodes.map((node) => link(["cluster", node], node)), ", ");
-const capabilities = ({ manifest }) => line((manifest?.capabilities ?? []).map((one) => one.name ?? one).join(", "), 200);
+const capabilities = ({ manifest }) => (manifest?.capabilities ?? []).map((one) => one.name ?? one);
+
+/** The first capabilities of an agent. Each is a link that filters the list. */
+function capabilityChips(agent) {
+  const all = capabilities(agent);
+  return all.length === 0 ? muted("–") : h("ul.chips", {},
+    all.slice(0, MAX_CAPABILITIES).map((name) => h("li", {}, link(["agents"], line(name, 24), { q: name }))),
+    all.length > MAX_CAPABILITIES && h("li.muted", {}, `${count(all.length - MAX_CAPABILITIES)} more`));
+}
 
 const work = ({ steps, tasks }) => [
   ...steps.map(({ execution_id, name, step }) => executionLink(execution_id, `${line(name, 40)}: ${step}`, { step: step.split(".")[0], element: step.split(".")[1] })),
@@ -56,10 +66,11 @@ const agentTable = (agents) =>
   table(agents, ({ id }) => id, {
     Agent: ({ id }) => agentLink(id),
     Status: status,
+    "Capabilities.capabilities": capabilityChips,
     "Connected to.wide": nodeLinks,
     "Current work.fill.wide": (agent) => (work(agent).length ? separated(work(agent).slice(0, 3), ", ") : muted(line(agent.manifest?.current_activities[0] ?? (agent.isOnline ? "idle" : "")))),
-    Success: successRate,
-    "Cost.number": ({ spending }) => (spending ? dollars(spending.cost) : muted("–")),
+    "Success.wide": successRate,
+    "Cost.number.wide": ({ spending }) => (spending ? dollars(spending.cost) : muted("–")),
   });
 
 /** The capabilities that are only names, and then the described ones. */
@@ -134,7 +145,7 @@ export function agentsView({ segments: [id], query: { q = "" } }) {
       show(agents, () => (agent ? agentDetail(agent) : h("div.card", {}, unknown))),
     ];
   }
-  const found = agents.data?.filter((agent) => `${agent.id} ${capabilities(agent)}`.toLowerCase().includes(q.toLowerCase()));
+  const found = agents.data?.filter((agent) => [agent.id, ...capabilities(agent)].some((name) => name.toLowerCase().includes(q.toLowerCase())));
   const none = q
     ? empty("No agent matches.", "Change or clear the filter.")
     : empty("No agent has connected yet.", ["Run a folder of agents with ", code("hypha run FOLDER"), ", or the sample agents:"], "hypha demo");

@@ -4,10 +4,10 @@ const TOKEN_KEY = "hypha-token";
 const TIMEOUT_MS = 10_000;
 
 export class APIError extends Error {
-  /** `status` is 0 if no node has responded. */
-  constructor(message, status) {
+  /** `status` is 0 if no node has responded. Some errors have a stable `reason`, and as `cause` their message without its advice. */
+  constructor(message, status, { reason, cause } = {}) {
     super(message);
-    this.status = status;
+    Object.assign(this, { status, reason, cause });
   }
 }
 
@@ -86,7 +86,7 @@ async function readBinary(response, { maxBytes = Infinity, onProgress }, onChunk
   return blob;
 }
 
-async function send(node, method, path, { body, headers, binary, timeoutMs = TIMEOUT_MS }) {
+async function send(node, method, path, { body, headers, binary, keepalive, timeoutMs = TIMEOUT_MS }) {
   binary?.signal.throwIfAborted();
   const timeout = new AbortController();
   const abort = () => timeout.abort();
@@ -104,6 +104,7 @@ async function send(node, method, path, { body, headers, binary, timeoutMs = TIM
       body: body && JSON.stringify(body),
       redirect: "error",
       cache: "no-store",
+      keepalive,
       signal: timeout.signal,
     });
     return binary && response.ok ? { blob: await readBinary(response, binary, restartTimer) } : { response, text: await response.text() };
@@ -121,6 +122,7 @@ async function send(node, method, path, { body, headers, binary, timeoutMs = TIM
  *
  * A read that gets no response is repeated at up to two other nodes, unless `at` names its node. A write is never repeated.
  * With the option `binary: {signal, onProgress, maxBytes}`, `data` is a `Blob`, and the timeout applies to each of its chunks.
+ * With `keepalive`, the request outlives the page.
  */
 export async function request(method, path, options = {}) {
   if (!path.isValid) throw new APIError("A browser cannot request an object with this name. Use the command line.", 400);
@@ -130,7 +132,7 @@ export async function request(method, path, options = {}) {
       const { response, text, blob } = await send(node, method, path, options);
       if (blob) return { data: blob };
       const data = response.headers.get("Content-Type")?.includes("json") && text ? parse(text) : text;
-      if (!response.ok) throw new APIError(data?.message ?? `HTTP ${response.status}`, response.status);
+      if (!response.ok) throw new APIError(data?.message ?? `HTTP ${response.status}`, response.status, { ...data });
       const next = response.headers.get("Link")?.match(/[?&]cursor=([^&>]+)/)?.[1];
       return { data, text, etag: response.headers.get("ETag"), next: next && decodeURIComponent(next) };
     } catch (error) {
@@ -140,6 +142,10 @@ export async function request(method, path, options = {}) {
     }
   }
 }
+
+/** Whether a server responds at `url`, although it may not let this page read the response. No token is sent. */
+export const responds = (url, timeoutMs) =>
+  fetch(`${url}/health`, { method: "HEAD", mode: "no-cors", cache: "no-store", signal: AbortSignal.timeout(timeoutMs) }).then(() => true, () => false);
 
 /** A UUID. Pages without HTTPS have no `crypto.randomUUID`. */
 export const newId = () =>

@@ -32,3 +32,13 @@ export const meter = (part, whole, tone = "info") =>
 /** A bar from `start` to `end` on an axis from 0 to `length`. */
 export const span = (start, end, length, tone) =>
   h("i", { class: tone, style: { left: `min(${share(start, length)}, 100% - 4px)`, width: share(end - start, length) } });
+
+/** A dot at `value` on a bar from `low` to `high`, on an axis from 0 to 1. It repeats numbers that its row has as text. */
+export const estimate = (value, low, high, tone) =>
+  h("span.estimate", { class: tone, "aria-hidden": "true" }, span(low, high, 1), h("b", { style: { left: share(value, 1) } }));
+
+/** The labels of a horizontal axis from 0 to 100%. */
+export const percentAxis = (title) =>
+  h("div.scale", { "aria-hidden": "true" },
+    h("div", {}, [0, 25, 50, 75, 100].map((value) => h("span", {}, `${value}%`))),
+    h("p", {}, title));

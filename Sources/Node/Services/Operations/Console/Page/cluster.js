@@ -11,6 +11,12 @@ import { badge, card, code, empty, facts, heading, json, link, muted, separated,
 const MARKS = { alive: "●", suspect: "◐", dead: "✕", left: "✕", removed: "✕", unknown: "?" };
 /** The most nodes for which the matrix spells out each state, the ring is drawn, and the matrix has cells of full size. */
 const [MAX_SPELLED, MAX_IN_RING, MAX_FULL_SIZE] = [3, 6, 12];
+/** Why the page cannot ask a node directly for its view. */
+const OBSTACLES = {
+  unreachable: "This browser cannot reach it.",
+  refused: "It runs, but refuses pages from this address. Open its own console.",
+  untrusted: "It has been away for long, so the page sends it your token only over TLS. Open its own console.",
+};
 const nodeLink = ({ name }) => link(["cluster", name], line(name, 60));
 
 /** A long name keeps its end, because the names of nodes usually differ there. */
@@ -42,8 +48,7 @@ function matrix({ nodes, name: current }) {
   const mark = (state) => h("span", { "aria-hidden": "true" }, MARKS[state]);
   const cell = (a, b, state = opinion(a, b)) =>
     h("td", { class: tone(state), title: `${line(a.name, 60)} sees ${line(b.name, 60)} as ${state}` }, mark(state), " ", h("span", { class: isDense && "unseen" }, state));
-  const noView = ({ isUnreachable }) =>
-    h("td.idle.no-view", { colspan: nodes.length }, isUnreachable ? "This browser cannot reach it." : `It does not respond to ${line(current, 60)}.`);
+  const noView = ({ obstacle }) => h("td.idle.no-view", { colspan: nodes.length }, OBSTACLES[obstacle] ?? `It does not respond to ${line(current, 60)}.`);
   const legend = ["alive", "suspect", "dead", "unknown"].map((state) => [" ", h("span.state", { class: tone(state) }, mark(state), " ", state)]);
   const style = { "--nodes": nodes.length, "--letters": Math.min(12, Math.max(...nodes.map(({ name }) => name.length))) };
   return h("div.matrix", { class: isDense && (nodes.length > MAX_FULL_SIZE ? "dense tiny" : "dense"), style },
@@ -126,7 +131,7 @@ function nodeView(name) {
     const node = topology.nodes.find((one) => one.name === name);
     if (!node) return empty("No current member has this name.");
     const health = useNodeHealth(node, topology);
-    if (!health) return empty("This node has not announced an address for clients.");
+    if (!health) return empty(OBSTACLES[node.obstacle] ?? "This node has not announced an address for clients.");
     return show(health, (data) => [
       facts({ Status: data.status, Version: data.version, Uptime: duration(data.uptime_ms), Connections: count(data.connections), Events: count(data.events), Logs: bytes(data.log_bytes) }),
       data.warnings.map((warning) => h("p.note", {}, warningText(warning))),

@@ -119,7 +119,7 @@ export function eventsView({ segments: [id], query: { kind, topic, q = "", befor
   const all = past.data && [...new Map([...past.data, ...(tail?.events ?? [])].map((event) => [event.id, event])).values()].sort(newestFirst);
   const none = topic || q || before
     ? empty("No event matches.", past.next ? "Older events have not been searched yet." : "Change or clear the filters.")
-    : empty("No event has been published.", "Publish one:", "hypha emit --topic greetings --type hello --agent ada --data 1");
+    : empty("No event has been published.", "Publish one:", "hypha event publish greetings hello --agent ada");
   const pause = h("a.button", { href: hrefWith({ before: before ? null : new Date().toISOString() }), onclick: pauseNow }, before ? "Resume" : "Pause");
   return [
     heading("Events", { status: tail ? badge(tail.isLive ? "live" : tail.error ? "not live" : "connecting", tail.isLive ? "good" : "idle") : badge("paused"), actions: pause }),

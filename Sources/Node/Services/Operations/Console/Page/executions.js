@@ -9,7 +9,7 @@ import { code, empty, filters, heading, pager, show } from "./ui.js";
 const STATUSES = [["", "Any"], "running", "paused", "completed", "failed", "cancelled"];
 
 export const noExecutions = () =>
-  empty("No workflow has run yet.", ["Start one with ", code("POST /api/workflows/NAME/execute"), ", or run the sample agents:"], "hypha demo");
+  empty("No workflow has run yet.", ["Start one with ", code("hypha workflow run NAME"), ", or from an SDK."]);
 
 export function executionsView({ segments: [id], query }) {
   if (id) return executionView(id, query);

@@ -2,13 +2,15 @@
 //
 // The line is built only from `/api/cluster`, `/api/cluster/views` and the topic `hypha.cluster`, on which no client can publish.
 
-import { api, learnNodes, request } from "./api.js";
+import { api, learnNodes, request, responds, token } from "./api.js";
 import { clock, plural } from "./format.js";
 import { use, useList, useResource } from "./store.js";
 
 const VIEWS = api`/api/cluster/views`;
 /** How long the health line mentions a healed partition. */
 const HEALED_MS = 600_000;
+/** The timeout of a request to a node that does not respond to its peers. */
+const DIRECT_MS = 1_200;
 
 /** The last list of members. It is large and changes slowly, so it is kept for five seconds. */
 let roster = { members: [], dueAt: 0 };
@@ -16,6 +18,9 @@ let roster = { members: [], dueAt: 0 };
 /**
  * The dead members of the roster that are missing from `views`. A node forgets a member after a long absence, and without
  * them one side of a long partition would look like a healthy cluster.
+ *
+ * Another machine may have taken the address of such a member. Only TLS would reveal that, so a page that has a token does
+ * not use a plain HTTP address.
  */
 async function forgottenMembers(views) {
   if (views.members > views.nodes.length) return [];
@@ -24,7 +29,19 @@ async function forgottenMembers(views) {
   }
   return roster.members
     .filter((member) => member.state === "dead" && !views.nodes.some(({ name, replica }) => name === member.name || replica === member.replica))
-    .map(({ name, replica, url, state }) => ({ name, replica, url, state }));
+    .map(({ name, replica, url, state }) => ({ name, replica, state, ...(token && url?.startsWith("http:") ? { obstacle: "untrusted" } : { url }) }));
+}
+
+/** The views that a node has of its side of a partition. If the page cannot read them, the node gets an `obstacle`. */
+async function askDirectly(node) {
+  const began = Date.now();
+  try {
+    return (await request("GET", VIEWS, { at: node.url, timeoutMs: DIRECT_MS })).data.nodes;
+  } catch (error) {
+    // A browser reports a refused origin like a network error.
+    if (error.status === 0) node.obstacle = Date.now() - began < DIRECT_MS && (await responds(node.url, DIRECT_MS)) ? "refused" : "unreachable";
+    return [];
+  }
 }
 
 async function fetchTopology() {
@@ -33,9 +50,7 @@ async function fetchTopology() {
   const silent = nodes.filter(({ sees, url }) => !sees && url);
   learnNodes([...nodes.filter(({ sees, url }) => sees && url), ...silent].map(({ url }) => url));
   // A node that its peers cannot reach may still respond to this page, and report its side of a partition.
-  const others = await Promise.allSettled(silent.slice(0, 8).map(({ url }) => request("GET", VIEWS, { at: url, timeoutMs: 1_200 })));
-  others.forEach(({ reason }, at) => (silent[at].isUnreachable = reason?.status === 0));
-  for (const { replica, sees, read } of others.flatMap(({ value }) => value?.data.nodes ?? [])) {
+  for (const { replica, sees, read } of (await Promise.all(silent.slice(0, 8).map(askDirectly))).flat()) {
     const node = nodes.find((one) => one.replica === replica);
     if (node && !node.sees) Object.assign(node, { sees, read });
   }
@@ -77,11 +92,15 @@ function sides(nodes) {
 
 /** One sentence for each problem of the cluster. */
 export function clusterProblems({ nodes }) {
-  const [parts, silent] = [sides(nodes), nodes.filter(({ sees }) => !sees)];
+  const [parts, unseen] = [sides(nodes), nodes.filter(({ sees }) => !sees)];
+  const hidden = unseen.filter(({ obstacle }) => ["refused", "untrusted"].includes(obstacle));
+  const silent = unseen.filter((node) => !hidden.includes(node));
   const isDoubtful = nodes.some((a) => nodes.some((b) => a.sees && b.sees && !agree(a, b)));
+  const names = (some) => some.map(({ name }) => name).join(", ");
   return [
     parts.length > 1 ? `Partitioned: ${parts.join(" | ")}. Each side keeps working.` : isDoubtful && "Some nodes do not see each other.",
-    silent.length && `${silent.map(({ name }) => name).join(", ")} ${silent.length > 1 ? "do" : "does"} not respond.`,
+    silent.length && `${names(silent)} ${silent.length > 1 ? "do" : "does"} not respond.`,
+    hidden.length && `This side has lost ${names(hidden)}, and the page cannot see the other side.`,
   ].filter(Boolean);
 }
 

@@ -1,4 +1,4 @@
-// The first page: the nodes and their signals, then problems that need a person, and then the activity of the application.
+// The first page: the nodes and the rankings, then problems that need a person, and then the activity of the application.
 
 import { api } from "./api.js";
 import { useApprovals } from "./approvals.js";
@@ -11,8 +11,8 @@ import { noExecutions } from "./executions.js";
 import { clock, compact, count, day, dollars, line, plural, shortId } from "./format.js";
 import { backlog, groupProblem, useGroups } from "./groups.js";
 import { clusterProblems, useTopology, useWarnings, warningText } from "./health.js";
+import { whatWorksBest } from "./rankings.js";
 import { href } from "./routes.js";
-import { strongestSignals } from "./signals.js";
 import { use, useList } from "./store.js";
 import { badge, card, heading, invalid, link, problem, show, tabs, tile, tone, when } from "./ui.js";
 
@@ -95,7 +95,7 @@ export function overviewView({ query }) {
   return [
     heading("Overview"),
     invalid("range", query.range, range.value === query.range),
-    h("div.columns.core", {}, whoSeesWhom(link(["cluster"], "Show the cluster")), strongestSignals()),
+    h("div.columns.core", {}, whoSeesWhom(link(["cluster"], "Show the cluster")), whatWorksBest()),
     card("Needs attention", attention(sum(lastDay, "failed"))),
     h("div.tiles", {},
       tile("Running", lastDay && count(lastDay.totals.running), href(["executions"], { status: "running" }), "executions now"),

@@ -1,37 +1,19 @@
-// Signals with their trails: the strength of each over the last five minutes. Beside them, the rankings of their scopes.
+// The rankings of scopes, and then the signals with their trails: the strength of each over the last five minutes.
 
 import { api } from "./api.js";
-import { meter } from "./charts.js";
 import { h } from "./dom.js";
 import { eventList } from "./events.js";
 import { line, percent } from "./format.js";
-import { useTopology } from "./health.js";
+import { rankingCard, rankingCards } from "./rankings.js";
 import { use, useList } from "./store.js";
-import { card, empty, facts, filters, heading, link, show, staleNote, table, when } from "./ui.js";
+import { card, empty, facts, filters, heading, link, show, table, when } from "./ui.js";
 
 const [SPAN_MS, STEP_MS, MAX_SHOWN] = [300_000, 15_000, 100];
-/** The number of signals on the overview. */
-const STRONGEST = 5;
-/** The number of scopes whose rankings are shown without a filter, and of the patterns in each. */
-const [RANKED_SCOPES, RANKED_PATTERNS] = [3, 10];
 const keyOf = ({ scope, pattern }) => JSON.stringify([scope, pattern]);
 /** The strengths in a response by signal, so that each response is indexed only once. */
 const indexes = new WeakMap();
 
 const signalLink = ({ scope, pattern }) => link(["signals", scope, pattern], [h("span.muted", {}, line(scope, 60)), " ", line(pattern, 60)]);
-const noSignals = () =>
-  empty("There are no signals.", "A signal is a shared score for an approach. Rewards raise it, and it fades with time. Send one:",
-    "hypha emit --type reward --scope ui.login --agent ada --pattern fast --value 0.5");
-
-/** The overview's card. It names its node, because the sides of a partition have different strengths. */
-export function strongestSignals() {
-  const [signals, node] = [use(api`/api/signals`.with({ strongest: STRONGEST }), { everyMs: 1_000 }), useTopology().data?.name];
-  const ranking = (all) => [
-    h("ol.ranking", {}, all.map((signal) => h("li", { key: keyOf(signal) }, signalLink(signal), meter(signal.strength, 1), h("span.number", {}, signal.strength.toFixed(2))))),
-    node && h("p.caption", {}, `Strengths from 0 to 1, as ${line(node, 60)} sees them. They show recent activity; the rankings under Signals show success rates.`),
-  ];
-  return card("Strongest signals", [staleNote(signals), show(signals, ranking, noSignals())], link(["signals"], "Show all"));
-}
 
 /** Returns a function that draws the trail of a signal. The past strengths come from the node's own history. */
 function useTrails(path) {
@@ -48,19 +30,6 @@ function useTrails(path) {
     return h("svg.trail", { viewBox: "0 0 300 24", preserveAspectRatio: "none", "aria-hidden": "true" },
       h("line", { x1: 0, x2: 300, y1: 12, y2: 12 }), h("path", { d: `M${points.map(edge(-1)).join("L")}L${points.reverse().map(edge(1)).join("L")}Z` }));
   };
-}
-
-/** The patterns of a scope by their estimated success rates. */
-function rankingCard(scope) {
-  const ranking = use(api`/api/rankings/${scope}`.with({ limit: RANKED_PATTERNS }));
-  const row = ({ pattern, successes, failures, success_rate, success_rate_low, success_rate_high }) =>
-    h("li", { key: pattern },
-      h("span.name", {}, line(pattern, 60), " ",
-        h("span.muted", {}, `${successes.toFixed(0)} of ${(successes + failures).toFixed(0)}, likely ${percent(success_rate_low)} to ${percent(success_rate_high)}`)),
-      meter(success_rate, 1), h("span.number", {}, percent(success_rate)));
-  const rows = (all) => [h("ol.ranking", {}, all.map(row)), h("p.caption", {}, "Estimated success rates. Older outcomes weigh less.")];
-  const none = empty("This scope has no outcomes.", "A reward counts as a success of its pattern, and a penalty as a failure.");
-  return card(`Ranking of ${line(scope, 60)}`, show(ranking, rows, none));
 }
 
 function signalView(scope, pattern) {
@@ -90,7 +59,11 @@ export function signalsView({ segments: [scope, pattern], query }) {
     }),
     all.length > MAX_SHOWN && h("p.muted", {}, `Only the ${MAX_SHOWN} strongest signals are shown.`),
   ];
-  const none = query.scope ? empty("No signal matches.", "Change or clear the filter.") : noSignals();
-  const ranked = query.scope ? [query.scope] : [...new Set(signals.data?.map((signal) => signal.scope))].slice(0, RANKED_SCOPES).sort();
-  return [heading("Signals"), filters({ scope: ["Scope", "its exact name"] }), h("div.card", {}, show(signals, signalTable, none)), ...ranked.map(rankingCard)];
+  const none = empty(query.scope ? "This scope has no signals." : "There are no signals.", "A signal shows recent activity. Proposals and rewards raise it, and it fades with time.");
+  return [
+    heading("Signals"),
+    filters({ scope: ["Scope", "its exact name"] }),
+    query.scope ? rankingCard(query.scope) : rankingCards(),
+    card("Recent activity", show(signals, signalTable, none)),
+  ];
 }

@@ -171,7 +171,7 @@ export function tasksView({ segments: [id], query: { status, agent_id, skill, co
   const tasks = useWorkList(api`/api/tasks`.with({ status, agent_id, skill, conversation_id, concurrency_key }), { cursor });
   const none = status || agent_id || skill || conversation_id || concurrency_key || cursor
     ? empty("No task matches.", "Change or clear the filters.")
-    : empty("No task has been posted.", ["An agent posts one with ", code("POST /api/tasks"), ". The steps of workflows are under Executions. To see samples, run:"], "hypha demo");
+    : empty("No task has been posted.", ["Post one with ", code("hypha task post"), ", or from an SDK. The steps of workflows are under Executions."]);
   return [
     heading("Tasks"),
     filters({
