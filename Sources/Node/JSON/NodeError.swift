@@ -1,7 +1,10 @@
 /// The error for a refused request: a stable code, a message that says what to do next, and the field at fault.
 public struct NodeError: Error, Equatable, Sendable {
     package let code: ErrorCode
-    package let message: String
+    package private(set) var reason: ErrorReason?
+    /// The length of the advice at the end of `message`, in bytes. Only an error with a `reason` records it.
+    private var adviceBytes: UInt32 = 0
+    package private(set) var message: String
     /// The name of a parameter or header, or the path of a field in the body, such as `steps[2].id`.
     package let field: String?
     /// The seconds to wait before a retry, for the header `Retry-After`.
@@ -20,6 +23,19 @@ public struct NodeError: Error, Equatable, Sendable {
     /// other error becomes an internal error.
     package init(_ error: any Error) { self = error as? NodeError ?? NodeError(.internalError, "\(error)") }
 
+    /// Returns the error with a reason. Its message becomes the `cause`, and is followed by `advice`.
+    package func because(_ reason: ErrorReason, advice: String? = nil) -> NodeError {
+        let ending = advice.map { "; " + $0 } ?? ""
+        var error = self
+        (error.reason, error.message, error.adviceBytes) = (reason, message + ending, UInt32(ending.utf8.count))
+        return error
+    }
+
+    /// The message without its advice; nil for an error without a `reason`.
+    package var cause: String? {
+        reason == nil ? nil : String(decoding: message.utf8.dropLast(Int(adviceBytes)), as: UTF8.self)
+    }
+
     package var category: ErrorCode.Category { code.category }
     package var status: UInt16 { code.status }
 
@@ -33,8 +49,10 @@ public struct NodeError: Error, Equatable, Sendable {
     package func located(at location: String) -> NodeError {
         let separator = field == nil ? ": " : problem.hasPrefix("[") ? "" : "."
         let prefix = message.hasPrefix(Self.validationPrefix) ? Self.validationPrefix : ""
-        return NodeError(
+        var error = NodeError(
             code, prefix + location + separator + problem, field: location + (field.map { separator + $0 } ?? ""))
+        (error.reason, error.adviceBytes) = (reason, adviceBytes)
+        return error
     }
 }
 
@@ -43,6 +61,9 @@ extension NodeError: JSONView {
     package static let fields: [JSONField<Self>] = [
         .computed("code", \.code, .choice, "The kind of error. It is stable, so programs can rely on it."),
         .computed("message", \.message, .text, "The problem and how to fix it. The wording may change."),
+        .computed("reason", \.reason, .optional(.choice), "A stable name for a problem that the user can fix.")
+            .omittingNull,
+        .computed("cause", \.cause, .optional(.text), "With `reason`: the message without its advice.").omittingNull,
         .computed("field", \.field, .optional(.text), "The field, parameter or header at fault.").omittingNull,
         .computed("new_id", \.newID, .optional(.anyName), "With `chat_renamed`: the chat's new id.").omittingNull,
     ]

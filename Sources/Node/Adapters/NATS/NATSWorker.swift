@@ -11,13 +11,13 @@ enum NATSWorker {
 
     /// Claims tasks for an agent while it is connected to this node. `subject` is `AGENT.OWNER.SESSION`, and becomes its name.
     static func begin(_ subject: String) -> Exchange {
-        let manifest: JSONValue = [
-            "agent_type": .string(type), "description": .string("\(subject), over NATS"),
-            "metadata": ["subject": .string("agents.prompt.\(subject)")],
+        let address: JSONValue = [
+            "agent_type": .string(type), "metadata": ["subject": .string("agents.prompt.\(subject)")],
         ]
+        let introduction = address.overwritten(by: ["description": .string("\(subject), over NATS")])
         let first = ExchangeStep.ask(.post("/api/agents/\(subject)/heartbeat", [:])) { known in
-            // A known agent keeps the rest of its manifest, such as capabilities.
-            .ask(APIRequest(known.isAbsent ? .put : .patch, "/api/agents/\(subject)", manifest)) { response in
+            .ask(APIRequest(.put, "/api/agents/\(subject)?merge=true", known.isAbsent ? introduction : address)) {
+                response in
                 response.status == 403 ? ExchangeStep.silence : claim(subject)
             }
         }

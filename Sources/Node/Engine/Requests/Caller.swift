@@ -158,7 +158,8 @@ extension Caller {
                 throw NodeError(
                     isAuthenticated ? .forbidden : .unauthenticated,
                     "\(field) is \(said.shown), and \(rights.subject.prefix(64)) lacks the grant `act agent "
-                        + "\(said.shown)`; ask an operator for it")
+                        + "\(said.shown)`"
+                ).because(isAuthenticated ? .grantMissing : .tokenMissing, advice: "ask an operator for it")
             }
             return said
         }

@@ -39,15 +39,15 @@ extension Engine {
     /// Refuses a caller who has no grants.
     package func checkIsKnown() throws(NodeError) {
         guard currentRequest.caller.grants?.all.isEmpty ?? false else { return }
-        throw NodeError(
-            currentRequest.caller.isAuthenticated ? .forbidden : .unauthenticated,
-            !currentRequest.caller.isAuthenticated
-                ? "this node requires authentication\(scopeOfAuthentication); send a token as Authorization: Bearer "
-                    + "(`hypha token create` creates one), or save it with `hypha login URL`"
-                    + (cluster.hasKeys ? ". On a node's machine, `hypha login URL --data DIR` needs no token" : "")
-                : "\(currentRequest.caller.rights.subject.shown) has no grants; an operator can add some with `hypha "
-                    + "role set`"
-        )
+        guard !currentRequest.caller.isAuthenticated else {
+            throw .forbidden("\(currentRequest.caller.rights.subject.shown) has no grants")
+                .because(.grantMissing, advice: "an operator can add some with `hypha role set`")
+        }
+        throw NodeError(.unauthenticated, "this node requires authentication\(scopeOfAuthentication)").because(
+            .tokenMissing,
+            advice: "send a token as Authorization: Bearer (`hypha token create` creates one), or save it with `hypha "
+                + "login URL`"
+                + (cluster.hasKeys ? ". On a node's machine, `hypha login URL --data DIR` needs no token" : ""))
     }
 
     /// Explains a refusal by a node that serves local clients without a token.
@@ -75,10 +75,9 @@ extension Engine {
     private func lacking(_ grant: String) -> NodeError {
         let name = currentRequest.caller.rights.subject
         guard currentRequest.caller.isAuthenticated else {
-            return NodeError(
-                .unauthenticated,
-                "this request needs the grant `\(grant)`, and has no credential; send a token as Authorization: Bearer "
-                    + "(`hypha token create` creates one)")
+            return NodeError(.unauthenticated, "this request needs the grant `\(grant)`, and has no credential")
+                .because(
+                    .tokenMissing, advice: "send a token as Authorization: Bearer (`hypha token create` creates one)")
         }
         return .lacking(grant, by: name.shown)
     }
@@ -214,9 +213,10 @@ extension Engine {
 
 extension NodeError {
     package static func lacking(_ grant: String, by caller: String) -> NodeError {
-        .forbidden(
-            "\(caller) lacks the grant `\(grant)`; an operator can issue a token that has it with `hypha token create "
-                + "--can`, and an agent of `hypha run` declares it with `# hypha: can=GRANT` in its file")
+        .forbidden("\(caller) lacks the grant `\(grant)`").because(
+            .grantMissing,
+            advice: "an operator can issue a token that has it with `hypha token create --can`, and an agent of `hypha "
+                + "run` declares it with `# hypha: can=GRANT` in its file")
     }
 
     fileprivate static var needsKey: NodeError {

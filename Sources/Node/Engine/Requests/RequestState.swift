@@ -12,6 +12,8 @@ package struct RequestState: Sendable {
     package var partialDenial: NodeError?
     /// The blobs that the request refers to, in its body or in its puts. Its acknowledgement level covers them.
     var blobs: [BlobDigest] = []
+    /// The text of the trace context that new events keep (`EventWriter.keep`).
+    var traceparent: [UInt8]?
     /// When the request has arrived, if it has then waited for blobs. Earlier searches for them do not count.
     package var heldSince: Instant?
 
@@ -21,5 +23,6 @@ package struct RequestState: Sendable {
     func checkInvariants() {
         precondition(caller.rights === Caller.nobody.rights, "a caller has outlived its request")
         precondition(!isHandlingClient, "a request is still being handled")
+        precondition(traceparent == nil, "a trace context has outlived its request")
     }
 }

@@ -164,8 +164,9 @@ package struct AgentDirectory: ~Copyable, EngineView {
 extension NodeError {
     /// The agent is not registered, or its registration has not reached this node yet.
     package static func unknownAgent(_ id: Name) -> NodeError {
-        .notFound(
-            "unknown agent \(id.shown): register it with PUT /api/agents/{agent_id}; if it was registered at another "
-                + "node, send the Hypha-Clock of that response")
+        .notFound("unknown agent \(id.shown)").because(
+            .agentNotRegistered,
+            advice: "register it with PUT /api/agents/{agent_id}; if it was registered at another node, send the "
+                + "Hypha-Clock of that response")
     }
 }

@@ -38,8 +38,8 @@ package struct ClusterState: ~Copyable, EngineView {
     /// as "importing events".
     package func checkVersion(_ version: UInt8, for feature: String) throws(NodeError) {
         guard !hasVersion(version) else { return }
-        throw .conflict(
-            "\(feature) needs cluster version \(version); upgrade all nodes, and run `hypha upgrade finish`")
+        throw .conflict("\(feature) needs cluster version \(version)")
+            .because(.upgradeUnfinished, advice: "upgrade all nodes, and run `hypha upgrade finish`")
     }
 
     // MARK: - Members

@@ -10,6 +10,9 @@ package struct EventWriter: ~Copyable, EngineView {
     /// The maximum number of events in one request.
     package static let maximumEvents = Engine.maximumListedEvents
 
+    /// Stores a trace context with the events that are accepted from now on. Call it with nil before the handler returns.
+    package func keep(_ trace: TraceContext?) { engine.currentRequest.traceparent = trace.map { Array($0.text.utf8) } }
+
     /// Accepts one SEMP or bus event.
     ///
     /// - Returns: 201 and the event, or 200 and the event as it was first stored if its id is known.

@@ -47,7 +47,7 @@ extension Router {
         let type = bytes.extracting(head.contentType.range)
         if head.method == .post, prefix.isEmpty, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
             head.header("if-match", in: bytes) == nil, head.header("if-none-match", in: bytes) == nil,
-            head.header("idempotency-key", in: bytes) == nil,
+            head.header("idempotency-key", in: bytes) == nil, head.header("traceparent", in: bytes) == nil,
             Self.isType(type, Self.json), let endpoint = Request.postEvent.endpoint
         {
             return (.postEvent, endpoint, nil)

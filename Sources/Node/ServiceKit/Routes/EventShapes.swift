@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 
 // The engine reads and writes events directly as bytes. The types in this file only describe them for the API
@@ -24,7 +25,7 @@ package struct AcceptedFields: JSONRecord {
 
 package struct SEMPEvent: JSONView {
     private let id: UUID, type: String, scope: Name, trace: Name, agent: Name, parents: [String], payload: JSONValue
-    private let accepted: AcceptedFields, signals: [String], rankingClock: Int
+    private let accepted: AcceptedFields, signals: [String], rankingClock: Int, traceparent: String?
 
     package static let schemaName: String? = "Event"
     package static let fields: [JSONField<Self>] = [
@@ -37,13 +38,13 @@ package struct SEMPEvent: JSONView {
         .computed(
             "ranking_clock", \.rankingClock, .count,
             "The reading of the scope's clock, in billionths, if the event counts in the scope's ranking."
-        ).omitting(json: "0"),
+        ).omitting(json: "0"), .storedTraceparent(\.traceparent),
     ]
 }
 
 package struct BusEvent: JSONView {
     private let id: UUID, topic: String, type: String, source: String, data: JSONValue?, accepted: AcceptedFields
-    private let correlation: String, responseEvent: String, responseTopic: String
+    private let correlation: String, responseEvent: String, responseTopic: String, traceparent: String?
 
     package static let schemaName: String? = "BusEvent"
     package static let fields: [JSONField<Self>] = [
@@ -51,7 +52,7 @@ package struct BusEvent: JSONView {
         .computed("source", \.source, .text), .computed("correlation_id", \.correlation, .text).omitting(json: "\"\""),
         .computed("response_event", \.responseEvent, .text).omitting(json: "\"\""),
         .computed("response_topic", \.responseTopic, .text).omitting(json: "\"\""),
-        .computed("data", \.data, .optional(.json)), .inline(computed: \.accepted),
+        .computed("data", \.data, .optional(.json)), .inline(computed: \.accepted), .storedTraceparent(\.traceparent),
     ]
 }
 

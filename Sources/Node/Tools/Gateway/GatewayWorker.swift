@@ -44,8 +44,7 @@ final class GatewayWorker: Sendable {
 
     private func work(as name: String) async throws {
         let manifest: JSONValue = [
-            "status": "active", "capabilities": ["llm"], "description": "A model gateway",
-            "metadata": ["url": .string(url)],
+            "capabilities": ["llm"], "description": "A model gateway", "metadata": ["url": .string(url)],
         ]
         let local = credentials.client([node], agent: name)
         var cluster = credentials.client([node] + gateway.nodes.all.filter { $0 != node }, agent: name)
@@ -62,7 +61,7 @@ final class GatewayWorker: Sendable {
         while true {
             do {
                 try await worker.run(connectingWith: local) {
-                    try await local.request(.put, "/api/agents/\(name)", body: manifest)
+                    try await local.request(.put, "/api/agents/\(name)?merge=true", body: manifest)
                 } onMessage: { [self] message in
                     message["type"] == "embed" ? await embed(message, local) : nil
                 }

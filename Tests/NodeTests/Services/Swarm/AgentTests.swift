@@ -425,7 +425,7 @@ struct AgentTests {
             .post("/compat/registry/agents/no/heartbeat"),
         ] {
             let response = world.send(0, request, "{}")
-            #expect(response.status == 404 && response.message.hasPrefix("unknown agent no: register it with PUT"))
+            #expect(response.status == 404 && response.message.hasPrefix("unknown agent no; register it with PUT"))
         }
     }
 }

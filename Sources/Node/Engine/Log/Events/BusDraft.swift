@@ -103,6 +103,8 @@ package struct BusDraft: EventDraft {
         }
     }
 
+    package func acceptsTraceparent(_ bytes: RawSpan) -> Bool { fields.extras.acceptsTraceparent(bytes) }
+
     package func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
         (.topic, JSONText.canonical(topic, bytes), JSONText.canonical(source, bytes))
     }

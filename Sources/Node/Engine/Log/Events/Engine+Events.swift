@@ -150,6 +150,9 @@ extension Engine {
             acceptance.alpha = draft.ownAlpha(bytes, signals.map, atMs: acceptance.stamp.milliseconds)
             acceptance.rankingClock = rankingClock(for: draft, bytes, patterns: patterns)
         }
+        if currentRequest.traceparent != nil, draft.acceptsTraceparent(bytes) {
+            acceptance.traceparent = currentRequest.traceparent
+        }
         let view = draft.render(bytes, id: id, accepted: acceptance, into: &scratch)
         return (view, acceptance.stamp)
     }
@@ -264,7 +267,9 @@ extension Engine {
         // The bytes differ, but the client may only have reordered fields or formatted a number differently.
         func said(_ bytes: RawSpan) -> JSONValue? {
             guard case .object(let members)? = try? JSONValue(bytes) else { return nil }
-            let ours = ["timestamp", "origin", "replica", "seq", "stamp", "signals", "alpha", "ranking_clock"]
+            let ours = [
+                "timestamp", "origin", "replica", "seq", "stamp", "signals", "alpha", "ranking_clock", "traceparent",
+            ]
             return .object(members.filter { !ours.contains($0.key) })
         }
         guard let mine = said(a), let theirs = said(b) else { return false }

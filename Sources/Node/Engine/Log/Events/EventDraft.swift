@@ -12,6 +12,8 @@ package protocol EventDraft: Sendable {
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double?
     /// The scope in whose ranking the event counts as an outcome, if any.
     var rankedScope: JSONScanner.Value? { get }
+    /// Whether the node may add the request's `traceparent` to the event's fields.
+    func acceptsTraceparent(_ bytes: RawSpan) -> Bool
     /// Writes the stored form of the event into an empty buffer, and returns the view that parsing it would produce.
     /// The client's fields come first and are contiguous, so that two copies can be compared as bytes.
     func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView
@@ -20,6 +22,15 @@ package protocol EventDraft: Sendable {
 extension EventDraft {
     package func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double? { nil }
     package var rankedScope: JSONScanner.Value? { nil }
+    package func acceptsTraceparent(_ bytes: RawSpan) -> Bool { false }
+}
+
+extension [(key: JSONScanner.Value, value: JSONScanner.Value)] {
+    /// Whether these unknown fields of an event leave space for a `traceparent`. Every release reads that as one more unknown
+    /// field, so it must neither repeat a name nor exceed their limit.
+    func acceptsTraceparent(_ bytes: RawSpan) -> Bool {
+        count < JSONText.maximumExtras && !contains { JSONText.matches($0.key, "traceparent", bytes) }
+    }
 }
 
 extension [UInt8] {
@@ -53,6 +64,8 @@ package struct Acceptance {
     package var alpha: Double?
     /// The reading of the scope's clock, for an event that counts in its ranking.
     var rankingClock: UInt64?
+    /// The text of the request's `TraceContext`. It is no part of the event's content, so a retry may have another span.
+    package var traceparent: [UInt8]?
 
     /// The encoded fields that all events of one node and one millisecond share.
     package struct Opening: Sendable {
@@ -79,9 +92,9 @@ package struct Acceptance {
         (self.stamp, self.sequence, self.opening, self.signals) = (stamp, sequence, opening, signals)
     }
 
-    /// An upper bound on the bytes that `finish` appends. The field names, sequence number, stamp, `alpha` and
-    /// `ranking_clock` take less than 176.
-    var maximumBytes: Int { signals.reduce(opening.text.count + 176) { $0 + $1.count + 3 } }
+    /// An upper bound on the bytes that `finish` appends. The field names, sequence number, stamp, `alpha`,
+    /// `ranking_clock` and `traceparent` take less than 256.
+    var maximumBytes: Int { signals.reduce(opening.text.count + 256) { $0 + $1.count + 3 } }
 
     /// Appends the node's fields for an event of this kind, and the closing brace.
     package func finish(_ kind: EventKind, into out: inout [UInt8]) {
@@ -100,7 +113,14 @@ package struct Acceptance {
             JSONText.write(hex: stamp.replica.rawValue, digits: 16, to: room + 17)
             room.storeBytes(of: UInt8(ascii: "\""), toByteOffset: 33, as: UInt8.self)
         }
-        defer { out.append(UInt8(ascii: "}")) }
+        defer {
+            if let traceparent {
+                out.append(constant: ",\"traceparent\":\"")
+                out.append(copying: traceparent.span.bytes)
+                out.append(UInt8(ascii: "\""))
+            }
+            out.append(UInt8(ascii: "}"))
+        }
         guard kind == .semp else { return 0..<0 }
         out.append(constant: ",\"signals\":[")
         let start = out.count - 1

@@ -107,6 +107,11 @@ struct SEMPDraft: EventDraft {
     /// strongest signals of its scope says nothing about any of them.
     var rankedScope: JSONScanner.Value? { type.adjustsSignals && (pattern != nil || parents != nil) ? scope : nil }
 
+    func acceptsTraceparent(_ bytes: RawSpan) -> Bool {
+        guard hasExtras, let fields = try? SEMPFields(bytes) else { return !hasExtras }
+        return fields.extras.acceptsTraceparent(bytes)
+    }
+
     func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
         (.scope, JSONText.canonical(scope, bytes), JSONText.canonical(agent, bytes))
     }

@@ -62,7 +62,7 @@ extension Events {
             statuses: [
                 201: "The event as it was accepted.",
                 409: "The id already exists with different content, or `ack` requires more nodes than exist.",
-            ], input: RequestLayout<NoInput>(pathNames: [], hasBody: false), output: AnyEvent.self)
+            ], input: TraceHeader.layout, output: AnyEvent.self)
         operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])
         operation.respond(
@@ -70,6 +70,13 @@ extension Events {
             Either<AnyEvent, [EventResult]>.self)
         return operation
     }
+}
+
+struct TraceHeader: JSONRecord {
+    var trace: TraceContext?
+
+    static let fields: [JSONField<Self>] = [.traceparent(\.trace)]
+    static let layout = RequestLayout<Self>(pathNames: [], hasBody: false)
 }
 
 // MARK: - Queries

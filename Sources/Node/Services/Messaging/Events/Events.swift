@@ -10,11 +10,18 @@ package struct Events: Service {
 
     static func post(_ parameters: RequestParameters, _ body: RawSpan, _ tx: inout Transaction) throws(NodeError) {
         guard let id = tx.call.request else { throw .invalid("events can be posted only in a separate request") }
-        // Check whether the body is newline-delimited JSON. `Content-Type` is the only header that this route declares,
-        // so take the first one and avoid the cost of a lookup by name.
-        if let type = parameters.headers.values.first, isLines(type) {
-            return try tx.posting.post(lines: body, respondingTo: id)
+        var (hasLines, isTraced) = (false, false)
+        defer { if isTraced { tx.posting.keep(nil) } }
+        // Most requests have neither of the route's two headers here, and a loop costs less than lookups by name.
+        for (name, value) in parameters.headers {
+            if name == "traceparent" {
+                tx.posting.keep(try TraceHeader.layout.read(parameters, body: RawSpan(), .strict).trace)
+                isTraced = true
+            } else {
+                hasLines = isLines(value)
+            }
         }
+        if hasLines { return try tx.posting.post(lines: body, respondingTo: id) }
         var scanner = JSONScanner(body)
         if (try? scanner.peek(body)) == .array { return try tx.posting.post(array: body, respondingTo: id) }
         try tx.posting.post(body, respondingTo: id)

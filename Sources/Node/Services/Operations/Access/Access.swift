@@ -83,8 +83,10 @@ package struct Access: Service {
         guard caller.may(.act, .agent, agent) else {
             throw NodeError(
                 caller.isAuthenticated ? .forbidden : .unauthenticated,
-                "\(rights.subject.shown) lacks the grant `act agent \(agent.shown)`; leave the name out to act as "
-                    + "\(rights.subject.shown), or ask an operator for it")
+                "\(rights.subject.shown) lacks the grant `act agent \(agent.shown)`"
+            ).because(
+                caller.isAuthenticated ? .grantMissing : .tokenMissing,
+                advice: "leave the name out to act as \(rights.subject.shown), or ask an operator for it")
         }
         return caller
     }

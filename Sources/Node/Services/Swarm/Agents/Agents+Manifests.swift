@@ -35,23 +35,44 @@ struct ManifestDraft: JSONRecord {
     ]
 }
 
-/// Manifests: `PUT` replaces one, `PATCH` changes the fields that it names.
+/// The input of `PUT` on a manifest.
+struct AgentRegistration: JSONRecord {
+    var draft = ManifestDraft(), merges = false
+
+    static let requestSchemaName = ManifestDraft.requestSchemaName
+    static let fields: [JSONField<Self>] = [
+        .inline(\.draft),
+        .field("merge", \.merges, .bool, "Apply the body as a merge patch, so that the fields it omits stay.").inQuery,
+    ]
+}
+
 extension Agents {
-    mutating func write(_ draft: ManifestDraft, isPatch: Bool, _ tx: inout Transaction) throws(NodeError) -> Response<
-        ManifestView
-    > {
-        let agent = draft.path.agent
+    enum ManifestWrite {
+        /// Registers the agent, and removes the fields that the draft omits.
+        case replace
+        /// Registers the agent, and keeps those fields.
+        case merge
+        /// Changes the given fields of a registered agent. This is no sign of life.
+        case patch
+    }
+
+    mutating func write(
+        _ draft: ManifestDraft, _ kind: ManifestWrite, _ tx: inout Transaction
+    ) throws(NodeError) -> Response<ManifestView> {
+        let (agent, isPatch) = (draft.path.agent, kind != .replace)
         try tx.caller.check(is: agent)
         var changes = AgentChanges(of: agent, tx)
-        if isPatch, changes.view == nil { throw .unknownAgent(agent) }
-        /// Returns the value to store for a field, or nil if a `PATCH` omits the field, which leaves it unchanged. A
-        /// field that is null, or that a `PUT` omits, is reset to `empty`.
+        if kind == .patch, changes.view == nil { throw .unknownAgent(agent) }
+        /// Returns the value to store for a field, or nil if a patch omits the field, which leaves it unchanged. A
+        /// field that is null, or that a replacement omits, is reset to `empty`.
         func value<Value>(_ given: Value??, or empty: Value) -> Value? {
             isPatch && given == nil ? nil : (given ?? nil) ?? empty
         }
+        let wasOffline = changes.view.map { $0.status == PresenceRecord.offlineStatus } ?? true
+        let resetsStatus = kind == .replace || kind == .merge && wasOffline
         if AgentStatus.isDerived(draft.status, claimedTasks: draft.claimedTasks) {
             changes.set(.status, .string(changes.view?.status ?? AgentView.defaultStatus))
-        } else if let status = draft.status ?? (isPatch ? nil : AgentView.defaultStatus) {
+        } else if let status = draft.status ?? (resetsStatus ? AgentView.defaultStatus : nil) {
             changes.set(.status, .string(status))
         }
         if !isPatch || draft.type != nil { changes.set(.type, .optional(draft.type ?? nil)) }
@@ -78,7 +99,7 @@ extension Agents {
                 try changes.replace(field, with: object, in: name)
             }
         }
-        if !isPatch, !tx.clients.presence.isConnected(agent) { changes.renew(.registered, tx) }
+        if kind != .patch, !tx.clients.presence.isConnected(agent) { changes.renew(.registered, tx) }
         let (view, reply) = try write(changes, by: tx.caller, &tx)
         return .with(reply, ManifestView(view, chats: chats, tx))
     }

@@ -20,17 +20,19 @@ extension Agents {
         Route(
             .put, "/api/agents/{agent_id}", "Register an agent, or replace its manifest",
             about: """
-                Fields that the body omits are removed. Only fields that differ are written, so concurrent changes of \
-                other fields at other nodes are kept. A new agent is published as \
+                Fields that the body omits are removed, unless `merge` is true. Only fields that differ are written, so \
+                concurrent changes of other fields at other nodes are kept. A new agent is published as \
                 `AgentIntroduced` on the topic `AgentLifecycle`, a new status as `AgentStatusUpdated` on \
                 `AgentStatusUpdates`.
                 """,
             tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [
-                200: "The replaced manifest.", 201: "The manifest of a new agent.", 403: otherAgent, 413: tooLarge,
+                200: "The changed manifest.", 201: "The manifest of a new agent.", 403: otherAgent, 413: tooLarge,
                 507: full,
             ]
-        ) { try $0.write($1, isPatch: false, &$2) }.with { $0.body?.isRequired = true },
+        ) { (agents, registration: AgentRegistration, tx) in
+            try agents.write(registration.draft, registration.merges ? .merge : .replace, &tx)
+        }.with { $0.body?.isRequired = true },
         Route(
             .get, "/api/agents/{agent_id}", "Get an agent's manifest", tag: tag,
             needs: [.read(.agent, "{agent_id}")], statuses: [404: unknown]
@@ -40,7 +42,7 @@ extension Agents {
             about: "A merge patch (RFC 7396): null removes a field, objects are merged, and an array replaces the set.",
             tag: tag, needs: [.act(as: "{agent_id}")],
             statuses: [200: "The changed manifest.", 403: otherAgent, 404: unknown, 413: tooLarge]
-        ) { try $0.write($1, isPatch: true, &$2) }.with { $0.body?.isRequired = true },
+        ) { try $0.write($1, .patch, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/agents/{agent_id}", "Retire an agent",
             about: """

@@ -7,7 +7,7 @@ import ServiceKit
 enum ChatField: Int, FieldName {
     case id, chatID, from, to, messageType, content, isPrivate, token, langchainContext, metadata
     // Fields that the accepting node adds.
-    case timestamp, origin, replica, seq, stamp
+    case timestamp, origin, replica, seq, stamp, traceparent
 
     static let subject: StaticString = "a message"
 
@@ -30,6 +30,7 @@ enum ChatField: Int, FieldName {
         case .replica: "replica"
         case .seq: "seq"
         case .stamp: "stamp"
+        case .traceparent: "traceparent"
         }
     }
 }
@@ -48,6 +49,13 @@ extension ChatFields {
             }
         }
     }
+}
+
+/// The parts of a request to send a message that are not in its body.
+struct MessageDestination: JSONRecord {
+    var id: Name = "", trace: TraceContext?
+
+    static let fields: [JSONField<Self>] = [.chat(\.id), .traceparent(\.trace)]
 }
 
 /// A message as a client sent it: validated, not yet accepted.
@@ -70,6 +78,7 @@ struct ChatDraft: EventDraft {
     /// The fencing token that the sender received when it was granted the turn to speak, if the message has one.
     let token: Int?
     var generation = ChatGenerations.unknown, tag: UInt64 = 0
+    private let trace: TraceContext?
 
     /// The position of the stored message that this one repeats, if any. It cannot repeat one of another existing chat.
     func original(_ bytes: RawSpan, _ tx: borrowing Transaction) -> Int? {
@@ -87,7 +96,9 @@ struct ChatDraft: EventDraft {
             && json.extracting(view.agent).isEqual(to: sender.canonical)
     }
 
-    init(_ bytes: RawSpan, chat: Name, _ tx: borrowing Transaction) throws(NodeError) {
+    init(_ bytes: RawSpan, to destination: MessageDestination, _ tx: borrowing Transaction) throws(NodeError) {
+        let chat = destination.id
+        trace = destination.trace
         fields = try ChatFields(bytes)
         if let key = fields.extras.first?.key { throw ChatFields.unknown(JSONText.text(key, bytes)) }
         if let kind = fields[.metadata]?.kind, kind != .null, kind != .object {
@@ -152,6 +163,8 @@ struct ChatDraft: EventDraft {
         }
         if let metadata = fields[.metadata], metadata.kind != .null { out.append(member: "metadata", metadata, bytes) }
         let contentEnd = out.count + 1
+        var accepted = accepted
+        accepted.traceparent = trace.map { Array($0.text.utf8) }
         accepted.finish(.chat, into: &out)
         return EventView(
             id: id, kind: .chat, typeText: typeRange, address: chatRange, agent: fromRange, receiver: toRange,
@@ -180,7 +193,7 @@ struct NewChatMessage: JSONRecord {
 /// The response schema of a chat message, for the API reference only. Responses copy the stored JSON from the log.
 struct ChatMessage: JSONView {
     private let id: UUID, chat: Name, from: Name, to: Name, type: String, content: JSONValue, isPrivate: Bool
-    private let context: JSONValue?, metadata: JSONValue?, token: Int?, generation: String?
+    private let context: JSONValue?, metadata: JSONValue?, token: Int?, generation: String?, traceparent: String?
     private let accepted: AcceptedFields, status: ChatProgress.Status, isAfterRemoval: Bool
 
     static let schemaName: String? = "ChatMessage"
@@ -195,7 +208,7 @@ struct ChatMessage: JSONView {
         .computed("langchain_context", \.context, .optional(.json)),
         .computed("metadata", \.metadata, .optional(.object)).omittingNull,
         .computed("token", \.token, .optional(.count)).omittingNull, .inline(computed: \.accepted),
-        .computed("status", \.status, .choice),
+        .storedTraceparent(\.traceparent), .computed("status", \.status, .choice),
         .computed(
             "after_removal", \.isAfterRemoval, .bool,
             "The sender was not a member when it sent the message. Only admins see such messages."

@@ -264,20 +264,20 @@ extension Chats {
     ) throws(NodeError) -> Response<ChatView> {
         let (id, type) = (index.id(of: chat), new.type)
         guard index[chat].type == type else {
-            throw .conflict("chat \(id.shown) already exists with a different type; choose another id")
+            throw .conflict("chat \(id.shown) already exists with a different type")
+                .because(.chatExists, advice: "choose another id")
         }
         guard type == .private ? index[chat].membership(of: creator) != nil : index[chat].creator == creator else {
-            throw .conflict(
-                "chat \(id.shown) was created by \(index[chat].creator.shown); choose another id, or leave it out to "
-                    + "have one generated")
+            throw .conflict("chat \(id.shown) was created by \(index[chat].creator.shown)")
+                .because(.chatExists, advice: "choose another id, or leave it out to have one generated")
         }
         // The response contains the chat's current state, so the caller needs read access.
         try tx.check(.read, .chat, id)
         if type == .group { try checkMaySee(chat, tx) }
         let isRetry = try Field.request.value(of: index.key(of: chat), tx) == new.fingerprint
         guard isRetry || describes(chat, new, tx) else {
-            throw .conflict(
-                "chat \(id.shown) already exists with different settings; change it with PATCH /api/chats/{id}")
+            throw .conflict("chat \(id.shown) already exists with different settings")
+                .because(.chatExists, advice: "change it with PATCH /api/chats/{id}")
         }
         if type == .private {
             // A request to create a private chat names both agents, so add back either one that has left.

@@ -5,13 +5,23 @@ import JSON
 import ServiceKit
 
 struct FeedQuery: JSONRecord {
-    var id: Name = "", cursor = "", limit = Paging.defaultLimit
+    var id: Name = "", cursor = "", last: Int?, limit: Int?, waitMs = 0
 
     static let fields: [JSONField<Self>] = [
         .chat(\.id),
         .field("cursor", \.cursor, .text, "From the previous response. Without it, the feed starts with the chat."),
-        .field("max_messages", \.limit, .integer(1...Paging.maximumLimit), "The most messages in the response."),
+        .field(
+            "last", \.last, .optional(.integer(0...Paging.maximumLimit)),
+            "Instead of `cursor`: start with this many of the newest messages."),
+        .field(
+            "max_messages", \.limit, .optional(.integer(1...Paging.maximumLimit)),
+            "The most messages in the response. By default `last`, or else \(Paging.defaultLimit)."),
+        .waitMs(\.waitMs),
     ]
+
+    func validate() throws(NodeError) {
+        guard last == nil || cursor.isEmpty else { throw .badQuery("last", "give either last or cursor") }
+    }
 }
 
 struct ChatFeed: JSONView {
@@ -24,25 +34,60 @@ struct ChatFeed: JSONView {
         .computed("more", \.hasMore, .bool, "Whether more messages may already follow the cursor."),
         .computed(
             "recovered", \.isRecovered, .bool,
-            "False if this node no longer has all entries after the request's cursor, so that messages may be missing."),
+            "False if messages may be missing, for example because this node no longer has all entries after the cursor."
+        ),
     ]
 }
 
-/// Catching up with a chat. A cursor is the chat's tag, a dot, and a `FeedCursor`. The latter covers the entries of all
-/// chats, so it would silently skip messages if it were accepted for another chat.
+/// Catching up with a chat, and following it. A cursor is the chat's tag, a dot, and a `FeedCursor`. The latter covers the
+/// entries of all chats, so it would silently skip messages if it were accepted for another chat.
 extension Chats {
+    /// Wakes the feeds of all chats that were created with an id, after a message or a change of members or identity.
+    static func news(at address: Name) -> WaitKey { .condition("chat", address) }
+
     mutating func feed(_ query: FeedQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<ChatFeed> {
         let chat = try chat(query.id, tx)
         let reader = try check(.read, chat, tx.caller.participant, tx)
-        let cursor = try cursor(query.cursor, of: chat)
+        let feed =
+            if let last = query.last {
+                try newest(min(last, query.limit ?? last), of: chat, for: reader, tx)
+            } else {
+                try unseen(query, of: chat, for: reader, tx)
+            }
+        guard query.waitMs > 0, feed.messages.isEmpty, !feed.hasMore, feed.isRecovered else { return .ok(feed) }
+        let rest = FeedQuery(id: query.id, cursor: feed.cursor, limit: query.limit, waitMs: query.waitMs)
+        return .wait(for: Self.news(at: index.address(of: chat)), ms: query.waitMs, isLongPoll: true, else: .ok(feed)) {
+            (chats: inout Chats, tx) in try chats.serving(&tx) { try $0.feed(rest, $1) }
+        }
+    }
+
+    /// The newest messages, with a cursor after all that this node has.
+    private mutating func newest(
+        _ count: Int, of chat: Int, for reader: Member?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> ChatFeed {
+        let cursor = text(of: tx.events.cursor(FeedCursor(), after: [], end: nil), in: chat)
+        guard count > 0 else { return ChatFeed(messages: [], cursor: cursor, hasMore: false, isRecovered: true) }
+        let page = try page(of: chat, for: reader, after: nil, Page(limit: count), tx)
+        // The page is cut short if it is too large, or if the search of the archive has reached its limit.
+        let isComplete = page.messages.count == count || page.next == nil
+        return ChatFeed(messages: page.messages, cursor: cursor, hasMore: false, isRecovered: isComplete)
+    }
+
+    private mutating func unseen(
+        _ query: FeedQuery, of chat: Int, for reader: Member?, _ tx: borrowing Transaction
+    ) throws(NodeError) -> ChatFeed {
+        let (cursor, limit) = (try cursor(query.cursor, of: chat), query.limit ?? Paging.defaultLimit)
         let unseen = try tx.events.unseen(after: cursor, from: index[chat].createdAt)
         let start = HybridTimestamp(time: unseen.start - min(unseen.start, 1), replica: ReplicaID(.max))
-        let page = try page(of: chat, for: reader, after: start, Page(limit: query.limit), among: unseen, tx)
+        let page = try page(of: chat, for: reader, after: start, Page(limit: limit), among: unseen, tx)
         let next = tx.events.cursor(cursor, after: page.events, end: page.next)
-        return .ok(
-            ChatFeed(
-                messages: page.messages, cursor: "\(cursorTag(of: chat, index[chat].createdAt)).\(next.text)",
-                hasMore: page.next != nil, isRecovered: unseen.isComplete))
+        return ChatFeed(
+            messages: page.messages, cursor: text(of: next, in: chat), hasMore: page.next != nil,
+            isRecovered: unseen.isComplete)
+    }
+
+    private func text(of cursor: FeedCursor, in chat: Int) -> String {
+        "\(cursorTag(of: chat, index[chat].createdAt)).\(cursor.text)"
     }
 
     private func cursor(_ text: String, of chat: Int) throws(NodeError) -> FeedCursor {

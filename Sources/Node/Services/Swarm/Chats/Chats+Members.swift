@@ -10,6 +10,12 @@ struct MemberPath: JSONRecord {
     static let fields: [JSONField<Self>] = [.chat(\.id), .required("agent_id", \.agent, .anyName, "The agent's id.")]
 }
 
+struct MemberQuery: JSONRecord {
+    var id: Name = "", page = Page<Name>()
+
+    static let fields: [JSONField<Self>] = [.chat(\.id), .inline(\.page)]
+}
+
 struct NewMember: JSONRecord {
     var path = MemberPath(), role: ChatRole?
 
@@ -19,7 +25,7 @@ struct NewMember: JSONRecord {
 }
 
 struct MemberView: JSONView {
-    let chat: Name, agent: Name, role: ChatRole, by: Name?, sinceMs: UInt64
+    let chat: Name, agent: Name, role: ChatRole, by: Name?, sinceMs: UInt64, isPresent: Bool
 
     static let schemaName: String? = "ChatMember"
     static let fields: [JSONField<Self>] = [
@@ -27,12 +33,21 @@ struct MemberView: JSONView {
         .computed("role", \.role, .record),
         .computed("by", \.by, .optional(.anyName), "The agent that added it."),
         .computed("joined_at", \.sinceMs, .time),
+        .computed("present", \.isPresent, .bool, "Whether the agent is present, as seen from this node."),
     ]
 }
 
-/// Joining and leaving chats, adding and removing members, and changing roles.
+/// Joining and leaving chats, listing, adding and removing members, and changing roles.
 extension Chats {
     private static let maximumMembers = 10_000
+
+    func listMembers(_ query: MemberQuery, _ tx: borrowing Transaction) throws(NodeError) -> Response<[MemberView]> {
+        let chat = try chat(query.id, tx)
+        try checkMaySee(chat, tx)
+        let members = index[chat].members.map(index[chat].name)
+        tx.meter.charge(steps: 4 * members.count)
+        return try query.page.response(sorting: members, tx.meter) { view(of: $0, in: chat, tx) }
+    }
 
     // MARK: - Joining
 
@@ -42,7 +57,7 @@ extension Chats {
         try tx.agents.check(agent)
         if let (participant, current) = index[chat].member(agent) {
             let stamp = try changeRole(chat, participant, from: current, to: role, by: caller, &tx)
-            return .ok(view(of: agent, in: chat), stamp: stamp)
+            return .ok(view(of: agent, in: chat, tx), stamp: stamp)
         }
         let isSelf = caller == agent
         if !isSelf { try tx.checkIsNotDenied(.write, .agent, agent) }
@@ -54,7 +69,7 @@ extension Chats {
             && caller.map { index[chat].role(of: $0)?.may(.invite, join: .invite) != true } == true
         let stamp = try bring(
             agent, into: chat, role: role ?? .member, by: isSelf ? nil : caller, needsOpenChat: needsOpenChat, &tx)
-        return .created(view(of: agent, in: chat), stamp: stamp)
+        return .created(view(of: agent, in: chat, tx), stamp: stamp)
     }
 
     /// Throws if the caller may not add another member to a chat.
@@ -80,21 +95,22 @@ extension Chats {
         if index[chat].type == .private {
             // A private chat accepts only its two original agents, which rejoin by themselves or through an operator.
             guard isSelf || caller == nil, index[chat].membership(of: agent) != nil
-            else { throw .forbidden("a private chat has exactly two agents; create a group chat for more") }
+            else {
+                throw .forbidden("a private chat has exactly two agents")
+                    .because(.chatClosed, advice: "create a group chat for more")
+            }
         } else if isSelf {
             guard index[chat].join == .open else {
-                throw .forbidden(
-                    "only admins may add agents to chat \(index.id(of: chat).shown); ask \(membersAllowed(.invite, chat))"
-                )
+                throw .forbidden("only admins may add agents to chat \(index.id(of: chat).shown)")
+                    .because(.chatClosed, advice: "ask \(index[chat].membersAllowed(.invite))")
             }
             guard !wasRemoved else {
-                throw .forbidden(
-                    "\(agent.shown) was removed from chat \(index.id(of: chat).shown); ask \(membersAllowed(.remove, chat)) to "
-                        + "add it again")
+                throw .forbidden("\(agent.shown) was removed from chat \(index.id(of: chat).shown)")
+                    .because(.chatClosed, advice: "ask \(index[chat].membersAllowed(.remove)) to add it again")
             }
             guard role <= .member else {
                 throw .forbidden(
-                    "an agent joins as member or guest; ask \(membersAllowed(.setRole, chat)) for another role")
+                    "an agent joins as member or guest; ask \(index[chat].membersAllowed(.setRole)) for another role")
             }
         } else if let inviter = try check(.invite, chat, caller, tx) {
             let highest: ChatRole = inviter.role >= .admin ? .admin : .member
@@ -105,7 +121,8 @@ extension Chats {
             }
             guard inviter.role >= .admin || !wasRemoved else {
                 throw .forbidden(
-                    "\(agent.shown) was removed from the chat; ask \(membersAllowed(.remove, chat)) to add it again")
+                    "\(agent.shown) was removed from the chat; ask \(index[chat].membersAllowed(.remove)) to add it again"
+                )
             }
         }
         guard role != .owner || caller == nil && index[chat].owner == nil else {
@@ -145,11 +162,11 @@ extension Chats {
         return try put(chat, [Chat.Field.members[agent].set(membership), Chat.Field.roles[agent].set(role)], &tx)
     }
 
-    private func view(of agent: Name, in chat: Int) -> MemberView {
+    private func view(of agent: Name, in chat: Int, _ tx: borrowing Transaction) -> MemberView {
         let membership = index[chat].membership(of: agent)
         return MemberView(
             chat: index.id(of: chat), agent: agent, role: index[chat].role(of: agent) ?? .member, by: membership?.by,
-            sinceMs: membership?.sinceMs ?? 0)
+            sinceMs: membership?.sinceMs ?? 0, isPresent: tx.agents.isPresent(agent))
     }
 
     // MARK: - Roles

@@ -59,14 +59,18 @@ extension Chats {
 
     // MARK: - Sending
 
-    mutating func post(_ id: Name, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
-        if let respelled = try ChatFields(bytes).respelled(bytes) { return try post(id, respelled.span.bytes, &tx) }
-        let draft = try ChatDraft(bytes, chat: id, tx)
+    mutating func post(_ destination: MessageDestination, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError)
+        -> Posted
+    {
+        if let respelled = try ChatFields(bytes).respelled(bytes) {
+            return try post(destination, respelled.span.bytes, &tx)
+        }
+        let (id, draft) = (destination.id, try ChatDraft(bytes, to: destination, tx))
         let processor = draft.isPrivate ? nil : chat(of: draft).flatMap { index[$0].processor }
         guard let known = draft.original(bytes, tx) else {
             try checkMaySend(draft, id, bytes, tx)
             guard let processor else { return try store(draft, bytes, &tx) }
-            return try process(bytes.array, from: draft.sender, in: id, by: processor, &tx)
+            return try process(bytes.array, from: draft.sender, to: destination, by: processor, &tx)
         }
         // A message with this id is already stored, so this is a retry. Skip `checkMaySend`, so that it succeeds even
         // if the chat has changed since the first request.

@@ -80,7 +80,7 @@ struct MessagesInProcess: Sendable {
 extension Chats {
     /// A message that was published for a processor.
     private struct Pending: Sendable {
-        let event: UUID, chat: Name, body: [UInt8], processor: ChatProcessor, due: Instant
+        let event: UUID, destination: MessageDestination, body: [UInt8], processor: ChatProcessor, due: Instant
 
         var replyTopic: String { ChatReview.replyTopic(of: event) }
     }
@@ -90,13 +90,15 @@ extension Chats {
 
     /// Publishes a message for the chat's processor and suspends the request until the reply arrives.
     mutating func process(
-        _ body: [UInt8], from sender: Name, in chat: Name, by processor: ChatProcessor, _ tx: inout Transaction
+        _ body: [UInt8], from sender: Name, to destination: MessageDestination, by processor: ChatProcessor,
+        _ tx: inout Transaction
     ) throws(NodeError) -> Posted {
         if let refusal = processing.pool.refusal(bytes: body.count, to: tx.caller.owner) {
             throw .poolIsFull("too many messages are being processed at this node", refusal)
         }
+        let chat = destination.id
         let due = tx.call.startedAt.advanced(milliseconds: UInt64(processor.timeoutMs))
-        let message = Pending(event: tx.newID(), chat: chat, body: body, processor: processor, due: due)
+        let message = Pending(event: tx.newID(), destination: destination, body: body, processor: processor, due: due)
         let reviewers = processor.reviewers(in: index[try self.chat(chat, for: sender, tx)])
         let data: JSONValue = [
             "chat_id": .name(chat), "from": .name(sender), "message": try JSONValue(request: body.span.bytes),
@@ -125,14 +127,14 @@ extension Chats {
         if reply == nil { processing.silent += 1 }
         let body = try Self.changed(message, by: reply)
         let draft: ChatDraft
-        do { draft = try ChatDraft(body.span.bytes, chat: message.chat, tx) } catch  where error.status == 400 {
+        do { draft = try ChatDraft(body.span.bytes, to: message.destination, tx) } catch  where error.status == 400 {
             throw .unavailable(
                 "the processor on \(message.processor.topic.shown) sent an invalid reply: \(error.problem)")
         }
         // Check the sender's permission again: the chat's members or its current speaker may have changed while the
         // processor had the message.
         refresh(tx)
-        try checkMaySend(draft, message.chat, body.span.bytes, tx)
+        try checkMaySend(draft, message.destination.id, body.span.bytes, tx)
         return try store(draft, body.span.bytes, &tx)
     }
 

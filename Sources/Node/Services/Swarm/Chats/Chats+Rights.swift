@@ -19,7 +19,9 @@ extension Chats {
                     + "agent NAME`")
         }
         try tx.agents.check(agent)
-        guard let member = index[chat].member(agent) else { throw notAMember(agent, chat) }
+        guard let member = index[chat].member(agent) else {
+            throw index[chat].notAMember(agent, id: index.id(of: chat))
+        }
         return member
     }
 
@@ -32,31 +34,10 @@ extension Chats {
         guard member.role.may(action, join: index[chat].join) else {
             throw .forbidden(
                 "\(agent.shown) has the role \(member.role.rawValue) in chat \(index.id(of: chat).shown) and may not "
-                    + "\(action.rawValue); ask \(membersAllowed(action, chat))"
+                    + "\(action.rawValue); ask \(index[chat].membersAllowed(action))"
             )
         }
         return member
-    }
-
-    private func notAMember(_ agent: Name, _ chat: Int) -> NodeError {
-        let problem = "\(agent.shown) is not a member of chat \(index.id(of: chat).shown)"
-        guard index[chat].type == .group else {
-            return .forbidden("\(problem), which is a private chat of two other agents")
-        }
-        let wasRemoved = index[chat].hasRemoved(agent)
-        guard wasRemoved || index[chat].join == .invite else {
-            return .forbidden("\(problem): join it with PUT /api/chats/{id}/members/{agent_id}")
-        }
-        return .forbidden("\(problem): ask \(membersAllowed(wasRemoved ? .remove : .invite, chat)) to add it")
-    }
-
-    /// Names up to three members that may perform an action, for error messages.
-    func membersAllowed(_ action: ChatAction, _ chat: Int) -> String {
-        let able = index[chat].members.lazy.filter {
-            index[chat].role(of: $0)?.may(action, join: index[chat].join) ?? false
-        }
-        let names = able.prefix(3).map { index[chat].name(of: $0).shown }
-        return names.isEmpty ? "an operator" : names.joined(separator: " or ")
     }
 
     /// Throws if the chat is not visible to the caller.
@@ -72,10 +53,35 @@ extension Chats {
     }
 }
 
+extension Chat {
+    /// The error for an agent that is not a member of this chat, which has the given id.
+    func notAMember(_ agent: Name, id: Name) -> NodeError {
+        let problem = "\(agent.shown) is not a member of chat \(id.shown)"
+        guard type == .group else {
+            return .forbidden("\(problem), which is a private chat of two other agents").because(.chatClosed)
+        }
+        let wasRemoved = hasRemoved(agent)
+        guard wasRemoved || join == .invite else {
+            return .forbidden(problem)
+                .because(.notAMember, advice: "join it with PUT /api/chats/{id}/members/{agent_id}")
+        }
+        return .forbidden(problem)
+            .because(.chatClosed, advice: "ask \(membersAllowed(wasRemoved ? .remove : .invite)) to add it")
+    }
+
+    /// Names up to three members that may perform an action, for error messages.
+    func membersAllowed(_ action: ChatAction) -> String {
+        let able = members.lazy.filter { role(of: $0)?.may(action, join: join) ?? false }
+        let names = able.prefix(3).map { name(of: $0).shown }
+        return names.isEmpty ? "an operator" : names.joined(separator: " or ")
+    }
+}
+
 extension NodeError {
     package static func unknownChat(_ id: Name) -> NodeError {
-        .notFound(
-            "unknown chat \(id.shown): create it with POST /api/chats; "
-                + "if it was created at another node, send the Hypha-Clock of that response")
+        .notFound("unknown chat \(id.shown)").because(
+            .chatNotFound,
+            advice: "create it with POST /api/chats; if it was created at another node, send the Hypha-Clock of that "
+                + "response")
     }
 }

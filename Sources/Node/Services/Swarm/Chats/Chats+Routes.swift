@@ -68,6 +68,11 @@ extension Chats {
             needs: [writes], traits: .end, statuses: [403: forbidden, 404: unknown],
             handler: served { try $0.delete($1, &$2) }),
         Route(
+            .get, "/api/chats/{id}/members", "List a chat's members, and whether they are present",
+            about: "Ordered by id. For its members, and for all agents if the chat is open.", tag: tag, needs: [reads],
+            statuses: [200: "The members.", 403: forbidden, 404: unknown],
+            handler: served { try $0.listMembers($1, $2) }),
+        Route(
             .put, "/api/chats/{id}/members/{agent_id}", "Join, add an agent, or change a role",
             about:
                 "To join, an agent gives its own id. To add another agent, it gives that agent's id. For an existing "
@@ -94,7 +99,9 @@ extension Chats {
                 201: "The message as stored.", 200: "The message as first stored under this id.", 403: forbidden,
                 404: unknown, 409: "The id already exists with different content, or another agent has the turn.",
             ], rawBody: NewChatMessage.self
-        ) { (chats, path: ChatPath, body, tx) in try chats.serving(&tx) { try $0.post(path.id, body, &$1) } }
+        ) { (chats, destination: MessageDestination, body, tx) in
+            try chats.serving(&tx) { try $0.post(destination, body, &$1) }
+        }
         .idempotent(.byID),
         Route(
             .get, "/api/chats/{id}/messages", "List a chat's messages, the oldest first",
@@ -103,10 +110,11 @@ extension Chats {
             tag: tag, needs: [reads], statuses: [200: "The messages.", 403: forbidden, 404: unknown],
             handler: served { try $0.listMessages($1, $2) }),
         Route(
-            .get, "/api/chats/{id}/feed", "Catch up with a chat",
+            .get, "/api/chats/{id}/feed", "Catch up with a chat, or follow it",
             about: "The messages that earlier responses have not returned, the oldest first. They include older ones "
-                + "that have arrived since, as after a partition, and count as delivered to the calling member.",
-            tag: tag, needs: [reads],
+                + "that have arrived since, as after a partition, and count as delivered to the calling member. With "
+                + "`wait_ms`, the response comes as soon as there is a message, or else after that time.",
+            tag: Tag("Chats", label: "chat_feeds"), needs: [reads],
             statuses: [200: "The messages, and the next cursor.", 403: forbidden, 404: unknown],
             handler: served { try $0.feed($1, $2) }),
         Route(

@@ -58,14 +58,19 @@ package struct Chats: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
-        case .document(.chat, let key), .document(.chatID, let key): stale.note(key)
+        case .document(.chat, let key), .document(.chatID, let key):
+            stale.note(key)
+            tx.wake(Self.news(at: ChatKey(key).id))
         case .document(.receipts, let key): index.noteReceipts(key)
         case .document(.agent, let key): index.note(key, isAgent: tx.agents.exists(key))
         case .document: break
         case .event(let event):
-            if event.kind == .chat, !stale.isEverything, index.file(event.position, event.view, tx) {
-                suspects.append(event)
+            guard event.kind == .chat else { break }
+            if !stale.isEverything, index.file(event.position, event.view, tx) { suspects.append(event) }
+            let address = tx.events.readHistory(at: event.position, for: .node) {
+                Name(canonical: $0.extracting(event.view.address))
             }
+            if let address { tx.wake(Self.news(at: address)) }
         case .everything: stale.noteEverything()
         }
     }

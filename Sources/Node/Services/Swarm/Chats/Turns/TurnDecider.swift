@@ -111,9 +111,8 @@ struct TurnDecider: Sendable {
 
     private mutating func ask(_ agent: Name, _ priority: Int, into effects: inout [Effect]) throws(NodeError) {
         guard attendance[agent] != .offline else {
-            throw .conflict(
-                "\(agent.shown) has the status offline, and cannot have the turn in chat \(chat.shown); send its "
-                    + "heartbeat or change its status first")
+            throw .conflict("\(agent.shown) has the status offline, and cannot have the turn in chat \(chat.shown)")
+                .because(.agentOffline, advice: "send its heartbeat or change its status first")
         }
         if attendance[agent] != .connected { noteRequestNode(of: agent, into: &effects) }
         // If the chat requires a majority, check for one before recognizing a retry. A node in a minority must not tell
@@ -160,7 +159,7 @@ struct TurnDecider: Sendable {
     ) throws(NodeError) {
         let highest = state.highest
         guard let agent = agent ?? state.granted?.agent else {
-            throw .conflict("no agent has the turn in chat \(chat.shown)")
+            throw .conflict("no agent has the turn in chat \(chat.shown)").because(.turnEnded)
         }
         if let granted = state.granted, granted.agent == agent, token.map({ $0 == granted.token }) ?? true {
             end(.released, by: agent, into: &effects)
@@ -178,10 +177,12 @@ struct TurnDecider: Sendable {
         }
         if let token, let highest, token < highest.token {
             throw .staleToken(
-                token, highest.token, "the turn in chat \(chat.shown)", whose: Self.holderText(highest))
+                token, highest.token, "the turn in chat \(chat.shown)", whose: Self.holderText(highest)
+            ).because(.turnEnded)
         }
-        if let granted = state.granted { throw .notYourTurn(agent, in: chat, granted) }
+        if let granted = state.granted { throw .notYourTurn(agent, in: chat, granted, reason: .turnEnded) }
         throw .conflict("\(agent.shown) has no turn in chat \(chat.shown) to release: \(Self.holderText(highest))")
+            .because(.turnEnded)
     }
 
     /// Describes the last holder of the turn and how the turn ended, for error messages.
@@ -352,9 +353,8 @@ struct TurnDecider: Sendable {
 
 extension NodeError {
     /// The error for an agent that acts while another agent has the turn.
-    static func notYourTurn(_ agent: Name, in chat: Name, _ grant: TurnGrant) -> NodeError {
-        .conflict(
-            "not your turn: \(grant.agent.shown) has the turn in chat \(chat.shown) until \(grant.lease.text); "
-                + "\(agent.shown) can request it with POST /api/chats/{id}/speaker/request")
+    static func notYourTurn(_ agent: Name, in chat: Name, _ grant: TurnGrant, reason: ErrorReason) -> NodeError {
+        .conflict("not your turn: \(grant.agent.shown) has the turn in chat \(chat.shown) until \(grant.lease.text)")
+            .because(reason, advice: "\(agent.shown) can request it with POST /api/chats/{id}/speaker/request")
     }
 }

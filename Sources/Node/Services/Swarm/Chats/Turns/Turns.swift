@@ -60,30 +60,30 @@ package struct Turns: Service {
         let holder = state.holder(at: tx.nowMs)
         if let token {
             guard let given = FencingToken(rawValue: token), let highest = state.highest, given <= highest.token else {
-                throw .conflict(
-                    "unknown token \(token) for a turn in chat \(chat.id.shown); if it was granted at another node, send "
-                        + "the Hypha-Clock of that response"
-                )
+                throw .conflict("unknown token \(token) for a turn in chat \(chat.id.shown)").because(
+                    .turnEnded, advice: "if it was granted at another node, send the Hypha-Clock of that response")
             }
             if given < highest.token {
                 throw .staleToken(
-                    given, highest.token, "the turn in chat \(chat.id.shown)", whose: TurnDecider.holderText(highest))
+                    given, highest.token, "the turn in chat \(chat.id.shown)", whose: TurnDecider.holderText(highest)
+                ).because(.turnEnded)
             }
         }
         if let holder {
-            guard holder.agent == agent else { throw .notYourTurn(agent, in: chat.id, holder) }
+            guard holder.agent == agent else {
+                throw .notYourTurn(agent, in: chat.id, holder, reason: token == nil ? .turnRequired : .turnEnded)
+            }
             return
         }
         if token != nil {
-            throw .conflict(
-                "your turn in chat \(chat.id.shown) is over: \(TurnDecider.holderText(state.highest)); request it again with "
-                    + "POST /api/chats/{id}/speaker/request")
+            throw .conflict("your turn in chat \(chat.id.shown) is over: \(TurnDecider.holderText(state.highest))")
+                .because(.turnEnded, advice: "request it again with POST /api/chats/{id}/speaker/request")
         }
         guard role == .guest || state.rules.required else { return }
         throw .conflict(
             "not your turn: no agent has the turn in chat \(chat.id.shown), where "
                 + (state.rules.required ? "every sender needs it" : "guests need it to send")
-                + "; request it with POST /api/chats/{id}/speaker/request")
+        ).because(.turnRequired, advice: "request it with POST /api/chats/{id}/speaker/request")
     }
 
     private static func speaker(
@@ -204,9 +204,7 @@ package struct Turns: Service {
             guard !agent.isEmpty else { throw .forbidden("only members and operators may do this") }
             try tx.agents.check(agent)
             if let role = chat.role(of: agent) { return role }
-            throw .forbidden(
-                "\(agent.shown) is not a member of chat \(id.shown); join it with PUT "
-                    + "/api/chats/{id}/members/{agent_id}, or ask a member to invite it")
+            throw chat.notAMember(agent, id: id)
         }
         func checkLeads(_ action: String, moderator: Name? = nil) throws(NodeError) {
             guard let agent = tx.caller.participant else { return }

@@ -1,3 +1,4 @@
+import Engine
 import JSON
 
 /// Everything that an agent receives to do a task.

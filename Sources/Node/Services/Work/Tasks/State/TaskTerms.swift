@@ -1,4 +1,5 @@
 import Accounts
+import Engine
 import JSON
 
 /// The settings that posted tasks and the steps of workflows have in common.

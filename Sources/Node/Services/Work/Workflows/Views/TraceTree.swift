@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 import Spending
 import Tasks

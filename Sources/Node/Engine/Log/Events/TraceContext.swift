@@ -24,15 +24,22 @@ package struct TraceContext: Equatable, JSONRepresentable {
         self.init(trace: words[1], span: words[2], isSampled: flags & 1 == 1)
     }
 
+    package var text: String { "00-\(trace)-\(span)-\(isSampled ? "01" : "00")" }
+
     package static let jsonType = JSONType<String>.text.converting(
         expecting: "00-<32 hex digits>-<16 hex digits>-<2 hex digits>, as in W3C Trace Context",
-        read: { TraceContext($0) },
-        write: { "00-\($0.trace)-\($0.span)-\($0.isSampled ? "01" : "00")" })
+        read: { TraceContext($0) }, write: { $0.text })
 }
 
 extension JSONField {
     package static func traceparent(_ path: Path<TraceContext?>) -> Self {
         field("traceparent", path, .optional(.record), "The caller's W3C trace context, which agents receive.").inHeader
             .inputOnly
+    }
+
+    /// The field of an event or a chat message that keeps the header.
+    package static func storedTraceparent(_ trace: @escaping @Sendable (Record) -> String?) -> Self {
+        computed("traceparent", trace, .optional(.text), "The W3C trace context of the request that has sent it.")
+            .omittingNull
     }
 }

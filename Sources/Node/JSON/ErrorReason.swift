@@ -1,0 +1,19 @@
+/// Why a request has failed, for errors that a user can fix (docs/reference/api.md#errors).
+///
+/// It is more specific than the `ErrorCode`, and as stable. The advice in an error's message names HTTP requests, so an SDK
+/// or a command uses the reason to give advice in its own terms.
+package enum ErrorReason: String, CaseIterable, Sendable {
+    case agentNotRegistered = "agent_not_registered"
+    case agentOffline = "agent_offline"
+    case chatNotFound = "chat_not_found"
+    case chatExists = "chat_exists"
+    /// The agent is not a member, and may join.
+    case notAMember = "not_a_member"
+    /// The agent is not a member, and may not join by itself.
+    case chatClosed = "chat_closed"
+    case turnRequired = "turn_required"
+    case turnEnded = "turn_ended"
+    case tokenMissing = "token_missing"
+    case grantMissing = "grant_missing"
+    case upgradeUnfinished = "upgrade_unfinished"
+}
