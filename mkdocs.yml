@@ -6,7 +6,7 @@ theme:
   # Use system fonts instead of Google Fonts. The theme's only other third-party resources are Mermaid, on pages with
   # diagrams, and a polyfill for old browsers; it loads both from a CDN.
   font: false
-  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
+  features: [content.code.copy, content.tabs.link, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -23,6 +23,8 @@ markdown_extensions:
   - toc:
       permalink: true
   - pymdownx.highlight
+  - pymdownx.tabbed:
+      alternate_style: true
   - pymdownx.superfences:
       custom_fences:
         - name: mermaid
@@ -42,7 +44,6 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Keep the sections and pages in the same order as in docs/README.md.
 nav:
   - Home: README.md
   - Core:

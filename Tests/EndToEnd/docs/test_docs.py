@@ -13,7 +13,10 @@ use the ports and paths that a reader would. Shell variables and the working dir
 | `text title="ws://…"` | A WebSocket, which stays open for later blocks with this URL. `> JSON` is sent, and `< JSON` must arrive. |
 | `mermaid` | A picture. |
 
-Any other block is an error. A directive is a line `<!-- test: WORDS -->`. These apply to the next block:
+Any other block is an error. A page with tabs (`=== "Python"`) runs once for each name, in a new sandbox, with the blocks of
+those tabs and the blocks outside tabs. `python -m programs.pages PAGE TAB` runs one of them.
+
+A directive is a line `<!-- test: WORDS -->`. These apply to the next block:
 
 | directive | meaning |
 |---|---|
@@ -43,6 +46,7 @@ from pathlib import Path
 
 import pytest
 
+from programs import pages
 from support.cluster import ROOT
 from support.sandbox import run_page
 
@@ -54,9 +58,10 @@ UNCHECKED = {"docs/guides/market.md"}
 RUNNABLE = [page for page in PAGES if page not in {"README.md", *UNCHECKED} and "```" in (ROOT / page).read_text()]
 
 
-@pytest.mark.parametrize("page", RUNNABLE)
-def test_a_page_works_as_written(page):
-    result = run_page(ROOT / page)
+@pytest.mark.parametrize("page, tab", [pytest.param(page, tab, id=f"{page}:{tab}" if tab else page)
+                                       for page in RUNNABLE for tab in pages.tabs((ROOT / page).read_text()) or [""]])
+def test_a_page_works_as_written(page, tab):
+    result = run_page(ROOT / page, tab)
     assert result.returncode == 0, result.stdout[-6_000:]
 
 
@@ -85,6 +90,18 @@ def test_a_wrong_page_fails(page, error, tmp_path):
     assert result.returncode != 0 and error in result.stdout, result.stdout
 
 
+def test_a_tab_runs_with_the_blocks_outside_tabs(tmp_path):
+    def tab(name: str, command: str) -> str:
+        return f'=== "{name}"\n\n    ```sh\n    {command}\n    ```\n\n'
+
+    page = tmp_path / "page.md"
+    page.write_text(tab("good", "A=1") + tab("bad", "A=2") + "Check it:\n\n```sh\ntest $A = 1\n```\n")
+    assert pages.tabs(page.read_text()) == ["good", "bad"]
+    assert run_page(page, "good").returncode == 0
+    assert "page.md:15: the command exited with 1" in run_page(page, "bad").stdout
+    assert "name one of the tabs" in run_page(page).stdout
+
+
 def test_the_site_builds_in_strict_mode(tmp_path):
     """mkdocs.yml turns broken links, missing anchors and pages outside the navigation into errors."""
     result = subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path], cwd=ROOT,
@@ -93,11 +110,15 @@ def test_the_site_builds_in_strict_mode(tmp_path):
     assert "anti-entropy" in (tmp_path / "search/search_index.json").read_text()
 
 
-def test_the_index_and_the_navigation_have_the_same_sections_and_pages():
-    index = re.findall(r"^(?:##+ (.+)|- \[.*?\]\((.+?)\))", (ROOT / "docs/README.md").read_text(), re.MULTILINE)
-    entries = (ROOT / "mkdocs.yml").read_text().partition("\nnav:\n")[2]
-    navigation = re.findall(r"^ +- (?:(.+):|(\S+\.md))$", entries, re.MULTILINE)
-    assert len(index) > 50 and index == navigation
+def test_the_home_page_is_short_and_names_pages_by_their_titles():
+    """The navigation has all pages, which the strict build checks. The home page only leads to the first ones."""
+    home = (ROOT / "docs/README.md").read_text()
+    assert len(re.findall(r"\]\(", home)) <= 25
+    rows = "\n".join(line for line in home.splitlines() if line.startswith("|"))
+    links = re.findall(r"\[(.+?)\]\((.+?)\)", rows)
+    assert len(links) > 5
+    for text, page in links:
+        assert (ROOT / "docs" / page).read_text().startswith(f"# {text}\n"), page
 
 
 def anchors(path: Path) -> set[str]:

@@ -1,4 +1,4 @@
-"""Runs one page of the documentation in a sandbox: `python -m programs.pages PAGE`. test_docs.py describes the format."""
+"""Runs one page of the documentation in a sandbox: `python -m programs.pages PAGE [TAB]`. test_docs.py describes the format."""
 
 import contextlib
 import fcntl
@@ -28,6 +28,7 @@ SANDBOX = ["unshare", "--net", "--mount", "--uts", "--pid", "--fork", "--mount-p
 ACTIONS = {"cluster", "type", "stop", "run"}
 MODIFIERS = {"background", "output", "fails", "retry", "on", "in", "needs", "installed"}
 ELEMENT = re.compile(r"^ *<!-- test: (\S+) ?([^\n]*?) -->$|^( *)```(\w*)([^\n]*)\n(.*?)^\3```$", re.MULTILINE | re.DOTALL)
+TAB = re.compile(r'^=== "(.+)"\n(?:\n|    .*\n)*', re.MULTILINE)
 
 # A reader takes seconds between two commands, and replication takes milliseconds. These wrappers give a script the same
 # pace: see `serve_settle_requests`.
@@ -56,6 +57,16 @@ class Step:
     title: str = ""
     options: dict[str, str] = field(default_factory=dict)
     expected: "Step | None" = None
+
+
+def tabs(markdown: str) -> list[str]:
+    return list(dict.fromkeys(TAB.findall(markdown)))
+
+
+def select(markdown: str, tab: str) -> str:
+    """The page as a reader of one tab sees it. Other tabs become empty lines, so that line numbers stay."""
+    assert tab in (tabs(markdown) or [""]), f"name one of the tabs {tabs(markdown)}"
+    return TAB.sub(lambda match: match[0] if match[1] == tab else "\n" * match[0].count("\n"), markdown)
 
 
 def parse(markdown: str) -> list[Step]:
@@ -314,15 +325,16 @@ class Reader:
                 raise AssertionError(f"no message matches {message}")
 
 
-def main(page: Path, directory: str | None = None):
+def main(page: Path, tab: str = "", directory: str | None = None):
+    steps = parse(select(page.read_text(), tab))
     if directory is None:
         # The sandbox cannot download anything.
-        for step in parse(page.read_text()):
+        for step in steps:
             if "installed" in step.options:
                 environments.make(step.options["installed"])
         with tempfile.TemporaryDirectory() as directory:
-            sys.exit(subprocess.run([*SANDBOX, sys.executable, "-u", "-m", "programs.pages", page, directory]).returncode)
-    steps, reader = parse(page.read_text()), Reader(Path(directory))
+            sys.exit(subprocess.run([*SANDBOX, sys.executable, "-u", "-m", "programs.pages", page, tab, directory]).returncode)
+    reader = Reader(Path(directory))
     for index, step in enumerate(steps):
         print(f"--- line {step.line}: {step.kind} {step.text.strip()[:100]!r}")
         try:
