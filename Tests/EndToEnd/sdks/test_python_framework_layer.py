@@ -140,6 +140,33 @@ def test_one_retry_continues_all_failed_tools_and_keeps_their_siblings(execution
     assert paid == [1] and metadata["runs"] == 3 and "interrupted" not in metadata
 
 
+def test_a_failed_tool_waits_for_a_sibling_that_is_between_two_tries(execution):
+    paid, has_declined = [], asyncio.Event()
+
+    async def pay(span):
+        if span.attempt == 1:
+            has_declined.set()
+            fail()
+        await asyncio.sleep(0.05)
+        paid.append(1)
+
+    async def notify(span):
+        await has_declined.wait()
+        fail()
+
+    async def function():
+        run = AgentRun.begin("a")
+        tasks = [asyncio.create_task(run.step("tool", "notify", notify, retry=Retry(1))), asyncio.create_task(run.step("tool", "pay", pay, retry=TWICE))]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            tasks[1].cancel()
+            await asyncio.wait(tasks)
+
+    assert isinstance(execution.run(function), Failed)
+    assert paid == [1]
+
+
 def test_a_run_in_the_handler_of_the_application_is_cleanup(execution):
     async def function():
         try:

@@ -194,11 +194,13 @@ class FrameworkStep(Step):
 
     async def _failure(self, error: Exception, scope: Scope, number: int) -> Entry:
         self._end_try()
-        self._is_working = False
         if self._work.is_pause is not None and self._work.is_pause(error):
+            self._is_working = False
             await self._pause()
             raise error
         entry = await super()._failure(error, scope, number)
+        # Its next try may begin at any moment, so a failed sibling keeps waiting for it.
+        self._is_working = entry["status"] == "open"
         if entry["status"] == "failed" and not self._is_handled(error):
             # The framework will cancel them, and a tool in a thread would have its effect without a record.
             frame = self._pending.scope.frame
