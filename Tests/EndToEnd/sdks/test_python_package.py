@@ -15,7 +15,7 @@ from hypha_cluster import Client, __version__
 from hypha_cluster.testing import eventually
 
 from support import environments
-from support.cluster import ROOT, free_ports, hypha_binary
+from support.cluster import ROOT, clean_environment, free_ports, hypha_binary
 from support.folders import Folder
 from support.provider import Provider
 
@@ -62,6 +62,18 @@ async def operations() -> float:
     len(await (await start(count, order)).result())  # wrong
     len((await race(step(load, 1), sleep(1)))[1])  # wrong
     return await step(pay, order, cents=1) + step(pay, order, key=1).result()
+
+async def swarm(me: AsyncClient) -> None:
+    chat = await me.chat("lab", create=True)
+    async with chat.turn():
+        await me.report("dates", await me.choose("dates", {"iso": 1}), True, trace="t")
+    async for message in chat.follow():
+        reveal_type(message.sender)
+    with Client().chat("lab").turn(timeout=5) as turn:
+        reveal_type(turn.queue)
+    reveal_type(next(Client().follow_signals("dates")).signals)
+    Client().reward("dates", "iso", parent=["p"])  # wrong
+    Client().chat("lab").add("bob", role="boss")  # wrong
 """
 
 
@@ -80,7 +92,7 @@ def test_ruff_and_mypy_pass(tmp_path):
     wrong = {f"usage.py:{number}" for number, line in enumerate(USAGE.splitlines(), 1) if "# wrong" in line}
     assert set(re.findall(r"^(\S+): error", output, re.M)) == wrong, output
     revealed = [text.replace("builtins.", "") for text in re.findall(r'Revealed type is "(.*)"', output)]
-    assert revealed == ["tuple[int, str, float]", "bool", "bool", "int", "str"]
+    assert revealed == ["tuple[int, str, float]", "bool", "bool", "int", "str", "str", "list[str]", "list[str]"]
 
 
 def test_the_modules_have_no_import_cycle():
@@ -104,6 +116,15 @@ def test_the_modules_have_no_import_cycle():
 def test_the_package_has_the_version_of_the_binary():
     shown = subprocess.run([hypha_binary(), "--version"], capture_output=True, text=True).stdout.split()[1]
     assert __version__ == shown.replace("-dev", ".dev0")
+
+
+def test_the_swarm_of_the_readme_runs(hypha_node):
+    script = re.search(r"^```python\n(.*?)^```", (PACKAGE / "README.md").read_text(), re.M | re.S)[1]
+    for name in ("ada", "bob"):
+        done = subprocess.run([sys.executable, "-c", script, name], env=clean_environment(HYPHA_NODES=hypha_node.urls[0]),
+                              capture_output=True, text=True, timeout=120)
+        assert done.returncode == 0, done.stderr
+    assert done.stdout == "I recommend digits and a dot\n"
 
 
 def test_the_example_folder_has_the_files_of_the_tutorial():

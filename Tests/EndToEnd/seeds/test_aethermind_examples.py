@@ -129,6 +129,23 @@ def test_agents_use_the_provider_that_they_name(api, three, providers, gateways)
         assert [request.path for request in found[name].seen] == [path]
 
 
+def test_an_agent_continues_a_list_of_messages(api, three, providers, gateways):
+    gateways(list(three), providers={"openai": (provider := providers())}, models={"*": ["openai/*"]})
+    agent = create_agent(api, "talker", provider="openai", model="big")
+    messages = [{"role": "user", "content": "moss"}, {"role": "assistant", "content": "Go on."}, {"role": "user", "content": "ferns"}]
+    result = api.post(f"{COMPAT}/api/agents/{agent}/execute", {"input": messages})
+    assert "You said: ferns" in json.dumps(result["output"]), json.dumps(result)
+    assert provider.seen[-1].body["messages"][-3:] == messages
+
+
+def test_the_cost_of_a_list_of_messages_is_estimated(api, three, providers, gateways):
+    gateways(list(three), providers={"openai": (provider := providers())}, models={"*": ["openai/*"]})
+    api.send("PUT", "/api/prices/big", {"input": 2, "output": 8}).raise_for_status()
+    estimate = api.post("/api/costs/estimate", {"model": "big", "messages": [{"role": "user", "content": "moss on stone"}]})
+    assert estimate["prompt_cost"] == pytest.approx(estimate["prompt_tokens"] * 2 / 1e6) and estimate["prompt_tokens"] > 0
+    assert not provider.seen
+
+
 @both_prefixes
 def test_saved_logs_are_filtered_by_level(api, prefix):
     for level in "info", "error":

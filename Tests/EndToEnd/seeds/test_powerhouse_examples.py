@@ -187,6 +187,11 @@ def test_a_class_invokes_a_model(api, folder, provider):
     assert provider.seen[-1].body["messages"][0] == {"role": "system", "content": "Be brief."}
 
 
+def test_a_class_counts_tokens(api, folder):
+    short, long = (run(api, ["narrator"], {"task": f"{TASK}. " * times, "count": True})["output"] for times in (1, 100))
+    assert 0 < short < 50 and 300 < long < 1_000
+
+
 def test_a_class_streams_a_reply_to_the_output_of_its_task(api, folder):
     task = "Survey\u2028the pond"
     execution = run(api, ["narrator"], {"task": task, "stream": True})

@@ -83,9 +83,8 @@ class AsyncChat:
 
     async def members(self) -> list[ChatMember]:
         """Returns the members with their roles, and whether each is present."""
-        roles = (await self._address.send("GET")).json()["access_rights"]
-        alive = {it["agent_id"] async for it in self._client._transport.stored_items("/api/agents", alive=True)}
-        return [ChatMember(agent_id=name, role=role, present=name in alive) for name, role in roles.items()]
+        first_page = await self._address.send("GET", "/members")
+        return [ChatMember.model_validate(member) async for member in self._client._transport.items_from(first_page)]
 
     async def add(self, name: str, *, role: ChatRole | None = None) -> None:
         """Adds a registered agent, by default as a `member`, or changes the role of a member."""

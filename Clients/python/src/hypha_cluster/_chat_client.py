@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from ._agent_client import AgentClient
 from ._chat import AsyncChat
-from ._transport import RESPONSE_TIMEOUT
 from ._values import names, present
-from .errors import APIError, Conflict, NotFound
+from .errors import Conflict, NotFound
 from .models import ChatInfo
-
-#: The pause between tries to join a chat that another node has just created, in seconds.
-_JOIN_PAUSE = 0.1
 
 
 class ChatClient(AgentClient):
@@ -79,14 +73,8 @@ class ChatClient(AgentClient):
     async def _create_or_join(self, chat: AsyncChat, name: str, settings: dict[str, Any]) -> None:
         try:
             await self._transport.json("POST", "/api/chats", {"id": chat.id, "created_by": name} | settings)
-            return None
         except Conflict as error:
-            refusal: APIError = error
-        # Usually another agent was faster, and its chat may not have reached this node yet.
-        deadline = time.monotonic() + RESPONSE_TIMEOUT
-        while time.monotonic() < deadline:
-            try:
-                return await chat.add(name)
-            except NotFound:
-                await asyncio.sleep(_JOIN_PAUSE)
-        raise refusal
+            if error.reason != "chat_exists":
+                raise
+            # Another agent was faster.
+            await chat.add(name)

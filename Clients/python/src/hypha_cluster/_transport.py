@@ -378,14 +378,18 @@ class Transport:
         return (await self.send("GET", path, params=params | {"wait_ms": wait_ms}, timeout=timeout)).json()
 
     async def stored_items(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
-        """Yields the items of a list without loading their values, following its Link headers."""
+        """Yields the items of a list without loading their values."""
+        async for item in self.items_from(await self.send("GET", path, params=params)):
+            yield item
+
+    async def items_from(self, response: Response) -> AsyncIterator[Any]:
+        """Yields the items of a page and of those after it, following their Link headers."""
         while True:
-            response = await self.send("GET", path, params=params)
             for item in response.json():
                 yield item
             if "next" not in response.http.links:
                 return
-            path, params = response.http.links["next"]["url"], {}
+            response = await self.send("GET", response.http.links["next"]["url"])
 
     async def pages(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
         """Yields the items of a list, and loads one at a time."""
