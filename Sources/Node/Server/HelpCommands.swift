@@ -21,7 +21,7 @@ struct CompletionsCommand: Command {
         }
     }
 
-    func run() throws { printOutput(Completions.script(shell, for: Invocation.commands)) }
+    func run() throws { printOutput(Completions.script(shell, for: Invocation.grammar)) }
 }
 
 struct ManCommand: Command {

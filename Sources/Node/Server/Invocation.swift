@@ -10,15 +10,13 @@ enum Invocation {
     /// Every command under its heading, in the order of the help.
     static var groups: [CommandGroup] {
         [
+            CommandGroup("the swarm", Commands.swarm),
             CommandGroup("nodes and clusters", [ServeCommand.self] + Commands.nodes),
-            CommandGroup("events and signals", Commands.events), CommandGroup("retention", Commands.retention),
-            CommandGroup("agents and their work", Commands.agents),
+            CommandGroup("events and shared data", Commands.events + Commands.sharedData),
+            CommandGroup("work", Commands.work), CommandGroup("models", Commands.models),
             CommandGroup("runners and gateways", Commands.daemons),
-            CommandGroup("access", Commands.access + [CertificateCommand.self]),
-            CommandGroup("cluster keys", [KeyNewCommand.self] + Commands.keys),
-            CommandGroup("files", Commands.blobs),
-            CommandGroup("data directories", dataCommands + Commands.data),
-            CommandGroup("benchmarks", Commands.benchmarks),
+            CommandGroup("access", Commands.access + [CertificateCommand.self, KeyNewCommand.self] + Commands.keys),
+            CommandGroup("operations", Commands.retention + dataCommands + Commands.operations),
             CommandGroup("shell support", [CompletionsCommand.self, ManCommand.self]),
         ]
     }
@@ -31,53 +29,34 @@ enum Invocation {
     }
 
     static var commands: [any Command.Type] { groups.flatMap(\.commands) }
+    static var grammar: Grammar { Grammar(commands) }
 
     /// Reads the arguments that follow the program's name.
     static func parse(_ arguments: [String], _ process: ProcessEnvironment) throws(UsageError) -> Invocation {
-        guard var word = arguments.first else {
-            throw UsageError("a command is missing; the commands are \(names.joined(separator: ", "))")
-        }
-        var rest = Array(arguments.dropFirst())
-        switch word {
+        switch arguments.first {
         case "--help", "-h": return .print(overview)
         case "--version", "version": return .print("hypha \(Release.version)\n")
         case "help":
-            guard let subject = rest.first else { return .print(overview) }
-            word = subject
-            rest = Array(rest.dropFirst()) + ["--help"]
-        default: break
-        }
-        // Some commands, such as `data` and `bench`, have subcommands.
-        let subcommands = commands.filter { $0.page.name.hasPrefix("\(word) ") }
-        let kinds = subcommands.map { String($0.page.name.dropFirst(word.count + 1)) }
-        // A word with subcommands can also be a command by itself, as `members` is.
-        let isCommand = commands.contains { $0.page.name == word } && !(rest.first.map(kinds.contains) ?? false)
-        if !subcommands.isEmpty, !isCommand {
-            let expected = "\(word): expected \(kinds.dropLast().joined(separator: ", ")) or \(kinds[kinds.count - 1])"
-            guard let kind = rest.first else { throw UsageError(expected, command: word) }
-            if isHelp(kind) { return .print(subcommands.map { $0.help }.joined(separator: "\n")) }
-            guard kinds.contains(kind) else {
-                let hint = nearest(to: kind, in: kinds).map { "; did you mean \($0)?" } ?? ""
-                throw UsageError("\(expected), not '\(kind)'\(hint)", command: word)
+            guard arguments.count > 1 else { return .print(overview) }
+            return try parse(Array(arguments.dropFirst()) + ["--help"], process)
+        default:
+            let grammar = Self.grammar
+            do throws(UsageError) { return try read(grammar.match(arguments), process) } catch {
+                throw grammar.explain(error, in: arguments)
             }
-            word = "\(word) \(kind)"
-            rest.removeFirst()
         }
-        guard let type = commands.first(where: { $0.page.name == word }) else {
-            let hint = nearest(to: word, in: names).map { "did you mean \($0)?" }
-            throw UsageError(
-                "'\(word)' is not a command; " + (hint ?? "the commands are \(names.joined(separator: ", "))"))
-        }
-        if rest.prefix(while: { $0 != "--" }).contains(where: isHelp) { return .print(type.help) }
-        try Variables.check(process.environment, for: type, commands: commands)
-        let command = try type.read(rest, process)
-        if let cluster = command as? ClusterCommand { try ServeCommand.check(cluster) }
-        return .run(command)
     }
 
-    private static func isHelp(_ argument: String) -> Bool { argument == "--help" || argument == "-h" }
-
-    private static var names: [String] { Completions.groups(commands).map(\.name) }
+    private static func read(_ match: Grammar.Match, _ process: ProcessEnvironment) throws(UsageError) -> Invocation {
+        switch match {
+        case .help(let text): return .print(text)
+        case .command(let type, let arguments):
+            try Variables.check(process.environment, for: type, commands: commands)
+            let command = try type.read(arguments, process)
+            if let cluster = command as? ClusterCommand { try ServeCommand.check(cluster) }
+            return .run(command)
+        }
+    }
 
     private static var overview: String { HelpPage.overview(groups, version: Release.version) }
 }

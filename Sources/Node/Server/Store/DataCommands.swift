@@ -4,6 +4,7 @@ import Engine
 
 struct DataCheckCommand: Command {
     var directory = ""
+    var json = false
     var keyFile = ""
 
     static let page = HelpPage(
@@ -16,9 +17,10 @@ struct DataCheckCommand: Command {
         ])
     static var flags: [Flag<Self>] {
         [
+            jsonFlag(\.json),
             .value(
                 "key-file", "FILE", \.keyFile, "Decrypt the data with this copy of the file `keys`", variable: false,
-                Read.text)
+                Read.text),
         ]
     }
     static var operands: [Operand<Self>] { [Operand("DIR", \.directory, "A node's directory or a backup of one")] }
@@ -30,7 +32,7 @@ struct DataCheckCommand: Command {
         if purpose == nil {
             printError("warning: \(directory)/lock is missing or damaged; a node that starts there takes a new id")
         }
-        printOutput(checkText(report, directory: directory) + report.keyNote)
+        printOutput(json ? line(showJSON(report, purpose)) : checkText(report, directory: directory) + report.keyNote)
         guard report.isComplete, keyFile.isEmpty || !report.needsKey else { throw ExitCode.failure }
     }
 }
@@ -46,7 +48,7 @@ struct DataShowCommand: Command {
         examples: [("data show data/node-1", "as a table"), ("data show --json data/node-1", "for scripts")])
     static var flags: [Flag<Self>] {
         [
-            .toggle("json", \.json, "Print JSON, one value per line"),
+            jsonFlag(\.json),
             .value(
                 "key-file", "FILE", \.keyFile, "Decrypt the data with this copy of the file `keys`", variable: false,
                 Read.text),

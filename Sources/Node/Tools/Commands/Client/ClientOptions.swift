@@ -28,8 +28,13 @@ struct ClientOptions {
     static func flags<Settings>(_ path: WritableKeyPath<Settings, ClientOptions>) -> [Flag<Settings>] {
         [
             nodesFlag(path.appending(path: \.nodes), "Nodes, tried in order"),
-            .toggle("json", path.appending(path: \.json), "Print JSON, one value per line"),
+            jsonFlag(path.appending(path: \.json)),
         ]
+    }
+
+    /// Reports a change that has no data to show. With `--json`, the exit code alone reports it.
+    func confirm(_ text: String) {
+        if !json { printOutput(printable(text) + "\n") }
     }
 }
 
@@ -77,7 +82,3 @@ struct ClockOption {
 
 /// Formats a value as one line of JSON.
 package func line(_ value: JSONValue) -> String { String(decoding: value.encoded(), as: UTF8.self) + "\n" }
-
-func nodesFlag<Settings>(_ path: WritableKeyPath<Settings, [NodeURL]>, _ summary: String) -> Flag<Settings> {
-    .list("node", "URL,…", path, summary, default: "\(NodeURL.local)", NodeURL.read)
-}

@@ -101,10 +101,6 @@ func tableText(_ items: [JSONValue], _ columns: Columns) -> String {
     return table.text
 }
 
-func limitFlag<Settings: Command>(_ path: WritableKeyPath<Settings, Int>) -> Flag<Settings> {
-    .count("limit", path, "The maximum number of results", 1...1_000, variable: false)
-}
-
 /// Formats a value for display: strings without quotes, string arrays with commas, and null as empty text.
 private func words(_ value: JSONValue) -> String {
     if value == .null { return "" }

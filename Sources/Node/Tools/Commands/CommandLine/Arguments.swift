@@ -14,25 +14,36 @@ package struct Given: Equatable {
 package struct ArgumentReader {
     private let command: String
     private let rows: [FlagRow]
-    /// The command's operands, as help shows them.
-    private let operands: [String]
+    private let operands: [OperandRow]
     /// Values by flag name, each from the source with the highest precedence.
     private var given: [String: [Given]] = [:]
     /// The positional arguments, in order.
     private var words: [String] = []
-    /// The arguments after `--`. A command that accepts them must empty this list before it calls `settings`, which
-    /// refuses any that remain.
+    /// The arguments after `--` that are not operands. A command that accepts them must empty this list before it calls
+    /// `settings`, which refuses any that remain.
     package var rest: [String] = []
 
     package init(for type: any Command.Type, _ arguments: [String], environment: [String: String]) throws(UsageError) {
-        (command, rows, operands) = (type.page.name, type.allRows, type.words.map(\.usage))
+        (command, rows, operands) = (type.page.name, type.allRows, type.operandRows)
         try read(arguments: arguments)
         read(environment: environment)
     }
 
     private func fail(_ message: String) -> UsageError { UsageError(message, command: command) }
 
-    /// Reads `--name value`, `--name=value` and flags without a value, up to `--`.
+    private func fail(_ error: BadValue, in value: Given) -> UsageError {
+        let hint = error.nearest.map { "; did you mean '\($0)'?" } ?? ""
+        return fail("\(value.origin): expected \(error.expected), not '\(value.text)'\(hint)")
+    }
+
+    /// Whether an argument is written like a flag. A negative number is an operand, and so is `-`.
+    static func isFlag(_ argument: String) -> Bool {
+        argument.hasPrefix("-") && argument.dropFirst().first?.isNumber == false
+    }
+
+    private var takesOperand: Bool { words.count < operands.count || operands.last?.isList == true }
+
+    /// Reads operands, `--name value`, `--name=value` and flags without a value. There are no flags after `--`.
     private mutating func read(arguments: [String]) throws(UsageError) {
         var index = 0
         while index < arguments.count {
@@ -40,10 +51,11 @@ package struct ArgumentReader {
             index += 1
             if argument == "--" {
                 rest = Array(arguments[index...])
+                while takesOperand, !rest.isEmpty { words.append(rest.removeFirst()) }
                 return
             }
-            guard argument.hasPrefix("-"), argument != "-" else {
-                if words.count < operands.count {
+            guard Self.isFlag(argument) else {
+                if takesOperand {
                     words.append(argument)
                     continue
                 }
@@ -121,34 +133,30 @@ package struct ArgumentReader {
         guard rest.isEmpty else { throw fail("unexpected arguments after '--': \(rest.joined(separator: " "))") }
         var settings = Settings()
         for (index, operand) in Settings.operands.enumerated() {
-            if index >= words.count, operand.isOptional { break }
-            guard index < words.count, !words[index].isEmpty else {
-                throw fail("\(operand.placeholder) is missing; usage: \(usage)")
+            if index >= words.count, operand.row.isOptional { break }
+            let texts = words.dropFirst(index).prefix(operand.row.isList ? words.count : 1)
+            guard !texts.isEmpty, !texts.contains("") else {
+                throw fail("\(operand.row.placeholder) is missing; usage: \(usage)")
             }
-            settings[keyPath: operand.path] = words[index]
-        }
-        for flag in Settings.flags {
-            for (index, value) in (given[flag.row.name] ?? []).enumerated() {
-                do throws(BadValue) {
-                    try flag.store(value.text, index == 0, &settings)
-                } catch {
-                    let hint = error.nearest.map { "; did you mean '\($0)'?" } ?? ""
-                    throw fail("\(value.origin): expected \(error.expected), not '\(value.text)'\(hint)")
+            for text in texts {
+                do throws(BadValue) { try operand.store(text, &settings) } catch {
+                    throw fail(error, in: Given(text: text, origin: operand.row.placeholder))
                 }
             }
         }
-        try checkMode(Settings.page, operands: Settings.operands.map(\.placeholder))
+        for flag in Settings.flags {
+            for (index, value) in (given[flag.row.name] ?? []).enumerated() {
+                do throws(BadValue) { try flag.store(value.text, index == 0, &settings) } catch {
+                    throw fail(error, in: value)
+                }
+            }
+        }
+        if let missing = rows.first(where: { $0.isRequired && given[$0.name] == nil }) {
+            let alternative = missing.hasVariable ? ", or set \(missing.variable)" : ""
+            throw fail("--\(missing.name) is missing; add \(missing.usage)\(alternative)")
+        }
         try settings.check()
         return settings
-    }
-
-    private func checkMode(_ page: HelpPage, operands: [String]) throws(UsageError) {
-        let origins = rows.compactMap { row in given[row.name].map { (flag: "--\(row.name)", origin: $0[0].origin) } }
-        let typed = operands.prefix(words.count) + origins.filter { $0.flag == $0.origin }.map(\.flag)
-        guard let mismatch = Mode.mismatch(page.modes, typed: Array(typed), inherited: origins.map(\.flag)) else {
-            return
-        }
-        throw fail("\(mismatch); usage:" + page.synopsis(rows, operands: []).map { "\n  \($0)" }.joined())
     }
 
     private mutating func append(_ text: String, to row: FlagRow) throws(UsageError) {
@@ -168,7 +176,7 @@ package struct ArgumentReader {
                 + (hint ?? (known.isEmpty ? "; it takes none" : "; the flags are \(known.joined(separator: " "))")))
     }
 
-    private var usage: String { "hypha \(command) " + operands.joined(separator: " ") }
+    private var usage: String { "hypha \(command) " + operands.map(\.usage).joined(separator: " ") }
 
     private var example: String { rows.first { !$0.isHidden }?.usage ?? "--help" }
 

@@ -31,6 +31,16 @@ extension Command {
     /// The error for a mistake in how this command was called.
     package static func usageError(_ message: String) -> UsageError { UsageError(message, command: page.name) }
 
+    /// Refuses a command line that has more than one of some alternatives, or none although one is required.
+    ///
+    /// - Parameter alternatives: The name of each operand or flag, and whether it is given.
+    static func checkOne(of alternatives: KeyValuePairs<String, Bool>, isRequired: Bool = false) throws(UsageError) {
+        let given = alternatives.filter { $0.value }.map { $0.key }
+        guard given.count <= 1 else { throw usageError("\(given.joined(separator: " and ")) cannot be used together") }
+        guard given.isEmpty, isRequired else { return }
+        throw usageError("\(alternatives.map { $0.key }.joined(separator: " or ")) is missing")
+    }
+
     /// Parses an operand that names a node.
     static func node(_ text: String) throws(UsageError) -> NodeURL {
         do throws(BadValue) { return try NodeURL.read(text) } catch {
@@ -41,10 +51,11 @@ extension Command {
     static var allRows: [FlagRow] { flags.map(\.row) }
     /// The flags that help shows.
     static var rows: [FlagRow] { allRows.filter { !$0.isHidden } }
-    /// The usage and summary of each operand, as help shows them.
-    static var words: [(usage: String, summary: String)] { operands.map { ($0.usage, $0.summary) } }
+    static var operandRows: [OperandRow] { operands.map(\.row) }
 
-    package static var help: String { page.text(rows, operands: words) }
+    /// The usage line of the help.
+    static var synopsis: String { page.synopsis(rows, operands: operandRows) }
+    package static var help: String { page.text(rows, operands: operandRows) }
 }
 
 /// A command that runs in a task while the main thread waits.

@@ -2,22 +2,11 @@
 package enum Completions {
     package static let shells = ["bash", "zsh", "fish"]
 
-    package static func script(_ shell: String, for commands: [any Command.Type]) -> String {
+    package static func script(_ shell: String, for grammar: Grammar) -> String {
         switch shell {
-        case "fish": fish(commands)
-        case "zsh": "#compdef hypha\nautoload -U +X bashcompinit && bashcompinit\n\(bash(commands))"
-        default: bash(commands)
-        }
-    }
-
-    /// The first word of all commands, each once, with its subcommands: `check show backup restore` for `data`.
-    package static func groups(_ commands: [any Command.Type]) -> [(name: String, parts: [String])] {
-        commands.reduce(into: []) { groups, command in
-            let words = command.page.name.split(separator: " ").map { String($0) }
-            if !groups.contains(where: { $0.name == words[0] }) { groups.append((words[0], [])) }
-            if words.count > 1, let at = groups.firstIndex(where: { $0.name == words[0] }) {
-                groups[at].parts.append(words[1])
-            }
+        case "fish": fish(grammar)
+        case "zsh": "#compdef hypha\nautoload -U +X bashcompinit && bashcompinit\n\(bash(grammar))"
+        default: bash(grammar)
         }
     }
 
@@ -27,20 +16,22 @@ package enum Completions {
         return ["FILE": "-f", "DIR": "-d"][row.placeholder]
     }
 
-    private static func bash(_ commands: [any Command.Type]) -> String {
-        let groups = groups(commands)
+    private static func bash(_ grammar: Grammar) -> String {
+        let commands = grammar.commands
         var lines = [
             "_hypha() {", "    local word=\"${COMP_WORDS[COMP_CWORD]}\" before=\"${COMP_WORDS[COMP_CWORD - 1]}\"",
             "    local command=\"${COMP_WORDS[1]}\" found=()", "    if [ \"$COMP_CWORD\" = 1 ]; then",
-            "        COMPREPLY=($(compgen -W '\(groups.map(\.name).joined(separator: " "))' -- \"$word\"))",
+            "        COMPREPLY=($(compgen -W '\(grammar.firstWords.joined(separator: " "))' -- \"$word\"))",
             "        return", "    fi", "    case \"$command\" in",
         ]
-        for group in groups where !group.parts.isEmpty {
-            let parts = group.parts.joined(separator: " ")
+        for noun in grammar.nouns {
+            let verbs = noun.verbs.joined(separator: " ")
             lines += [
-                "    \(group.name))",
-                "        if [ \"$COMP_CWORD\" = 2 ]; then found=($(compgen -W '\(parts)' -- \"$word\")); fi",
-                "        case \" \(parts) \" in *\" ${COMP_WORDS[2]} \"*) command=\"$command ${COMP_WORDS[2]}\" ;; esac",
+                "    \(noun.name) | \(noun.plural))",
+                "        if [ \"$COMP_CWORD\" = 2 ]; then found=($(compgen -W '\(verbs)' -- \"$word\")); fi",
+                "        case \"$command ${COMP_WORDS[2]}\" in",
+                "        '\(noun.plural) -'*) command='\(noun.name) list' ;;",
+                "        *) command=\"\(noun.name) ${COMP_WORDS[2]}\" ;;", "        esac",
                 "        ;;",
             ]
         }
@@ -61,18 +52,19 @@ package enum Completions {
         return lines.joined(separator: "\n")
     }
 
-    private static func fish(_ commands: [any Command.Type]) -> String {
+    private static func fish(_ grammar: Grammar) -> String {
         let quoted = { (text: String) in
             "'\(text.split(separator: "'", omittingEmptySubsequences: false).joined(separator: "\\'"))'"
         }
         var lines = ["complete -c hypha -f"]
-        for command in commands {
-            let words = command.page.name.split(separator: " ")
-            let isPart = words.count > 1
-            let place = isPart ? "__fish_seen_subcommand_from \(words[0])" : "__fish_use_subcommand"
+        for command in grammar.commands {
+            let page = command.page
+            let first =
+                "__fish_seen_subcommand_from \(page.firstWord)" + (page.verb == nil ? "" : " \(page.firstWord)s")
+            let place = page.verb == nil ? "__fish_use_subcommand" : first
             lines.append(
-                "complete -c hypha -n \(quoted(place)) -a \(words[words.count - 1]) -d \(quoted(command.page.summary))")
-            let seen = words.map { "__fish_seen_subcommand_from \($0)" }.joined(separator: "; and ")
+                "complete -c hypha -n \(quoted(place)) -a \(page.verb ?? page.name) -d \(quoted(page.summary))")
+            let seen = first + (page.verb.map { "; and __fish_seen_subcommand_from \($0)" } ?? "")
             for row in command.rows {
                 let value =
                     if row.placeholder.isEmpty { "" } else if !row.choices.isEmpty {
@@ -81,10 +73,8 @@ package enum Completions {
                 lines.append("complete -c hypha -n \(quoted(seen)) -l \(row.name)\(value) -d \(quoted(row.summary))")
             }
         }
-        for group in groups(commands)
-        where !group.parts.isEmpty && !commands.contains(where: { $0.page.name == group.name }) {
-            let parts = group.parts.joined(separator: ", ")
-            lines.append("complete -c hypha -n __fish_use_subcommand -a \(group.name) -d \(quoted(parts))")
+        for noun in grammar.nouns {
+            lines.append("complete -c hypha -n __fish_use_subcommand -a \(noun.name) -d \(quoted(noun.summary))")
         }
         return lines.joined(separator: "\n") + "\n"
     }

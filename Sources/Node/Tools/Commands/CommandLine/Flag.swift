@@ -12,6 +12,8 @@ package struct FlagRow: Equatable {
     let fallback: String
     /// The flag may be repeated, or take comma-separated values.
     var isList = false
+    /// The command is refused without a value for the flag.
+    var isRequired = false
     /// Help omits the flag, because it is internal.
     var isHidden = false
     /// A `HYPHA_…` variable or a line of a file may give the value, too.
@@ -24,7 +26,8 @@ package struct FlagRow: Equatable {
 
     /// The summary with its annotations: `Where clients connect; repeatable (default: 127.0.0.1:5000)`.
     var meaning: String {
-        summary + (isList ? "; repeatable" : "") + (fallback.isEmpty ? "" : " (default: \(fallback))")
+        summary + (isRequired ? "; required" : "") + (isList ? "; repeatable" : "")
+            + (fallback.isEmpty ? "" : " (default: \(fallback))")
     }
 
     /// The words that the flag takes, if it is a choice.
@@ -42,6 +45,13 @@ package struct Flag<Settings> {
     package let row: FlagRow
     /// Stores one value. The first value of a list replaces the default.
     let store: (_ text: String, _ isFirst: Bool, inout Settings) throws(BadValue) -> Void
+
+    /// This flag, without which the command is refused.
+    package var required: Flag {
+        var row = row
+        row.isRequired = true
+        return Flag(row: row, store: store)
+    }
 
     /// A flag with one value.
     package static func value<Value>(
@@ -96,23 +106,4 @@ package struct Flag<Settings> {
             }
         }
     }
-}
-
-/// A positional argument of a command, such as a directory.
-package struct Operand<Settings> {
-    /// The placeholder in help, for example `DIR`.
-    let placeholder: String
-    /// One sentence without its full stop.
-    let summary: String
-    let path: WritableKeyPath<Settings, String>
-    let isOptional: Bool
-
-    package init(
-        _ placeholder: String, _ path: WritableKeyPath<Settings, String>, _ summary: String, isOptional: Bool = false
-    ) {
-        (self.placeholder, self.path, self.summary, self.isOptional) = (placeholder, path, summary, isOptional)
-    }
-
-    /// `DIR`, or `[DIR]` if it may be left out.
-    var usage: String { isOptional ? "[\(placeholder)]" : placeholder }
 }

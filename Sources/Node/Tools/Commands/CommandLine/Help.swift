@@ -9,36 +9,30 @@ package struct HelpPage: Sendable {
     let detail: String
     /// The text after the flags in the usage line.
     let tail: String
-    /// The combinations of operands and flags that the command accepts; empty if it accepts all.
-    let modes: [Mode]
     /// Example commands, without the leading `hypha`, and their descriptions.
     let examples: [(command: String, meaning: String)]
 
     package init(
-        name: String, summary: String, detail: String = "", tail: String = "", modes: [Mode] = [],
+        name: String, summary: String, detail: String = "", tail: String = "",
         examples: [(command: String, meaning: String)]
     ) {
         (self.name, self.summary, self.detail, self.tail, self.examples) = (name, summary, detail, tail, examples)
-        self.modes = modes
     }
 
-    /// Breaks a long usage line before an optional flag.
-    private static func wrapped(_ line: String) -> String {
-        guard line.count > 110, let cut = line.prefix(110).lastIndex(of: "[") else { return line }
-        return line[..<cut].dropLast() + "\n           " + line[cut...]
-    }
+    /// The noun, or the name of a command of one word.
+    var firstWord: String { String(name.prefix { $0 != " " }) }
+    var verb: String? { name.split(separator: " ").dropFirst().first.map { String($0) } }
 
-    /// One line for each way to call the command.
-    func synopsis(_ shown: [FlagRow], operands: [String]) -> [String] {
-        let start = "hypha \(name)\(shown.isEmpty ? "" : " [flags]")"
-        let endings = modes.isEmpty ? [operands.map { " \($0)" }.joined()] : modes.map { $0.usage(shown) }
-        return endings.map { start + $0 + tail }
+    /// The usage line, with the operands and the required flags.
+    func synopsis(_ shown: [FlagRow], operands: [OperandRow]) -> String {
+        let start = ["hypha", name] + (shown.isEmpty ? [] : ["[flags]"])
+        let needed = operands.map(\.usage) + shown.filter(\.isRequired).map(\.usage)
+        return (start + needed).joined(separator: " ") + tail
     }
 
     /// The whole help of a command: usage, operands, aligned flags with their variables, examples.
-    func text(_ shown: [FlagRow], operands: [(usage: String, summary: String)]) -> String {
-        let usage = synopsis(shown, operands: operands.map(\.usage)).map(Self.wrapped).joined(separator: "\n       ")
-        var lines = [summary, "", "usage: \(usage)"]
+    func text(_ shown: [FlagRow], operands: [OperandRow]) -> String {
+        var lines = [summary, "", "usage: \(synopsis(shown, operands: operands))"]
         if !detail.isEmpty { lines += ["", detail] }
         if !operands.isEmpty {
             let width = operands.map(\.usage.count).max() ?? 0
@@ -59,24 +53,28 @@ package struct HelpPage: Sendable {
         return lines.joined(separator: "\n") + "\n"
     }
 
-    /// The help of the program: every command in one line under its heading, and where to start.
+    /// The help of the program: every noun with its verbs, the commands of one word, and where to start.
     package static func overview(_ groups: [CommandGroup], version: String) -> String {
-        let width = groups.flatMap(\.commands).map { $0.page.name.count }.max() ?? 0
+        let width = groups.flatMap(\.commands).map { $0.page.firstWord.count }.max() ?? 0
+        func row(_ name: String, _ text: String) -> String { "  \(padded(name, width))  \(text)" }
         var lines = [
             "hypha \(version): a peer-to-peer node for clusters of AI agents", "",
-            "usage: hypha <command> [flags]",
+            "usage: hypha NOUN VERB [flags]   # a plural noun alone lists: hypha agents",
+            "       hypha COMMAND [flags]",
         ]
         for group in groups {
             lines += ["", "\(group.title):"]
-            lines += group.commands.map { "  \(padded($0.page.name, width))  \($0.page.summary)" }
+            lines += group.commands.filter { $0.page.verb == nil }.map { row($0.page.name, $0.page.summary) }
+            for noun in Noun.all(in: group.commands) {
+                lines += [row(noun.name, noun.summary), row("", "  " + noun.verbs.joined(separator: " "))]
+            }
         }
         lines += [
             "", "start here:",
-            "  hypha cluster                 # three nodes on this machine, until Ctrl-C",
-            "  hypha watch                   # in a second terminal: events as they happen",
-            "  hypha emit --topic jobs.build --type requested --agent ada",
-            "  hypha events --node http://127.0.0.1:5002   # the same event, read at another node", "",
-            "hypha <command> --help explains a command; hypha --version prints the version.",
+            "  hypha cluster        # three nodes on this machine, until Ctrl-C",
+            "  hypha demo           # in a second terminal: agents that learn which approach works best",
+            "  hypha event follow   # in a third: their events as they happen", "",
+            "--help explains a noun, a verb or a command; hypha --version prints the version.",
         ]
         return lines.joined(separator: "\n") + "\n"
     }

@@ -3,23 +3,22 @@ package enum ManPage {
     package static func text(_ groups: [CommandGroup], version: String) -> String {
         var lines = [
             ".TH HYPHA 1 \"\" \"hypha \(version)\" \"User Commands\"", ".SH NAME",
-            "hypha \\- a peer for clusters of AI agents", ".SH SYNOPSIS", ".B hypha", ".I command",
-            "[\\fIflags\\fR]", ".SH DESCRIPTION",
+            "hypha \\- a peer for clusters of AI agents", ".SH SYNOPSIS", ".B hypha", ".I noun verb",
+            "[\\fIflags\\fR]", ".br", ".B hypha", ".I command", "[\\fIflags\\fR]", ".SH DESCRIPTION",
             "AI agents on several machines exchange events and messages, hold chats, distribute tasks and share context.",
             "Each machine runs one node, and an agent connects to any of them over HTTP, WebSocket or Server-Sent Events.",
             "There is no broker, no database server and no leader.", ".PP",
             "A node shows the cluster at its address in a browser, and its HTTP reference at",
-            ".IR /docs .",
+            ".IR /docs .", ".PP", "A noun may be written in the plural. Without a verb, the plural means", ".BR list .",
         ]
         for (group, command) in groups.flatMap({ group in group.commands.map { (group, $0) } }) {
             if command == group.commands[0] { lines.append(".SH \"COMMANDS: \(group.title.uppercased())\"") }
             let page = command.page
-            let synopsis = page.synopsis(command.rows, operands: command.words.map(\.usage))
-            lines += synopsis.map { ".SS \"\(escaped($0))\"" } + [escaped(page.summary)]
+            lines += [".SS \"\(escaped(command.synopsis))\"", escaped(page.summary)]
             if !page.detail.isEmpty {
                 lines += [".PP"] + page.detail.split(separator: "\n").map { escaped(String($0)) }
             }
-            for word in command.words { lines += [".TP", ".I \(escaped(word.usage))", escaped(word.summary)] }
+            for word in command.operandRows { lines += [".TP", ".I \(escaped(word.usage))", escaped(word.summary)] }
             for row in command.rows {
                 lines += [".TP", ".B \(escaped(row.usage))", escaped(row.meaning)]
                 if row.hasVariable { lines.append("(\\fB\(escaped(row.variable))\\fR)") }

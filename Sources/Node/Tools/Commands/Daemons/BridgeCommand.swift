@@ -25,7 +25,7 @@ struct BridgeCommand: Command {
             """,
         examples: [
             ("bridge https://10.1.0.5:5443 --topic 'jobs.>'", "share job events in both directions"),
-            ("bridge https://10.1.0.5:5443 --scope 'ui.>' --only receive", "only import the other cluster's events"),
+            ("bridge https://10.1.0.5:5443 --scope 'ui.>' --direction receive", "only import events"),
         ])
     static var operands: [Operand<Self>] { [Operand("URL,…", \.url, "Nodes of the other cluster")] }
     static var flags: [Flag<Self>] {
@@ -33,7 +33,8 @@ struct BridgeCommand: Command {
             .list("topic", "PATTERN,…", \.topics, "Bus events on these topics", variable: false, Read.text),
             .list("scope", "PATTERN,…", \.scopes, "SEMP events of these scopes", variable: false, Read.text),
             .value(
-                "only", "WAY", \.direction, "Only send to the other cluster, or only receive from it", default: "both",
+                "direction", "both|send|receive", \.direction, "Send to the other cluster, or receive from it",
+                default: "both",
                 variable: false, Read.choice(Direction.allCases.map { ($0.rawValue, $0) })),
             .toggle("all", \.isFromStart, "On the first start, also forward stored events", variable: false),
             nodesFlag(\.nodes, "Nodes of this cluster, tried in order"),

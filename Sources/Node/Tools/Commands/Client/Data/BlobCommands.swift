@@ -120,12 +120,12 @@ struct BlobDeleteCommand: AsyncCommand {
         detail: "A blob that a stored value refers to cannot be deleted. It is deleted after the last such value.",
         examples: [("blob delete sha256:9f86…", "free its space now")])
     static var operands: [Operand<Self>] { [blobOperand(\.blob)] }
-    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings).filter { $0.row.name != "json" } }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
         let blob = try Self.reference(blob)
         try await settings.client().request(.delete, Client.Path(encoded: blob.path))
-        printOutput("deleted \(blob.digest)\n")
+        settings.options.confirm("deleted \(blob.digest)")
     }
 }
 

@@ -79,7 +79,7 @@ struct RetentionRemoveCommand: AsyncCommand {
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/retention/\(topic)")
-        if !settings.options.json { printOutput("removed the policy for \(printable(topic))\n") }
+        settings.options.confirm("removed the policy for \(topic)")
     }
 }
 
@@ -118,6 +118,6 @@ struct RetentionEraseCommand: AsyncCommand {
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/events/\(id)")
-        if !settings.options.json { printOutput("erased \(printable(id))\n") }
+        settings.options.confirm("erased \(id)")
     }
 }

@@ -146,7 +146,7 @@ struct KeyDropCommand: AsyncCommand {
         let keys = try await client.items("/api/cluster/keys").items
         let names = try await client.members(lackingAllOf: { $0.filter { $0["id"]?.plain != key } })
         try await client.request(.delete, "/api/cluster/keys/\(key)")
-        printOutput("dropped the key \(key)\n")
+        settings.options.confirm("dropped the key \(key)")
         warnOfSigning(by: keys.filter { $0["id"]?.plain == key })
         guard !names.isEmpty else { return }
         printError(
@@ -158,6 +158,7 @@ struct KeyDropCommand: AsyncCommand {
 struct KeyShowCommand: Command {
     var source = KeySource()
     var wantsToken = false
+    var json = false
 
     static let page = HelpPage(
         name: "key show", summary: "Print the cluster's key, which another machine needs to join.",
@@ -166,7 +167,7 @@ struct KeyShowCommand: Command {
             ("key show --data ~/hypha --token", "the operator token, for use in other clients"),
         ])
     static var flags: [Flag<Self>] {
-        [.toggle("token", \.wantsToken, "Print the operator's token instead", variable: false)]
+        [.toggle("token", \.wantsToken, "Print the operator's token instead", variable: false), jsonFlag(\.json)]
             + KeySource.flags(\.source)
     }
 
@@ -174,6 +175,7 @@ struct KeyShowCommand: Command {
         guard let key = try source.key() else {
             throw Self.usageError("pass a data directory with --data, or a key file with --key-file")
         }
-        printOutput((wantsToken ? try OperatorToken.make(from: key) : key) + "\n")
+        let (name, secret) = wantsToken ? ("token", try OperatorToken.make(from: key)) : ("key", key)
+        printOutput(json ? line(.object([(name, .string(secret))])) : secret + "\n")
     }
 }

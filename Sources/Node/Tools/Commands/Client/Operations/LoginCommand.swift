@@ -127,9 +127,12 @@ struct LoginCommand: AsyncCommand {
 }
 
 struct EnvironmentCommand: Command {
+    var json = false
+
     static let page = HelpPage(
         name: "env", summary: "Print the saved login as environment variables for other programs.",
         examples: [("env", "in a shell: eval \"$(hypha env)\"")])
+    static var flags: [Flag<Self>] { [jsonFlag(\.json)] }
 
     func run() throws {
         guard let login = Login.current else { throw Problem("not logged in; run hypha login URL first") }
@@ -141,6 +144,7 @@ struct EnvironmentCommand: Command {
                 ("NODE_EXTRA_CA_CERTS", Login.authority),
             ]
         }
+        guard !json else { return printOutput(line(.object(variables.map { ($0.0, .string($0.1)) }))) }
         printOutput(variables.map { "export \($0.0)=\(shellQuoted($0.1))\n" }.joined())
     }
 }

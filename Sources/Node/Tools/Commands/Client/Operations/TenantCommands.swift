@@ -43,79 +43,6 @@ struct TenantListCommand: AsyncCommand {
     func execute() async throws { try await settings.list("/api/access/tenants", ["NAME": "name"]) }
 }
 
-/// `hypha tenant cap`: manages the locked budget that covers all model calls of a tenant.
-struct TenantCapCommand: AsyncCommand {
-    var settings = OperatorOptions()
-    var usd: Double?, tokens: Int?, period: String?
-    var removes = false
-
-    static let page = HelpPage(
-        name: "tenant cap", summary: "Show or set the most that a tenant may spend on models.",
-        detail: """
-            The tenant can see its cap, and cannot change it. Dollars are counted at the cluster's prices,
-            except where you have set one in the tenant.
-            """,
-        examples: [
-            ("tenant cap acme --usd 100 --per month", "limit acme to $100 a month"),
-            ("tenant cap acme", "show the cap and the spending"),
-        ])
-    static var operands: [Operand<Self>] { [Operand("NAME", \.settings.tenant, "The tenant's name")] }
-    static var flags: [Flag<Self>] {
-        [
-            .value(
-                "usd", "DOLLARS", \.usd, "The limit in dollars", variable: false,
-                Read.decimal("a number from 0 to 1000000") { (0...1_000_000).contains($0) }),
-            .value(
-                "tokens", "COUNT", \.tokens, "The limit in tokens", variable: false, Read.integer(0...1_000_000_000_000)
-            ),
-            .value(
-                "per", "day|month|total", \.period, "The period", default: "the current one, or total", variable: false,
-                Read.choice(["day", "month", "total"].map { ($0, $0) })),
-            .toggle("remove", \.removes, "Remove the cap", variable: false),
-        ] + OperatorOptions.flags(\.settings, includesTenant: false)
-    }
-
-    func execute() async throws {
-        let (name, path, sets) = (settings.tenant, "/api/budgets/cluster" as Client.Path, usd != nil || tokens != nil)
-        guard sets || period == nil else { throw Problem("--per needs --usd or --tokens") }
-        guard !sets || !removes else { throw Problem("--remove takes no amount; leave one of them out") }
-        var outside = settings
-        outside.tenant = ""
-        let (cluster, tenant) = try (outside.client(), settings.client())
-        guard try await cluster.items("/api/access/tenants").items.contains(where: { $0["name"]?.string == name })
-        else {
-            throw Problem("there is no tenant \(name); `hypha tenant list` shows the tenants")
-        }
-        var cap = try await Self.locked(path, tenant)
-        if sets {
-            // Another period would begin a new count.
-            let body = JSONValue.members([
-                "usd": usd.map { JSONValue($0) }, "tokens": tokens.map { .number($0) },
-                "per": period.map { .string($0) } ?? cap?["per"],
-            ])
-            cap = try await tenant.request(.put, path, body: body)
-        }
-        guard let cap else { throw Problem("\(name) has no cap; set one with --usd or --tokens") }
-        if removes {
-            try await tenant.request(.delete, path)
-            return printOutput("removed the cap of \(name)\n")
-        }
-        let columns: Columns = [
-            "PER": "per", "USD": "usd", "USD SPENT": "usd_spent", "TOKENS": "tokens", "TOKENS SPENT": "tokens_spent",
-        ]
-        printOutput(settings.options.json ? line(cap) : tableText([cap], columns) + unavailableSharesText(of: [cap]))
-    }
-
-    private static func locked(_ path: Client.Path, _ tenant: Client) async throws -> JSONValue? {
-        do {
-            let budget = try await tenant.request(.get, path)
-            return budget["locked"] == .bool(true) ? budget : .none
-        } catch let error as APIError where error.isAbsent {
-            return .none
-        }
-    }
-}
-
 struct TenantRemoveCommand: AsyncCommand {
     var settings = OperatorOptions()
     var name = ""
@@ -130,6 +57,6 @@ struct TenantRemoveCommand: AsyncCommand {
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/access/tenants/\(name)")
-        printOutput("removed the tenant \(name)\n")
+        settings.options.confirm("removed the tenant \(name)")
     }
 }

@@ -130,7 +130,7 @@ struct TokenRevokeCommand: AsyncCommand {
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/access/tokens/\(id)")
-        printOutput("revoked the token \(id)\n")
+        settings.options.confirm("revoked the token \(id)")
     }
 }
 
@@ -194,7 +194,7 @@ struct RoleRemoveCommand: AsyncCommand {
 
     func execute() async throws {
         try await settings.client().request(.delete, "/api/access/roles/\(name)")
-        printOutput("removed the role \(name)\n")
+        settings.options.confirm("removed the role \(name)")
     }
 }
 

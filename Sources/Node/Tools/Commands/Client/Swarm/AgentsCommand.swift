@@ -18,7 +18,6 @@ struct AgentsCommand: AsyncCommand {
             available_resources, current_activities and room_participation, and your own under public_profile. and
             metadata. A list is written with commas, and an empty value removes any field but status.
             """,
-        modes: ["[--status] [--capability] [--limit]", "AGENT [--register] [--set]", "AGENT --retire"],
         examples: [
             ("agents --capability translation", "list the agents that can translate"),
             ("agents ada", "show ada's manifest"),

@@ -13,11 +13,6 @@ struct ChatsCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "chats", summary: "List chats, read or post messages, or create, join or leave a chat.",
-        modes: [
-            "[CHAT] [--agent] [--limit]", "CHAT --agent --say", "CHAT --members [--agent]",
-            "CHAT --agent --create [--topic] [--with]", "CHAT --agent --join", "CHAT --agent --leave",
-            "CHAT --end-turn [--agent]",
-        ],
         examples: [
             ("chats --agent ada", "list ada's chats"), ("chats plans --limit 20", "show the last twenty messages"),
             ("chats plans --agent ada --create --with bob", "create a chat that ada owns"),

@@ -2,6 +2,56 @@ import CLISupport
 import HyphaClient
 import JSON
 
+/// The settings of an answer to an approval step.
+struct StepAnswer {
+    var options = ClientOptions()
+    var execution = "", step = ""
+    var agent: String?
+
+    static func operands<Settings>(_ path: WritableKeyPath<Settings, StepAnswer>) -> [Operand<Settings>] {
+        [
+            Operand("EXECUTION", path.appending(path: \.execution), "The execution that waits"),
+            Operand("STEP", path.appending(path: \.step), "Its approval step"),
+        ]
+    }
+
+    static func flags<Settings>(_ path: WritableKeyPath<Settings, StepAnswer>) -> [Flag<Settings>] {
+        [actingAgentFlag(path.appending(path: \.agent))] + ClientOptions.flags(path.appending(path: \.options))
+    }
+
+    /// Sends the answer, and shows the execution.
+    func send(approves: Bool) async throws {
+        let (client, path) = (options.client, "/api/executions/\(execution)" as Client.Path)
+        let body: JSONValue = ["approved": .bool(approves), "agent_id": .optional(agent)]
+        try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
+        await ExecutionText.show(try await client.request(.get, path), options)
+    }
+}
+
+struct ExecutionApproveCommand: AsyncCommand {
+    var answer = StepAnswer()
+
+    static let page = HelpPage(
+        name: "execution approve", summary: "Approve a step that waits for a person.",
+        examples: [("execution approve order-7 agree --agent ann", "approve the step agree as ann")])
+    static var operands: [Operand<Self>] { StepAnswer.operands(\.answer) }
+    static var flags: [Flag<Self>] { StepAnswer.flags(\.answer) }
+
+    func execute() async throws { try await answer.send(approves: true) }
+}
+
+struct ExecutionRejectCommand: AsyncCommand {
+    var answer = StepAnswer()
+
+    static let page = HelpPage(
+        name: "execution reject", summary: "Reject a step that waits for a person.",
+        examples: [("execution reject order-7 agree --agent ann", "reject the step agree as ann")])
+    static var operands: [Operand<Self>] { StepAnswer.operands(\.answer) }
+    static var flags: [Flag<Self>] { StepAnswer.flags(\.answer) }
+
+    func execute() async throws { try await answer.send(approves: false) }
+}
+
 struct ExecutionCancelCommand: AsyncCommand {
     var options = ClientOptions()
     var id = ""
@@ -12,12 +62,12 @@ struct ExecutionCancelCommand: AsyncCommand {
         examples: [("execution cancel order-7 --force", "do not wait for its finally blocks")])
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Cancel this execution")] }
     static var flags: [Flag<Self>] {
-        [.toggle("force", \.isForced, "Skip the cleanup of its functions", variable: false)]
+        [skipCleanupFlag(\.isForced)]
             + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
-        await ExecutionCommand.show(try await options.client.cancel(execution: id, force: isForced), options)
+        await ExecutionText.show(try await options.client.cancel(execution: id, force: isForced), options)
     }
 }
 
@@ -31,7 +81,7 @@ struct ExecutionPauseCommand: AsyncCommand {
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Pause this execution")] }
     static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
 
-    func execute() async throws { await ExecutionCommand.show(try await options.client.pause(execution: id), options) }
+    func execute() async throws { await ExecutionText.show(try await options.client.pause(execution: id), options) }
 }
 
 struct ExecutionResumeCommand: AsyncCommand {
@@ -43,20 +93,23 @@ struct ExecutionResumeCommand: AsyncCommand {
     static let page = HelpPage(
         name: "execution resume", summary: "Continue a paused execution, or those of a workflow.",
         detail: "With --accept, an operation that the code has renamed runs again under its new name.",
-        modes: ["EXECUTION [--accept]", "--workflow [--accept]"],
         examples: [("execution resume --workflow order", "continue all that a bug has paused")])
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Resume this execution", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
             .value(
                 "workflow", "NAME", \.workflow, "All its executions that a bug has paused", variable: false, Read.text),
-            .toggle("accept", \.accepts, "Keep recorded outcomes that no longer match the code", variable: false),
+            acceptFlag(\.accepts),
         ] + ClientOptions.flags(\.options)
+    }
+
+    func check() throws(UsageError) {
+        try Self.checkOne(of: ["EXECUTION": !id.isEmpty, "--workflow": workflow != nil], isRequired: true)
     }
 
     func execute() async throws {
         guard let workflow else {
-            return await ExecutionCommand.show(try await options.client.resume(execution: id, accept: accepts), options)
+            return await ExecutionText.show(try await options.client.resume(execution: id, accept: accepts), options)
         }
         let count = try await options.client.resume(workflow: workflow, accept: accepts)
         let text = "resumed \(count) execution\(count == 1 ? "" : "s")\n"
@@ -75,7 +128,7 @@ struct ExecutionRetryCommand: AsyncCommand {
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Retry this execution")] }
     static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
 
-    func execute() async throws { await ExecutionCommand.show(try await options.client.retry(execution: id), options) }
+    func execute() async throws { await ExecutionText.show(try await options.client.retry(execution: id), options) }
 }
 
 struct ExecutionForkCommand: AsyncCommand {
@@ -86,16 +139,19 @@ struct ExecutionForkCommand: AsyncCommand {
     static let page = HelpPage(
         name: "execution fork", summary: "Start a new execution from a step of another.",
         detail: "It reuses the earlier outcomes. The rest runs under new ids and idempotency keys.",
-        modes: ["EXECUTION --from"],
         examples: [("execution fork order-7 --from charge", "charge the order again, and continue from there")])
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Fork this execution")] }
     static var flags: [Flag<Self>] {
-        [.value("from", "STEP", \.from, "The first step or operation that runs again", variable: false, Read.text)]
+        [
+            Flag.value(
+                "from", "STEP", \.from, "The first step or operation that runs again", variable: false, Read.text
+            ).required
+        ]
             + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
         let (client, task) = options.starting()
-        await ExecutionCommand.show(try await client.fork(execution: id, from: from, forTask: task), options)
+        await ExecutionText.show(try await client.fork(execution: id, from: from, forTask: task), options)
     }
 }

@@ -2,12 +2,12 @@ import CLISupport
 import HyphaClient
 import JSON
 
-struct BudgetsCommand: AsyncCommand {
+struct BudgetListCommand: AsyncCommand {
     var settings = OperatorOptions()
 
     static let page = HelpPage(
-        name: "budgets", summary: "List the budgets for model calls, and their unavailable shares.",
-        examples: [("budgets", "show how much is spent and left")])
+        name: "budget list", summary: "List the budgets for model calls, and their unavailable shares.",
+        examples: [("budget list", "show how much is spent and left")])
     static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
@@ -36,16 +36,16 @@ func unavailableSharesText(of budgets: [JSONValue]) -> String {
     return Set(messages).sorted().map { "a share is unavailable: \(printable($0))\n" }.joined()
 }
 
-struct BudgetsReleaseCommand: AsyncCommand {
+struct BudgetReleaseCommand: AsyncCommand {
     var settings = OperatorOptions()
 
     static let page = HelpPage(
-        name: "budgets release", summary: "Make the shares of nodes that have lost their data available again.",
+        name: "budget release", summary: "Make the shares of nodes that have lost their data available again.",
         detail: """
             All spending on record still counts. If such a node has called models while it was cut off, or just before it
             failed, no peer knows that spending, and a budget can be exceeded by as much.
             """,
-        examples: [("budgets release", "after a node was wiped, replaced or restored")])
+        examples: [("budget release", "after a node was wiped, replaced or restored")])
     static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {

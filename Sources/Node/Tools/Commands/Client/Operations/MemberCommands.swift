@@ -3,14 +3,14 @@ import CLISupport
 import JSON
 import Transport
 
-struct MembersCommand: AsyncCommand {
+struct MemberListCommand: AsyncCommand {
     var options = ClientOptions()
 
     static let page = HelpPage(
-        name: "members", summary: "List the cluster's members, as one node sees them.",
+        name: "member list", summary: "List the cluster's members, as one node sees them.",
         examples: [
-            ("members", "as seen by the node at \(NodeURL.local)"),
-            ("members --node http://127.0.0.1:5001 --json", "as seen by another node, in JSON"),
+            ("member list", "as seen by the node at \(NodeURL.local)"),
+            ("member list --node http://127.0.0.1:5001 --json", "as seen by another node, in JSON"),
         ])
     static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
 
@@ -37,27 +37,27 @@ struct MembersCommand: AsyncCommand {
             let name = printable(member["name"]?.plain ?? "?")
             return waiting[member["replica"]?.plain ?? ""].map {
                 "\($0.credits) credits of \($0.accounts) \($0.accounts == 1 ? "account" : "accounts") are held by \(name); "
-                    + "if it will not return, run: hypha members remove \(name)\n"
+                    + "if it will not return, run: hypha member remove \(name)\n"
             }
         }.joined()
     }
 }
 
-struct MembersRemoveCommand: AsyncCommand {
+struct MemberRemoveCommand: AsyncCommand {
     var settings = OperatorOptions()
     var member = ""
     var isForced = false
 
     static let page = HelpPage(
-        name: "members remove", summary: "Permanently remove a dead member from the roster.",
+        name: "member remove", summary: "Permanently remove a dead member from the roster.",
         detail: """
             Majorities no longer count it, and another node takes over its shares of credits and budgets. The node that
             receives the command must reach a majority. Use --force only if the unreachable members have stopped for good.
             If most voters were replaced at once, --force and the name of a successor give up its earlier disk.
             """,
         examples: [
-            ("members remove node-3", "by name, or by replica id if the name is ambiguous"),
-            ("members remove node-3 --force", "after the loss of most nodes"),
+            ("member remove node-3", "by name, or by replica id if the name is ambiguous"),
+            ("member remove node-3 --force", "after the loss of most nodes"),
         ])
     static var flags: [Flag<Self>] {
         [.toggle("force", \.isForced, "Remove the member without a majority", variable: false)]
@@ -68,8 +68,10 @@ struct MembersRemoveCommand: AsyncCommand {
     func execute() async throws {
         let path: Client.Path = "/api/cluster/members/\(member)"
         let result = try await settings.client().request(.delete, path.query(["force": isForced ? "true" : nil]))
-        guard let successor = result["successor"]?.plain else { return printOutput("removed the member \(member)\n") }
-        printOutput("gave up the earlier disk of \(printable(successor)); the running node stays a member\n")
+        guard let successor = result["successor"]?.plain else {
+            return settings.options.confirm("removed the member \(member)")
+        }
+        settings.options.confirm("gave up the earlier disk of \(successor); the running node stays a member")
     }
 }
 

@@ -2,23 +2,23 @@ import CLISupport
 import HyphaClient
 import JSON
 
-struct LogsCommand: AsyncCommand {
+struct LogListCommand: AsyncCommand {
     var options = ClientOptions()
     var agent: String?, execution: String?, level: String?
     var limit = 100
 
     static let page = HelpPage(
-        name: "logs", summary: "Show the latest log lines of agents, oldest first.",
+        name: "log list", summary: "List the latest log lines of agents, oldest first.",
         examples: [
-            ("logs --agent ada --level error", "show ada's errors"),
-            ("logs --execution 6f3a…", "show the lines of one execution"),
+            ("log list --agent ada --level error", "show ada's errors"),
+            ("log list --execution 6f3a…", "show the lines of one execution"),
         ])
     static var flags: [Flag<Self>] {
         [
-            .value("agent", "NAME", \.agent, "Only lines of this agent", variable: false, Read.text),
-            .value("execution", "ID", \.execution, "Only lines of this execution", variable: false, Read.text),
+            agentFilterFlag(\.agent),
+            filterFlag("execution", "ID", \.execution, "Only those of this execution"),
             .value(
-                "level", "debug|info|warn|error", \.level, "Only lines of this level", variable: false,
+                "level", "debug|info|warn|error", \.level, "Only those of this level", variable: false,
                 Read.choice(["debug", "info", "warn", "error"].map { ($0, $0) })),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)

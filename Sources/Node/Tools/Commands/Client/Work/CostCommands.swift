@@ -2,39 +2,25 @@ import CLISupport
 import HyphaClient
 import JSON
 
-struct CostsCommand: AsyncCommand {
+struct CostListCommand: AsyncCommand {
     var options = ClientOptions()
-    var grouping = "model"
-    var listsCalls = false
     var agent: String?, execution: String?, workflow: String?, model: String?
     var limit = 100
 
     static let page = HelpPage(
-        name: "costs", summary: "Show what model calls have cost, in sums or one by one.",
-        modes: ["[--by]", "[--calls] [--agent] [--execution] [--workflow] [--model] [--limit]"],
+        name: "cost list", summary: "List model calls with their costs, newest first.",
         examples: [
-            ("costs", "show the sums by model"), ("costs --by agent", "show the sums by agent"),
-            ("costs --execution 6f3a…", "list the calls of one execution"),
+            ("cost list --agent ada", "ada's calls"), ("cost list --execution 6f3a…", "the calls of one execution"),
         ])
     static var flags: [Flag<Self>] {
         [
-            .value(
-                "by", "model|agent|workflow|day", \.grouping, "What to sum up by", default: "model", variable: false,
-                Read.choice(["model", "agent", "workflow", "day"].map { ($0, $0) })),
-            .toggle("calls", \.listsCalls, "List the calls of executions, newest first", variable: false),
-            .value("agent", "NAME", \.agent, "List the calls of this agent", variable: false, Read.text),
-            .value("execution", "ID", \.execution, "List the calls of this execution", variable: false, Read.text),
-            .value("workflow", "NAME", \.workflow, "List the calls of this workflow", variable: false, Read.text),
-            .value("model", "NAME", \.model, "List the calls of this model", variable: false, Read.text),
+            agentFilterFlag(\.agent), filterFlag("execution", "ID", \.execution, "Only those of this execution"),
+            workflowFilterFlag(\.workflow), filterFlag("model", "NAME", \.model, "Only those of this model"),
             limitFlag(\.limit),
         ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
-        guard listsCalls || [agent, execution, workflow, model].contains(where: { $0 != nil }) else {
-            let summary = try await options.client.request(.get, "/api/costs/summary")
-            return printOutput(options.json ? line(summary) : text(of: summary))
-        }
         let path = Client.Path("/api/costs")
             .query(["agent_id": agent, "execution_id": execution, "workflow": workflow, "model": model])
         try await options.list(
@@ -43,6 +29,27 @@ struct CostsCommand: AsyncCommand {
                 "TIME": "created_at", "EXECUTION": "execution_id", "AGENT": "agent_id", "MODEL": "model",
                 "TOKENS": "total_tokens", "USD": "cost",
             ])
+    }
+}
+
+struct CostSummaryCommand: AsyncCommand {
+    var options = ClientOptions()
+    var grouping = "model"
+
+    static let page = HelpPage(
+        name: "cost summary", summary: "Show the total cost of model calls by model, agent, workflow or day.",
+        examples: [("cost summary", "the sums by model"), ("cost summary --by agent", "the sums by agent")])
+    static var flags: [Flag<Self>] {
+        [
+            .value(
+                "by", "model|agent|workflow|day", \.grouping, "The field to group by", default: "model",
+                variable: false, Read.choice(["model", "agent", "workflow", "day"].map { ($0, $0) }))
+        ] + ClientOptions.flags(\.options)
+    }
+
+    func execute() async throws {
+        let summary = try await options.client.request(.get, "/api/costs/summary")
+        printOutput(options.json ? line(summary) : text(of: summary))
     }
 
     private func text(of summary: JSONValue) -> String {

@@ -1,0 +1,34 @@
+import CLISupport
+import HyphaClient
+import JSON
+
+struct GroupListCommand: AsyncCommand {
+    var options = ClientOptions()
+
+    static let page = HelpPage(
+        name: "group list", summary: "List queue groups with their backlog.",
+        examples: [("group list", "all groups and their consumers")])
+    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
+
+    func execute() async throws {
+        try await options.list(
+            "/api/groups", "queue group",
+            [
+                "GROUP": "group", "OPEN": "open", "IN FLIGHT": "in_flight", "CONSUMERS": "consumers",
+                "DEAD LETTERS": "dead_lettered", "WHEN FULL": "when_full", "DROPPED": "dropped",
+            ])
+    }
+}
+
+struct GroupShowCommand: AsyncCommand {
+    var options = ClientOptions()
+    var group = ""
+
+    static let page = HelpPage(
+        name: "group show", summary: "Show a queue group and its options.",
+        examples: [("group show builders", "one field per line")])
+    static var operands: [Operand<Self>] { [Operand("GROUP", \.group, "The group's name")] }
+    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
+
+    func execute() async throws { try await options.show("/api/groups/\(group)") }
+}

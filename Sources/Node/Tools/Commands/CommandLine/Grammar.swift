@@ -1,0 +1,74 @@
+import CLISupport
+
+/// Finds the command that a command line names: `hypha NOUN VERB`, or a single word such as `hypha serve`.
+///
+/// A noun may be written in the plural. Without a verb, the plural means `list`.
+package struct Grammar {
+    package enum Match {
+        /// A command, and the arguments after its name.
+        case command(any Command.Type, arguments: [String])
+        case help(String)
+    }
+
+    let commands: [any Command.Type]
+    package let nouns: [Noun]
+
+    package init(_ commands: [any Command.Type]) { (self.commands, nouns) = (commands, Noun.all(in: commands)) }
+
+    /// The nouns and the commands of one word, in the order of the help.
+    package var firstWords: [String] {
+        commands.map { $0.page.firstWord }.reduce(into: []) { words, word in
+            if !words.contains(word) { words.append(word) }
+        }
+    }
+
+    /// Reads the arguments that follow the program's name.
+    package func match(_ arguments: [String]) throws(UsageError) -> Match {
+        let list = "the commands are \(firstWords.joined(separator: ", "))"
+        guard let word = arguments.first else { throw UsageError("a command is missing; \(list)") }
+        let rest = Array(arguments.dropFirst())
+        if let command = commands.first(where: { $0.page.name == word }) { return Self.match(command, rest) }
+        guard let noun = noun(word) else {
+            let hint = nearest(to: word, in: firstWords + nouns.map(\.plural)).map { "did you mean \($0)?" }
+            throw UsageError("'\(word)' is not a command; \(hint ?? list)")
+        }
+        if let verb = rest.first, !verb.hasPrefix("-") {
+            if let command = noun.command(verb) { return Self.match(command, Array(rest.dropFirst())) }
+            let hint = nearest(to: verb, in: noun.verbs).map { "did you mean \($0)?" }
+            throw UsageError(
+                "'\(verb)' is not a verb of hypha \(noun.name); \(hint ?? "the verbs are:\n\(noun.verbTable)")",
+                command: noun.name)
+        }
+        if Self.asksForHelp(rest) { return .help(noun.help) }
+        guard word == noun.plural, let command = noun.command("list") else {
+            throw UsageError("hypha \(noun.name) needs a verb:\n\(noun.verbTable)", command: noun.name)
+        }
+        return .command(command, arguments: rest)
+    }
+
+    /// Replaces the error for a refused command line with the line's new form, if it has the form of an earlier release.
+    package func explain(_ error: UsageError, in arguments: [String]) -> UsageError {
+        let verbs = arguments.first.flatMap(noun)?.verbs ?? []
+        // A noun alone has shown its verbs.
+        guard arguments.count > 1 || verbs.isEmpty else { return error }
+        guard let lines = OldForm.translate(OldForm.Line(arguments), verbs: verbs) else { return error }
+        let text = lines.map { "\n  \($0.text)" }.joined()
+        if let word = arguments.dropFirst().first, !word.hasPrefix("-"), !verbs.contains(word),
+            nearest(to: word, in: verbs) != nil
+        {
+            return UsageError("\(error.message) If it is a name, use:\(text)", command: error.command)
+        }
+        let name = lines[0].words.prefix(noun(lines[0].words[0]) == nil ? 1 : 2).joined(separator: " ")
+        return UsageError("this form of the command has been replaced; use:\(text)", command: name)
+    }
+
+    private func noun(_ word: String) -> Noun? { nouns.first { $0.name == word || $0.plural == word } }
+
+    private static func match(_ command: any Command.Type, _ arguments: [String]) -> Match {
+        asksForHelp(arguments) ? .help(command.help) : .command(command, arguments: arguments)
+    }
+
+    private static func asksForHelp(_ arguments: [String]) -> Bool {
+        arguments.prefix { $0 != "--" }.contains { $0 == "--help" || $0 == "-h" }
+    }
+}
