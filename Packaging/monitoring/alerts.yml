@@ -184,7 +184,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The agent {{ $labels.agent }} has had no connection and sent no heartbeat for five minutes"
-          description: "Start it again, or retire it with `hypha agents AGENT --retire`."
+          description: "Start it again, or retire it with `hypha agent retire AGENT`."
       - alert: HyphaReportThis
         expr: increase(hypha_state_mismatches_total[1h]) + increase(hypha_log_forks_total[1h]) + increase(hypha_bad_frames_total[1h]) > 0
         labels: {severity: ticket}

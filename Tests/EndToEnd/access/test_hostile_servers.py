@@ -71,7 +71,7 @@ def test_a_bridge_drops_events_outside_its_filter(hostile, make_cluster):
     semp = {"type": "reward", "trace_id": "t", "agent_id": "boss", "payload": {"pattern": "p", "value": 1}}
     hostile.events = [bus | {"topic": "pay.orders"}, bus | {"topic": "jobs"}, semp | {"scope": "jobs.build"},
                       {"topic": "jobs.build"} | semp | {"scope": "pay"}, bus | {"topic": "jobs.build"}]
-    bridge = Bridge(here, [hostile], "--topic", "jobs.>", "--only", "receive")
+    bridge = Bridge(here, [hostile], "--topic", "jobs.>", "--direction", "receive")
     try:
         poll(lambda: jobs(here[0]), 10, "the last event has crossed")
     finally:
@@ -84,7 +84,7 @@ def test_a_bridge_drops_events_outside_its_filter(hostile, make_cluster):
 @pytest.mark.parametrize("theirs", [None, "hyt_0_theirs"])
 def test_a_bridge_keeps_this_clusters_token_from_the_other(hostile, guarded, theirs, tmp_path):
     ours = guarded[0].session.headers["Authorization"].split()[1]
-    bridge = Bridge(guarded, [hostile], "--topic", "jobs.>", "--only", "receive", HYPHA_TOKEN=ours, XDG_CONFIG_HOME=str(tmp_path),
+    bridge = Bridge(guarded, [hostile], "--topic", "jobs.>", "--direction", "receive", HYPHA_TOKEN=ours, XDG_CONFIG_HOME=str(tmp_path),
                     **({"HYPHA_BRIDGE_TOKEN": theirs} if theirs else {}))
     try:
         poll(lambda: "/ws" in hostile.tokens, 10, "the bridge subscribes")

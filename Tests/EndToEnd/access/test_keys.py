@@ -66,7 +66,7 @@ def three(machines) -> list[Machine]:
 
 
 def emit(machine: Machine, number: int = 0) -> None:
-    machine.hypha("emit", "--type", "proposal", "--scope", SECRET_WORD, "--agent", "ada", "--trace", f"t{number}",
+    machine.hypha("signal", "propose", SECRET_WORD, SECRET_WORD, "--agent", "ada", "--trace", f"t{number}",
                   "--payload", json.dumps({"action": SECRET_WORD, "number": number}))
 
 
@@ -215,7 +215,7 @@ def test_a_member_can_be_evicted_after_its_removal(machines):
     cluster = three(machines)
     old = cluster[0].operate("key", "show").strip()
     cluster[2].kill()
-    poll(lambda: cluster[0].operate("members", "remove", "m2"), 40, "m2 is removed", every=0.5)
+    poll(lambda: cluster[0].operate("member", "remove", "m2"), 40, "m2 is removed", every=0.5)
     new = poll(lambda: cluster[0].operate("key", "rotate", "--evict", "m2"), 10, "m2 is evicted", every=0.5).split()[-1]
     poll(lambda: cluster[1].operate("key", "show").strip() == new, 10, "the other member has the new key")
     machines(3, "--lan", "--join", cluster[0].address, key=old).wait_for_output("give this node the cluster's key", 20)

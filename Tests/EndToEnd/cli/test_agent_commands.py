@@ -108,13 +108,13 @@ def test_logs_costs_and_executions_are_filtered(one, terminal):
     for flags, model in ((f"--agent {ada}", "large"), (f"--execution {first.id}", "large"), ("--level error", "small"), ("--limit 1", "small")):
         assert [line["message"] for line in terminal.values(f"logs {flags}")] == [f"asks\n{model}"], flags
 
-    sums = terminal.rows("costs")
+    sums = terminal.rows("cost summary")
     assert ["large", "1", "500", "0.5000"] in sums and " ".join(sums[-1]).startswith("total: 0.5000 USD for 1000 tokens; 500 of them")
-    assert [ada, "1", "500", "0.5000"] in terminal.rows("costs --by agent")
-    for flags, models in (("--calls", ["small", "large"]), (f"--agent {ada}", ["large"]), (f"--execution {second.id}", ["small"]),
+    assert [ada, "1", "500", "0.5000"] in terminal.rows("cost summary --by agent")
+    for flags, models in (("", ["small", "large"]), (f"--agent {ada}", ["large"]), (f"--execution {second.id}", ["small"]),
                           ("--model large", ["large"]), ("--workflow unknown", [])):
         assert [cost["model"] for cost in terminal.values(f"costs {flags}")] == models, flags
-    assert [execution["id"] for execution in terminal.values(f"execution --by {ada}")] == [first.id]
+    assert [execution["id"] for execution in terminal.values(f"execution list --agent {ada}")] == [first.id]
 
 
 def test_approvals_lists_and_answers_questions(one, terminal):
@@ -123,7 +123,7 @@ def test_approvals_lists_and_answers_questions(one, terminal):
     call(one, "POST", "/api/executions?wait_ms=50", {"id": "e", "steps": [{"id": "ok", "approve": {"question": "Ship?"}}]})
     assert [[*row[:3], row[-1]] for row in terminal.rows("approvals")[1:-1]] == [
         ["approval", "e", "ok", "Ship?"], ["question", "t", "ask#1", "Size?"], ["question", "t", "ask#2", "Colour?"]]
-    assert terminal.rows("approvals t --step ask#2 --answer red") == [["answered", "ask#2"]]
-    assert terminal.rows("approvals t --answer large") == [["answered", "ask#1"]]
-    assert "no pending question" in terminal.error("approvals t --answer again")
+    assert terminal.rows("approval answer t red --step ask#2") == [["answered", "ask#2"]]
+    assert terminal.rows("approval answer t large") == [["answered", "ask#1"]]
+    assert "no pending question" in terminal.error("approval answer t again")
     assert [entry["value"]["text"] for entry in holder.collect()] == ["large", "red"]

@@ -106,7 +106,7 @@ def test_an_import_uploads_blobs_and_refuses_an_incomplete_one(node):
     cut = hypha(node, "data", "import", "-", input="\n".join(map(json.dumps, [header, pieces[0], key, end])), text=True, code=1)
     assert "incomplete" in cut.stderr and "2 refused" in cut.stdout
     hypha(node, "data", "import", "-", input="\n".join(map(json.dumps, [header, *pieces, key, end])), text=True)
-    assert hypha(node, "context", "books", "long").stdout.strip() == content
+    assert hypha(node, "context", "get", "books", "long").stdout.strip() == content
 
 
 RESUMER = """
@@ -140,7 +140,7 @@ def test_scripts_and_remote_agents_take_and_return_files_and_large_values(node, 
         task = {"id": "resumed", "created_by": "ada", "description": "count", "assigned_to": "resumer", "input": moved(node, LONG)}
         assert node.post("/api/tasks", task).ok
         assert node.get("/api/tasks/resumed?wait_ms=15000").json()["result"] == len(LONG)
-        assert LONG in hypha(node, "tasks", "resumed", text=True).stdout
+        assert LONG in hypha(node, "task", "show", "resumed", text=True).stdout
     finally:
         folder.stop()
 
@@ -166,7 +166,7 @@ def test_an_export_is_imported_with_its_nested_blobs(node, make_cluster):
     lines = succeeded(data_command("export", source.data, "--topic", "albums", "--namespace", "albums"))
     for expected in ("2 imported", "2 present"):
         assert expected in hypha(node, "data", "import", "-", input=lines, text=True).stdout
-    assert json.loads(hypha(node, "context", "albums", "all").stdout) == [[picture], empty]
+    assert json.loads(hypha(node, "context", "get", "albums", "all").stdout) == [[picture], empty]
     copy = node.get(f"/api/blobs/{picture['$blob']}")
     assert (copy.headers["Content-Type"], copy.content) == ("image/png", content)
 

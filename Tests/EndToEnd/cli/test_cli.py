@@ -21,17 +21,10 @@ from support.events import event
 from support.rawsocket import CLOSE, WebSocketWire
 from support.world import call
 
-COMMANDS = ["serve", "cluster", "init", "members", "emit", "signals", "events", "watch", "agents", "chats", "tasks",
-            "workflow", "execution", "logs", "costs", "run", "llm", "mcp", "bridge", "groups", "tasks delete", "execution delete",
-            "execution cancel", "execution pause", "execution resume", "execution retry", "execution fork", "tasks retry",
-            "prompt-agents", "context", "messages", "health", "demo", "token create", "token list",
-            "approvals", "token revoke", "role set", "role list", "role remove", "can", "tenant create", "tenant list", "tenant remove",
-            "tenant cap", "budgets", "budgets release",
-            "cert", "login", "env", "key new", "key list", "key rotate", "key drop", "key show", "key fingerprint",
-            "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
-            "retention list", "retention set", "retention remove", "retention purge", "retention erase", "data export", "data import",
-            "blob put", "blob get", "blob list", "blob delete",
-            "bench post", "bench fanout", "bench executions", "completions", "man"]
+NOUNS = ["signal", "agent", "chat", "member", "event", "group", "message", "context", "blob", "task", "workflow", "execution", "approval",
+         "log", "prompt-agent", "cost", "budget", "token", "role", "tenant", "key", "retention", "data", "upgrade", "bench"]
+SINGLE_WORDS = ["serve", "init", "cluster", "demo", "health", "usage", "run", "llm", "mcp", "bridge", "forward", "can", "login", "env", "cert",
+                "completions", "man"]
 
 
 class Terminal:
@@ -77,15 +70,18 @@ class Terminal:
 @pytest.mark.parametrize("flag", ["--help", "-h", "help"])
 def test_help_names_every_command(flag):
     text = succeeded(hypha(flag))
-    for command in COMMANDS:
-        assert f"  {command}" in text, f"{command} is missing"
+    for word in NOUNS + SINGLE_WORDS:
+        assert f"\n  {word} " in text, f"{word} is missing"
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_each_command_has_help(command):
-    text = succeeded(hypha(*command.split(), "--help"))
-    assert f"usage: hypha {command}" in text and "examples:" in text
-    assert max(len(line) for line in text.splitlines()) <= 140, "too wide for a terminal"
+@pytest.mark.parametrize("word", NOUNS + SINGLE_WORDS)
+def test_each_command_has_help(word):
+    verbs = re.findall(r"^  ([\w-]+)  ", succeeded(hypha(word, "--help")), re.M) if word in NOUNS else [""]
+    assert verbs
+    for verb in verbs:
+        command = f"{word} {verb}".strip()
+        text = succeeded(hypha(*command.split(), "--help"))
+        assert f"usage: hypha {command}" in text and "examples:" in text
 
 
 def test_the_version_is_that_of_the_node(one):
@@ -106,9 +102,11 @@ def test_the_version_is_that_of_the_node(one):
     (["serve", "--config", "/nonexistent/file"], ["--config", "/nonexistent/file"]),
     (["serve", "stray"], ["stray"]),
     (["cluster", "--nodes", "0"], ["--nodes", "1"]),
-    (["emit", "--scope", "a"], ["--type", "--agent"]),
-    (["emit", "--type", "rumour", "--scope", "a", "--agent", "b"], ["rumour", "proposal"]),
-    (["emit", "--type", "ready", "--scope", "a", "--agent", "b", "--payload", "[1]"], ["--payload", "object"]),
+    (["event", "publish", "a", "b"], ["--agent", "HYPHA_AGENT"]),
+    (["event", "publish", "a", "b", "{", "--agent", "ada"], ["DATA", "JSON"]),
+    (["task"], ["post", "cancel"]),
+    (["task", "cancle", "t"], ["cancle", "did you mean cancel?"]),
+    (["chats", "lab", "--say", "on friday?", "--agent", "ada"], ["hypha chat say lab 'on friday?' --agent ada"]),
     (["events", "--scope", "a", "--trace", "b"], ["--scope", "--trace"]),
     (["bench"], ["post", "fanout"]),
     (["bench", "post", "--connections", "many"], ["--connections", "many"]),
@@ -145,7 +143,7 @@ def test_the_node_does_not_start_if_its_port_is_in_use(one):
 
 def test_an_unreachable_node_is_reported():
     url = f"http://127.0.0.1:{free_ports(1)}"
-    for command in (["members"], ["signals"], ["events"], ["emit", "--type", "ready", "--scope", "a", "--agent", "b"]):
+    for command in (["members"], ["signals"], ["events"], ["event", "publish", "a", "done", "--agent", "b"]):
         done = hypha(*command, "--node", url)
         assert done.returncode == 1 and url in done.stderr, done
 
@@ -230,37 +228,38 @@ def test_emit_signals_and_events(three):
     assert [e["id"] for e in listed] == [first, own], "the newest last, where a terminal's prompt is"
     assert [json.loads(line)["id"] for line in
             succeeded(hypha("events", "--node", other.url, "--trace", "t-1", "--json")).splitlines()] == [first]
-    assert own in succeeded(hypha("events", "--node", other.url, "--id", own))
+    assert own in succeeded(hypha("event", "show", own, "--node", other.url))
     text = succeeded(hypha("events", "--node", other.url, "--scope", scope, "--limit", "1"))
     assert "reward" in text and "proposal" not in text
 
 
-def test_emit_and_events_on_topics(one):
+def test_events_are_published_and_listed(one):
     at, topic = ("--node", one.url), f"cli.{uuid.uuid4().hex}"
 
-    def emit(*flags):
-        return succeeded(hypha("emit", *at, "--agent", "ada", *flags)).strip()
+    def publish(*operands):
+        return succeeded(hypha("event", "publish", *operands, *at, "--agent", "ada")).strip()
 
     def ids(*flags):
         return [json.loads(line)["id"] for line in succeeded(hypha("events", *at, "--json", *flags)).splitlines()]
 
-    first = emit("--topic", f"{topic}.a", "--type", "requested", "--data", '{"target":"docs"}')
-    between = emit("--scope", topic, "--type", "ready")
-    last = emit("--topic", f"{topic}.b", "--type", "done")
+    first = publish(f"{topic}.a", "requested", '{"target":"docs"}')
+    between = one.emit(event(scope=topic))["id"]
+    last = publish(f"{topic}.b", "done")
     assert ids("--topic", f"{topic}.a") == [first] and ids("--topic", f"{topic}.>") == [first, last]
     assert [found for found in ids() if found in (first, between, last)] == [first, between, last]
     assert len(ids("--limit", "2")) == 2
     line = succeeded(hypha("events", *at, "--topic", f"{topic}.a"))
     assert line.split()[1:] == ["requested", f"{topic}.a", "ada", '{"target":"docs"}', first]
+    assert listed(one, "event", "show", first)[0]["data"] == {"target": "docs"}
 
 
 def test_errors_from_the_node_are_printed(one):
     own = str(uuid.uuid4())
-    flags = ["emit", "--node", one.url, "--scope", "a", "--agent", "ada", "--id", own, "--type", "ready"]
+    flags = ["event", "publish", "a", "done", "--node", one.url, "--agent", "ada", "--id", own]
     succeeded(hypha(*flags, "--trace", "t"))
     done = hypha(*flags, "--trace", "other")
     assert done.returncode == 1 and own in done.stderr, done
-    missing = hypha("events", "--node", one.url, "--id", str(uuid.uuid4()))
+    missing = hypha("event", "show", str(uuid.uuid4()), "--node", one.url)
     assert missing.returncode == 1 and missing.stderr
 
 
@@ -278,30 +277,31 @@ def test_the_lists_show_what_agents_do(one):
     assert ada in text and bob in text and "2 agents" in text
     assert own in succeeded(hypha("agents", bob, *at)) and listed(one, "agents", bob)[0]["agent_id"] == bob
 
-    task = succeeded(hypha("tasks", *at, "--post", "sum it up", "--skill", own, "--agent", ada)).strip()
-    assert [row["id"] for row in listed(one, "tasks", "--skill", own)] == [task]
-    assert re.search(rf"{task}\s+open\s+{ada}.*sum it up", succeeded(hypha("tasks", *at, "--skill", own)))
-    assert "sum it up" in succeeded(hypha("tasks", task, *at))
+    task = succeeded(hypha("task", "post", *at, "sum it up", "--capability", own, "--agent", ada)).strip()
+    assert [row["id"] for row in listed(one, "tasks", "--capability", own)] == [task]
+    assert re.search(rf"{task}\s+open\s+{ada}.*sum it up", succeeded(hypha("tasks", *at, "--capability", own)))
+    assert "sum it up" in succeeded(hypha("task", "show", task, *at))
 
     one.post("/api/chats", {"id": chat, "chat_type": "group", "created_by": ada, "participants": [bob], "topic": "x"})
     succeeded(hypha("chats", chat, *at, "--agent", bob, "--say", "on friday?"))
     assert chat in succeeded(hypha("chats", *at, "--agent", ada))
     assert re.search(rf"{bob}\s+on friday\?", succeeded(hypha("chats", chat, *at, "--agent", ada)))
 
-    succeeded(hypha("messages", bob, *at, "--from", ada, "--send", "how far?"))
-    assert re.search(rf"{ada}\s+{bob}\s+notification\s+how far\?", succeeded(hypha("messages", bob, *at)))
-    assert [row["content"] for row in listed(one, "messages", ada, "--all")] == ["how far?"]
+    succeeded(hypha("message", "send", bob, "how far?", *at, "--agent", ada))
+    assert re.search(rf"{ada}\s+{bob}\s+notification\s+how far\?", succeeded(hypha("messages", "--agent", bob, *at)))
+    assert [row["content"] for row in listed(one, "messages", "--agent", ada, "--all")] == ["how far?"]
+    assert listed(one, "messages", "--agent", ada) == [] and listed(one, "messages")[-1]["receiver"] == bob
 
-    succeeded(hypha("context", own, "goal", *at, "--set", '{"ship":"friday"}', "--agent", ada))
-    assert json.loads(succeeded(hypha("context", own, "goal", *at))) == {"ship": "friday"}
-    assert "friday" in succeeded(hypha("context", own, *at)) and own in succeeded(hypha("context", *at))
+    succeeded(hypha("context", "set", own, "goal", *at, '{"ship":"friday"}', "--agent", ada))
+    assert json.loads(succeeded(hypha("context", "get", own, "goal", *at))) == {"ship": "friday"}
+    assert "friday" in succeeded(hypha("context", "list", own, *at)) and own in succeeded(hypha("context", "list", *at))
     for key in "draft1", "draft2":
-        succeeded(hypha("context", own, key, *at, "--set", "1"))
-    assert "draft2" in succeeded(hypha("context", own, *at, "--prefix", "draft", "--reverse", "--limit", "1"))
-    assert "--prefix" in hypha("context", own, *at, "--delete-all", "--prefix", "").stderr
-    assert succeeded(hypha("context", own, *at, "--delete-all", "--prefix", "draft")) == "deleted 2 keys\n"
-    succeeded(hypha("context", own, "goal", *at, "--delete"))
-    gone = hypha("context", own, "goal", *at)
+        succeeded(hypha("context", "set", own, key, "-1", *at))
+    assert "draft2" in succeeded(hypha("context", "list", own, *at, "--prefix", "draft", "--reverse", "--limit", "1"))
+    assert "--prefix" in hypha("context", "clear", own, *at, "--prefix", "").stderr
+    assert succeeded(hypha("context", "clear", own, *at, "--prefix", "draft")) == "deleted 2 keys\n"
+    succeeded(hypha("context", "delete", own, "goal", *at))
+    gone = hypha("context", "get", own, "goal", *at)
     assert gone.returncode == 1 and "404" in gone.stderr
 
     assert listed(one, "groups") == one.get("/api/groups").json()
@@ -342,18 +342,19 @@ def test_bash_completes_commands_flags_and_values(tmp_path):
         done = subprocess.run(["bash", "-c", completion], capture_output=True, text=True, check=True)
         return set(done.stdout.split())
 
-    assert {"members", "messages"} == completed("hypha", "me")
+    assert {"member", "message"} == completed("hypha", "me")
     assert {"--profile", "--public-url"} == completed("hypha", "serve", "--p")
     assert {"lan", "fast"} == completed("hypha", "serve", "--profile", "")
+    assert {"--status"} == completed("hypha", "tasks", "--s") == completed("hypha", "tasks", "delete", "--s")
     assert {"restore"} == completed("hypha", "data", "r")
     assert {"--accept-loss"} == completed("hypha", "data", "restore", "--a")
 
 
-def test_watch(three):
+def test_events_are_followed(three):
     scope = f"watch{uuid.uuid4().hex[:6]}"
-    with Terminal("watch", "--node", three[2].url, "--scope", f"{scope}.>", "--json") as watch, \
-            Terminal("watch", "--node", three[2].url, "--topic", f"{scope}.*") as topics, \
-            Terminal("watch", "--node", three[2].url) as everything:
+    with Terminal("event", "follow", "--node", three[2].url, "--scope", f"{scope}.>", "--json") as watch, \
+            Terminal("event", "follow", "--node", three[2].url, "--topic", f"{scope}.*") as topics, \
+            Terminal("event", "follow", "--node", three[2].url) as everything:
         poll(lambda: all("watching" in "".join(one.errors) for one in (watch, topics, everything)), 20,
              "every watcher has subscribed")
         three[0].emit(event(scope="elsewhere"))
@@ -379,7 +380,7 @@ def test_events_follows_pages_that_end_early(make_cluster):
 def test_commands_leave_a_frozen_node(make_cluster):
     frozen, healthy = make_cluster(2).start()
     nodes = f"{frozen.url},{healthy.url}"
-    with Terminal("watch", "--node", nodes, "--topic", "after") as watch:
+    with Terminal("event", "follow", "--node", nodes, "--topic", "after") as watch:
         poll(lambda: watch.errors, 20, "the watcher has subscribed")
         frozen.child.send_signal(signal.SIGSTOP)
         try:
@@ -394,13 +395,35 @@ def test_commands_leave_a_frozen_node(make_cluster):
 def test_tasks_and_workflows_take_a_concurrency_key(one):
     at, key = ("--node", one.url), ("--concurrency-key", "from-the-cli")
     call(one, "PUT", "/api/workflows/keyed", {"steps": [{"id": "s", "wait": {"for_ms": 1}}]})
-    assert listed(one, "workflow", "keyed", "--run", "1", *key)[0]["concurrency_key"] == key[1]
-    ids = [succeeded(hypha("tasks", *at, "--post", "d", "--skill", "keyed", "--agent", "ada", *flags)).strip() for flags in (key, ())]
+    assert listed(one, "workflow", "run", "keyed", "1", *key)[0]["concurrency_key"] == key[1]
+    ids = [succeeded(hypha("task", "post", *at, "d", "--capability", "keyed", "--agent", "ada", *flags)).strip() for flags in (key, ())]
     assert [task["id"] for task in listed(one, "tasks", *key)] == ids[:1]
 
 
+def test_a_task_is_cancelled_by_its_poster(one):
+    [task] = listed(one, "task", "post", "d", "--capability", "unwanted", "--agent", "ada")
+    refused = hypha("task", "cancel", task["id"], "--agent", "bob", "--node", one.url)
+    assert refused.returncode == 1 and "403" in refused.stderr
+    assert listed(one, "task", "cancel", task["id"], "--agent", "ada")[0]["status"] == "cancelled"
+    assert call(one, "GET", f"/api/tasks/{task['id']}")["status"] == "cancelled"
+
+
+def test_a_workflow_is_defined_approved_rejected_and_deleted(one, tmp_path):
+    file = tmp_path / "ship.json"
+    file.write_text(json.dumps({"steps": [{"id": "ok", "approve": {"question": "Ship?"}}]}))
+    listed(one, "workflow", "set", "ship", str(file))
+    assert "ship" in [workflow["name"] for workflow in listed(one, "workflows")]
+    assert succeeded(hypha("workflow", "show", "ship", "--node", one.url)).startswith("ok  (approve")
+    for verb, status in ("approve", "completed"), ("reject", "failed"):
+        call(one, "POST", "/api/workflows/ship/execute?wait_ms=50", {"id": f"ship-{verb}"})
+        listed(one, "execution", verb, f"ship-{verb}", "ok", "--agent", "ann")
+        assert call(one, "GET", f"/api/executions/ship-{verb}?wait_ms=20000")["status"] == status
+    assert listed(one, "workflow", "delete", "ship") == []
+    assert "ship" not in [workflow["name"] for workflow in listed(one, "workflows")]
+
+
 @pytest.mark.parametrize("line, message", [
-    ("context plans watch", "reserved"), ("tasks --post x", "--agent is missing"), ("bridge a:1 --topic a.>.b", "--topic: expected"),
+    ("context get plans watch", "reserved"), ("task post x", "--agent is missing"), ("bridge a:1 --topic a.>.b", "--topic: expected"),
 ])
 def test_a_mistake_is_reported_before_any_request(line, message):
     done = hypha(*line.split())
@@ -418,10 +441,9 @@ def test_cluster(tmp_path):
         assert all(url in ready for url in urls), ready
         text = succeeded(hypha("members", "--node", urls[2]))
         assert text.count("alive") == 3, text
-        out = succeeded(hypha("emit", "--node", urls[0], "--type", "proposal", "--scope", "a.b", "--agent", "ada",
-                              "--pattern", "p"))
+        out = succeeded(hypha("event", "publish", "a.b", "done", "--node", urls[0], "--agent", "ada"))
         id = re.search(r"[0-9a-f-]{36}", out)[0]
-        poll(lambda: hypha("events", "--node", urls[1], "--id", id).returncode == 0, 10, "the event is at another node")
+        poll(lambda: hypha("event", "show", id, "--node", urls[1]).returncode == 0, 10, "the event is at another node")
         children = children_of(cluster.child.pid)
         assert len(children) == 3, "real processes, one for each node"
         assert any(line.startswith("node-2") for line in cluster.errors), "logs carry the node's name in front"

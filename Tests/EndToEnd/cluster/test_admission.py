@@ -237,7 +237,7 @@ def test_a_majority_that_is_replaced_at_once_votes_only_by_force(world, is_old):
     for node, name in (c, "a"), (a, "a"), (a, "c"):
         refused = node.request("DELETE", f"/api/cluster/members/{name}")
         assert refused.status_code == 409 and remedy in refused.json()["message"]
-    printed = succeeded(hypha("members", "remove", "a", "--force", "--node", c.url))
+    printed = succeeded(hypha("member", "remove", "a", "--force", "--node", c.url))
     assert printed == "gave up the earlier disk of a; the running node stays a member\n"
     await_voters(nodes)
 

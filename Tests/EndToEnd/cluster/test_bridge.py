@@ -114,7 +114,7 @@ def test_bridges_resume_after_a_network_outage(lan_hosts, make_cluster):
 def test_a_bridge_logs_a_gap_and_continues(make_cluster):
     a, b = (make_cluster(1, extra=("--cluster", name, *SMALL_LOG)).start() for name in "ab")
     sent = publish(a[0], "jobs.build", 1)
-    bridge = Bridge(a, b, "--topic", "jobs.>", "--only", "send", "--all")
+    bridge = Bridge(a, b, "--topic", "jobs.>", "--direction", "send", "--all")
     try:
         poll(lambda: jobs(b[0]) == sent, 20, "the first event has crossed")
         assert "missed events" not in bridge.stop()
@@ -131,7 +131,7 @@ def test_a_bridge_logs_a_gap_and_continues(make_cluster):
 def test_a_one_way_bridge_reports_refused_events(cells):
     a, b = cells["a"], cells["b"]
     a[0].post("/api/events", {"topic": "jobs.build", "type": "old", "source": "ada"})
-    bridge = Bridge(a, b, "--topic", "jobs.>,hypha.tasks", "--only", "send", "--all")
+    bridge = Bridge(a, b, "--topic", "jobs.>,hypha.tasks", "--direction", "send", "--all")
     poll(lambda: len(jobs(b[0])) == 1, 10, "the retained event is shared")
     b[0].post("/api/events", {"topic": "jobs.build", "type": "theirs", "source": "bob"})
     a[0].post("/api/tasks", {"created_by": "ada", "description": "x"})
@@ -149,7 +149,7 @@ def test_a_rate_limit_delays_a_bridge_and_loses_nothing(cells):
     role = {"grants": ["relay topic >", "read topic >", "read cluster status", "read context >", "write context >"]}
     assert b[0].request("PUT", "/api/access/roles/slow", json=role | {"limits": {"requests": 10, "within_ms": 5_000}}).ok
     token = b[0].post("/api/access/tokens", {"subject": "bridge", "roles": ["slow"]}).json()["token"]
-    bridge = Bridge(a, b, "--topic", "jobs.>", "--only", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
+    bridge = Bridge(a, b, "--topic", "jobs.>", "--direction", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
     poll(lambda: b[0].get("/api/context/bridges").json(), 10, "the bridge is connected")
     poll(lambda: b[0].get("/api/cluster", headers={"Authorization": f"Bearer {token}"}).status_code == 429, 10, "the limit")
     for _ in range(3):
@@ -220,7 +220,7 @@ def test_an_event_crosses_without_a_lost_or_forbidden_blob(make_cluster, reason)
         grants.append("read blob >")
         blob_files(here[0])[0].unlink()
     token = there[0].post("/api/access/tokens", {"subject": "bridge", "grants": grants}).json()["token"]
-    bridge = Bridge(here, there, "--topic", "jobs.>", "--only", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
+    bridge = Bridge(here, there, "--topic", "jobs.>", "--direction", "send", "--all", HYPHA_BRIDGE_TOKEN=token)
     try:
         [id] = poll(lambda: jobs(there[0]), 15, "the event has crossed")
     finally:
@@ -233,7 +233,7 @@ def test_a_bridge_waits_until_the_target_has_space_for_a_blob(make_cluster):
     there = make_cluster(1, extra=("--cluster", "there", "--blob-bytes", "16MiB")).start()
     filler, blob = upload(there[0], bytes(12 * MIB)), upload(here[0], bytes(5 * MIB))
     here[0].emit({"topic": "jobs.build", "type": "t", "source": "ada", "data": blob})
-    bridge = Bridge(here, there, "--topic", "jobs.>", "--only", "send", "--all")
+    bridge = Bridge(here, there, "--topic", "jobs.>", "--direction", "send", "--all")
     try:
         assert any("cannot copy the blob" in line for line in bridge.process.stderr)
         assert there[0].request("DELETE", f"/api/blobs/{filler['$blob']}").ok

@@ -199,11 +199,10 @@ def test_clients_that_disconnect_while_waiting_leak_nothing(three):
 
 def test_the_command_line_passes_clocks_on(three):
     urls = [f"--node={node.url}" for node in three]
-    fields = ["--type", "proposal", "--agent", "ada", "--pattern", "x"]
     clock = ""
     for number in range(6):
         scope = f"cli.clock.{number}"
-        done = hypha("emit", urls[number % 3], *fields, "--scope", scope, "--clock", clock)
+        done = hypha("signal", "propose", scope, "x", urls[number % 3], "--agent", "ada", "--clock", clock)
         made = succeeded(done).strip()
         clock = re.fullmatch(r"clock: ([\w-]+)\n", done.stderr).group(1)
         listed = hypha("events", urls[(number + 1) % 3], "--json", "--scope", scope, "--clock", clock)
@@ -216,6 +215,6 @@ def test_the_command_line_passes_clocks_on(three):
     far = token((replica(three[1]), 1 << 40))
     late = hypha("signals", urls[0], "--clock", far)
     assert late.returncode == 1 and "Hypha-Clock" in late.stderr
-    behind = hypha("emit", urls[0], *fields, "--scope", "cli.clock", "--clock", far)
+    behind = hypha("event", "publish", "cli.clock", "done", urls[0], "--agent", "ada", "--clock", far)
     assert succeeded(behind) and f"behind: {far}\n" in behind.stderr
     assert hypha("events", urls[0], "--clock", "a\r\nX: y").returncode == 2

@@ -114,7 +114,7 @@ def test_a_removed_node_loses_its_share_and_refuses_writes(world):
     refused = b.post(*payment)
     assert refused.status_code == 409 and "hypha members remove" in refused.json()["message"]
     call(away, "PUT", "/api/context/global/note", {"value": "written while away"})
-    hypha("members", "remove", "away", "--node", a.url)
+    hypha("member", "remove", "away", "--node", a.url)
     poll(lambda: b.post(*payment).ok, 20, "the share is inherited", every=0.2)
 
     world.heal()

@@ -389,9 +389,9 @@ def test_the_commands_show_and_control_failed_work(one):
     for failing in (holder, posted):
         fail_shipping(failing)
     id = holder.execution
-    shown = run("execution", id)
+    shown = run("execution", "show", id)
     assert all(text in shown for text in ("charge#1", "ConnectionError: the carrier is down", "\n  ship()\n")), shown
-    assert status("tasks", "retry", posted.id) == "open"
+    assert status("task", "retry", posted.id) == "open"
     assert [status("execution", verb, id) for verb in ("retry", "pause", "resume")] == ["running", "paused", "running"]
     holder.take().fail(pause=True, error=DOWN | {"code": "mismatch"})
     await_status([one], path_of(holder), "paused")

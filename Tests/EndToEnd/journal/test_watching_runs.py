@@ -191,7 +191,7 @@ def test_writes_to_work_that_was_read_from_the_disk_report_their_true_outcome(se
     cluster = secured(flags=["--documents-bytes", "1MiB"])
     operator, bob = cluster.operator, cluster.agent("bob")
     writes = [("executions", "retry", {}, 200), ("executions", "fork", {"from": "pay"}, 201), ("executions", "cancel", {}, 409),
-              ("executions", "resume", {}, 409), ("tasks", "retry", {}, 200)]
+              ("executions", "resume", {}, 409), ("task", "retry", {}, 200)]
     for kind, verb, _, _ in writes:
         work = {"id": kind + verb, "input": "word " * 4_000}
         if kind == "tasks":
@@ -244,14 +244,14 @@ def test_the_commands_show_steps_costs_and_warnings(one, model):
         holder.append(attempt(), step("chat", "your treatment", input=RECORDING, metadata=span(model, 2, direct=True, recorded=True)))
         holder.report("suspend")
         if holder is turn:
-            assert "chat" in run("execution", turn.execution)
+            assert "chat" in run("execution", "show", turn.execution)
         refund = step("refund", metadata={"span": {"type": "tool", "name": "refund"}, "interrupted": 1})
         holder.take().append(attempt(), refund, step("transfer", metadata={"span": {"type": "handoff", "to": "billing"}}))
         holder.complete()
     call(one, "GET", f"/api/executions/{turn.execution}?wait_ms=20000")
-    assert re.search(rf"{turn.agent} +completed \(1 warning\) .* 2\.00\n1 execution", run("execution", "--conversation", conversation))
+    assert re.search(rf"{turn.agent} +completed \(1 warning\) .* 2\.00\n1 execution", run("execution", "list", "--conversation", conversation))
     assert re.search(r"completed \(1 warning\) .* 2\.00 +work\n1 task", run("tasks", "--conversation", conversation))
-    for command in ("execution", turn.execution), ("tasks", posted.id, "--steps"):
+    for command in ("execution", "show", turn.execution), ("task", "steps", posted.id):
         text = run(*command)
         for line in (rf"chat +model {model} +completed +\d+ +3 +2\.00 +replayed\n", "tool refund .* ran 2 times, warning\n",
                      "handoff to billing", r"3 tokens, 2\.00 USD\nwarning: .*refund was interrupted"):
@@ -265,13 +265,13 @@ def test_the_command_shows_the_journals_of_elements_and_the_failed_ones_first(on
     for number in range(22):
         holder.append(step("pay", metadata={"span": {"type": "tool", "outcome": "denied"}}))
         if number == 0:
-            assert re.search(rf"{holder.id}\n.*\npay +tool +denied", succeeded(hypha("execution", holder.execution, "--node", one.url)))
+            assert re.search(rf"{holder.id}\n.*\npay +tool +denied", succeeded(hypha("execution", "show", holder.execution, "--node", one.url)))
         if number < 21:
             holder.complete()
             holder.take()
     holder.fail(retry=False, error=DOWN)
     call(one, "GET", f"/api/executions/{holder.execution}?wait_ms=20000")
-    text = succeeded(hypha("execution", holder.execution, "--node", one.url))
+    text = succeeded(hypha("execution", "show", holder.execution, "--node", one.url))
     tasks = re.findall(r"(\S+)\nOPERATION", text)
     assert (tasks[0], len(set(tasks))) == (holder.id, 20) and "20 of 22 elements" in text
 
@@ -284,6 +284,6 @@ def test_the_command_nests_parallel_steps_and_shows_results_and_the_end_of_a_tra
     traceback = "a frame\n" * 100 + "the cause\nThe above exception was the direct cause of the following exception:\n" + "the SDK\n" * 50
     holder.fail(retry=False, error={"step": "c#1", "type": "ValueError", "message": message, "traceback": traceback})
     call(one, "GET", f"/api/executions/{holder.execution}?wait_ms=20000")
-    text = succeeded(hypha("execution", holder.execution, "--node", one.url))
+    text = succeeded(hypha("execution", "show", holder.execution, "--node", one.url))
     assert re.search(r"\na#1 .*\na#1/look#1 +clerk +tool .* found\nb#1 .*\nb#1/pay#1 .* paid\n", text), text
     assert re.search(rf"\n{message}\n.*--json.*\n(a frame\n){{29}}the cause\n", text), text

@@ -81,6 +81,6 @@ def test_the_command_line_deletes_one_task_or_many(make_cluster):
         node.post("/api/tasks", {"id": id, "created_by": "ada", "description": "d"})
     for id in "abc":
         node.request("DELETE", f"/api/tasks/{id}")
-    assert succeeded(hypha("tasks", "delete", "a", "--node", node.url)) == "deleted 1 task\n"
-    assert succeeded(hypha("tasks", "delete", "--before", FUTURE, "--node", node.url)) == "deleted 2 tasks\n"
+    assert succeeded(hypha("task", "delete", "a", "--node", node.url)) == "deleted 1 task\n"
+    assert succeeded(hypha("task", "delete", "--before", FUTURE, "--node", node.url)) == "deleted 2 tasks\n"
     assert [task["id"] for task in node.get("/api/tasks").json()] == ["d"]

@@ -210,7 +210,7 @@ def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gatew
     assert (budget["tokens_left"], budget["tokens_unavailable"]) == (426, 214)
     assert [(share["node"], share["reason"]) for share in budget["unavailable"]] == [(cluster[2].name, "unreachable")]
     assert f"hypha members remove {cluster[2].name}" in succeeded(hypha("budgets", "--node", cluster[0].url))
-    assert succeeded(hypha("budgets", "release", "--node", cluster[0].url)) == "no share is lost\n"
+    assert succeeded(hypha("budget", "release", "--node", cluster[0].url)) == "no share is lost\n"
     refusal = spend(cluster[0], "ada")
     assert refusal.status_code == 503 and cluster[2].name in refusal.text and billed(provider) == 400
     assert cluster[0].request("DELETE", f"/api/cluster/members/{cluster[2].name}").ok
@@ -248,7 +248,7 @@ def test_the_share_of_a_wiped_node_is_unavailable_until_it_is_released(world, ga
     budget = node.get("/api/budgets/agent/ada").json()
     assert (billed(provider), budget["tokens_left"], budget["tokens_unavailable"]) == (450, 26, 164)
     assert [share["reason"] for share in budget["unavailable"]] == ["lost"]
-    assert "released the shares of" in succeeded(hypha("budgets", "release", "--node", node.url))
+    assert "released the shares of" in succeeded(hypha("budget", "release", "--node", node.url))
     poll(lambda: spend(node, "ada").status_code == 429 and billed(provider) == 600, 30, "the whole budget is spent")
     assert "unavailable" not in node.get("/api/budgets/agent/ada").json()
 

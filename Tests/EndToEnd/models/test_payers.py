@@ -271,8 +271,8 @@ def test_a_program_under_hypha_run_passes_its_starters_on(shared, agents, tmp_pa
     message = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": delegation})
     commands = [
         f"echo '{message}' | hypha mcp",
-        f"hypha tasks --post d --skill {name}",
-        f"hypha workflow {name} --run 1",
+        f"hypha task post d --capability {name}",
+        f"hypha workflow run {name} 1",
         f"hypha execution fork {failed_execution(shared.operator, worker).rpartition('/')[2]} --from run",
         f"""{sys.executable} -c 'import hypha_cluster; hypha_cluster.Client().post_task("d", to="{name}")'""",
     ]

@@ -40,16 +40,16 @@ def test_the_sdk_the_command_and_aethermind_manage_the_same_agents(three):
     node = three[0]
 
     def command(*arguments: str):
-        return hypha("prompt-agents", *arguments, "--node", node.url)
+        return hypha("prompt-agent", *arguments, "--node", node.url)
 
     with Client(node.url) as client:
         made = client.set_prompt_agent("bard", model="m", system_prompt="Rhyme.", timeout=7, retries=0)
         assert made in list(client.prompt_agents())
-        succeeded(command("bard", "--temperature", "0.5"))
+        succeeded(command("set", "bard", "--temperature", "0.5"))
         assert client.prompt_agent("bard") == made.model_copy(update={"temperature": 0.5})
-        assert "Rhyme." in succeeded(command())
+        assert "Rhyme." in succeeded(command("list")) and "Rhyme." in succeeded(command("show", "bard"))
         assert node.get("/compat/aethermind/api/agents/bard").json()["config"]["timeout"] == 7_000
-        for delete in (lambda: client.delete_prompt_agent("bard"), lambda: succeeded(command("bard", "--delete")),
+        for delete in (lambda: client.delete_prompt_agent("bard"), lambda: succeeded(command("delete", "bard")),
                        lambda: node.request("DELETE", "/api/agents/bard"), lambda: node.request("DELETE", "/compat/aethermind/api/agents/bard")):
             assert client.set_prompt_agent("bard", model="n").system_prompt is None
             assert node.get("/api/agents/bard").json()["agent_type"] == "prompt"
@@ -57,7 +57,7 @@ def test_the_sdk_the_command_and_aethermind_manage_the_same_agents(three):
             assert node.get("/api/agents/bard").status_code == 404
             with pytest.raises(NotFound):
                 client.prompt_agent("bard")
-    assert "add --model" in command("bard", "--system", "x").stderr
+    assert "add --model" in command("set", "bard", "--system", "x").stderr
     for body, field in (({}, "model"), ({"model": "m", "temperature": 3}, "temperature"), ({"model": "m", "prompt": "x"}, "prompt")):
         refused = node.request("PUT", "/api/prompt-agents/bard", json=body)
         assert refused.status_code == 400 and field in refused.json()["message"]

@@ -95,8 +95,8 @@ def test_a_cap_in_dollars_counts_only_the_operators_prices(shared, gateways, pro
     provider = providers(default=completion(prompt=10, output=400))
     gateways(shared, providers={"p": provider}, models={"*": "p/*"}, tenants={"globex": {}}, links=2, environment={"HYPHA_TOKEN": operator.token})
 
-    def cap(*flags: str, tenant: str = "globex"):
-        return hypha("tenant", "cap", tenant, *flags, "--key-file", str(shared.key_file), "--node", shared.url(0))
+    def cap(verb: str, *flags: str, tenant: str = "globex"):
+        return hypha("tenant", f"{verb}-cap", tenant, *flags, "--key-file", str(shared.key_file), "--node", shared.url(0))
 
     def chat(model: str = "org/m"):
         return post(shared[0], {"model": model, "max_tokens": 400}, key=admin.token)
@@ -104,20 +104,20 @@ def test_a_cap_in_dollars_counts_only_the_operators_prices(shared, gateways, pro
     for model in "org/m", "p/org/m", "other":
         admin.ok("PUT", f"/api/prices/{model}", {"input": 0})
     shared.operator.ok("PUT", "/api/prices/org/m", {"input": 0, "output": 1_000})
-    assert "has no cap" in cap().stderr and "no tenant" in cap(tenant="nobody").stderr
-    assert "month" in succeeded(cap("--usd", "1", "--per", "month"))
+    assert "has no cap" in cap("show").stderr and "no tenant" in cap("show", tenant="nobody").stderr
+    assert "month" in succeeded(cap("set", "--usd", "1", "--per", "month"))
     admin.denied("POST", "/api/budgets/release")
     admin.denied("PUT", "/api/prices/p/org/m", {"input": 0})
     assert [admin.request("PUT", f"/api/prices/{name}", {"input": 0}).status_code for name in ("*other", "%2Aother")] == [400, 400]
     assert "no locked price" in chat("other").text and "no locked price" in chat("*org/m").text
     assert [chat().status_code for _ in range(3)] == [200, 200, 429] and len(provider.seen) == 2
 
-    raised = json.loads(succeeded(cap("--usd", "2", "--json")))
+    raised = json.loads(succeeded(cap("set", "--usd", "2", "--json")))
     assert (raised["per"], raised["usd_spent"], admin.ok("GET", "/api/costs/summary")["total"]) == ("month", 0.8, 0.8) and chat().ok
     shared.operator.ok("PUT", "/api/prices/other", {"input": 0, "output": 500})
     poll(lambda: chat("other").ok, 10, "the new price applies")
     assert admin.ok("GET", CAP)["usd_spent"] == 1.4
-    succeeded(cap("--remove"))
+    succeeded(cap("remove"))
     operator.ok("PUT", "/api/model-limits/cluster", {"requests_per_minute": 1})
     assert [chat("other").status_code for _ in range(2)] == [200, 429]
 

@@ -51,7 +51,7 @@ def test_one_container_keeps_its_key_and_its_data(machine):
     machine.run(documented(GUIDE, "docker run"))
     assert "1 of 1 reachable" in machine.run(documented(GUIDE, "hypha init"))
     assert machine.run("curl -sk -o /dev/null -w '%{http_code}' https://localhost:5443/api/events") == "401"
-    machine.run(LOGGED_IN + "hypha emit --topic jobs --type kept --agent ada; docker rm -f hypha")
+    machine.run(LOGGED_IN + "hypha event publish jobs kept --agent ada; docker rm -f hypha")
     machine.run(documented(GUIDE, "docker run"))
     machine.until(LOGGED_IN + "hypha events | grep kept")
 
@@ -61,7 +61,7 @@ def test_compose_survives_a_rotation_the_loss_of_volumes_and_a_new_image(machine
     assert b"hypha key new" in machine.execute(here + "docker compose up --wait").stderr
     assert "3 of 3 reachable" in machine.run(documented(GUIDE, "test -e .env"))
     old = machine.run(here + "cut -d = -f 2 .env")
-    machine.run(LOGGED_IN + "hypha emit --topic jobs --type kept --agent ada; hypha key rotate")
+    machine.run(LOGGED_IN + "hypha event publish jobs kept --agent ada; hypha key rotate")
     machine.until(here + f"docker compose exec -T -e HYPHA_KEY= hypha-1 hypha key show | grep -vF {old}")
     machine.run(here + documented(GUIDE, "key=$(docker"))
     machine.run(LOGGED_IN + here + """
@@ -71,7 +71,7 @@ def test_compose_survives_a_rotation_the_loss_of_volumes_and_a_new_image(machine
     machine.run(documented(GUIDE, "test -e .env"))
     machine.until(LOGGED_IN + "hypha events | grep kept")
 
-    machine.run(LOGGED_IN + "hypha agents ada --register; hypha chats lab --create --agent ada; hypha chats lab --say sealed --agent ada")
+    machine.run(LOGGED_IN + "hypha agent register ada; hypha chat create lab --agent ada; hypha chat say lab sealed --agent ada")
     machine.run(here + documented(GUIDE, "data backup"))
     assert machine.run(here + "stat -c %a hypha-keys.backup") == "600"
     machine.run(here + "docker compose down --volumes; rm .env; sudo chown -R root /var/backups/hypha")
@@ -80,7 +80,7 @@ def test_compose_survives_a_rotation_the_loss_of_volumes_and_a_new_image(machine
     machine.run(documented(GUIDE, "docker build").replace("docker build", "docker build --label next"))
     assert "finished" in machine.run(here + documented(GUIDE, "hypha-1 hypha upgrade"))
     assert before.isdisjoint(machine.run("docker ps -q").split())
-    machine.until(LOGGED_IN + "hypha members | grep '3 of 3'; hypha events | grep kept; hypha chats lab --agent ada | grep sealed")
+    machine.until(LOGGED_IN + "hypha members | grep '3 of 3'; hypha events | grep kept; hypha chat read lab --agent ada | grep sealed")
 
 
 def with_docker(command: str) -> str:
@@ -133,16 +133,16 @@ def test_the_pods_of_the_manifest_survive_new_addresses_an_outdated_secret_and_t
             machine.run(f"""sudo sed -i '/hypha/d; 1a {addresses["hypha-0"]} {host}' /etc/hosts
                 HYPHA_TOKEN={token} hypha login https://{host}:{service["spec"]["ports"][0]["port"]}""")
         machine.until(LOGGED_IN + "hypha members | grep '3 of 3'; test $(hypha members | grep -c 'alive.*voter') = 3")
-        assert machine.run(LOGGED_IN + "hypha emit --topic jobs --type kept --agent ada; hypha events").count("kept") == generation
+        assert machine.run(LOGGED_IN + "hypha event publish jobs kept --agent ada; hypha events").count("kept") == generation
         machine.run(with_docker(documented(GUIDE, "data export")) + "grep kept all.ndjson")
         assert " 0 refused" in machine.run(LOGGED_IN + "hypha data import all.ndjson")
         assert "finished" in machine.run(with_docker(documented(GUIDE, "-- hypha upgrade")))
         if generation == 2:
-            machine.run(LOGGED_IN + "hypha agents ada --register; hypha chats lab --create --agent ada; hypha chats lab --say sealed --agent ada")
+            machine.run(LOGGED_IN + "hypha agent register ada; hypha chat create lab --agent ada; hypha chat say lab sealed --agent ada")
             run_job(machine, "backup")
             machine.run(with_docker(documented(GUIDE, "kubernetes-backup").splitlines()[-1]))
         if generation == 3:
-            machine.run(LOGGED_IN + "hypha chats lab --agent ada | grep sealed")
+            machine.run(LOGGED_IN + "hypha chat read lab --agent ada | grep sealed")
         machine.run("docker exec hypha-0 hypha key rotate")
         machine.until(f"{show_key} | grep -vFf secret/key")
         machine.run('docker exec hypha-0 hypha key drop "$(docker exec hypha-0 hypha key list --json | jq -rs last.id)"')

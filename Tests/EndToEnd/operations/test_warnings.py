@@ -56,7 +56,7 @@ def test_a_full_cluster_warns_and_can_still_be_managed(secured):
     cluster[2].kill()
     node.wait_for_output("is dead", 30)
     at = "--data", str(node.data), "--node", node.url
-    succeeded(hypha("members", "remove", "n3", *at))
+    succeeded(hypha("member", "remove", "n3", *at))
     cluster.use_key(re.search(r"hyk1_\S+", succeeded(hypha("key", "rotate", "--evict", "n2", *at)))[0])
 
     for number in range(60):

@@ -68,8 +68,8 @@ struct DisplayTests {
 
     @Test("watch subscribes to the given patterns, or to all topics and scopes")
     func watch() {
-        #expect(WatchCommand(scope: "ui.>").filters.map { $0.json } == [["scope": "ui.>"]])
-        #expect(WatchCommand().filters.map { $0.json } == [["topic": ">"], ["scope": ">"]])
+        #expect(EventFollowCommand(scope: "ui.>").filters.map { $0.json } == [["scope": "ui.>"]])
+        #expect(EventFollowCommand().filters.map { $0.json } == [["topic": ">"], ["scope": ">"]])
     }
 
     @Test("Decimals are shortened and padded, and halves are rounded away from zero")

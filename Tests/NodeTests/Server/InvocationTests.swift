@@ -49,7 +49,7 @@ struct InvocationTests {
             #expect(text.contains("\nexamples:\n  hypha \(page.name)"))
             #expect(text.split(separator: "\n").allSatisfy { $0.count <= 120 })
             #expect(printed("help \(page.name)") == text && printed("\(page.name) -h") == text)
-            #expect(try #require(printed("--help")).contains("\n  \(page.name) "))
+            #expect(try #require(printed("--help")).contains("\n  \(page.firstWord) "))
         }
         let serve = try #require(printed("serve --help"))
         for flag in ServeCommand.flags where !flag.row.isHidden {
@@ -64,37 +64,34 @@ struct InvocationTests {
     func groups() throws {
         let (help, man) = (try #require(printed("--help")), ManPage.text(Invocation.groups, version: "1"))
         for group in Invocation.groups {
-            let first = try #require(group.commands.first).page.name
-            #expect(help.contains("\n\n\(group.title):\n  \(first) "))
-            #expect(man.contains("\(group.title.uppercased())\"\n.SS \"hypha \(first)"))
+            let first = try #require(group.commands.first).page
+            #expect(help.contains("\n\n\(group.title):\n  "))
+            #expect(man.contains("\(group.title.uppercased())\"\n.SS \"hypha \(first.name)"))
+        }
+        for noun in Invocation.grammar.nouns {
+            #expect(help.contains("\(noun.summary)\n") && help.contains("  \(noun.verbs.joined(separator: " "))\n"))
         }
         #expect(Set(Invocation.commands.map { $0.page.name }).count == Invocation.commands.count)
     }
 
     @Test("The flag column is aligned regardless of the flags' lengths")
     func alignment() throws {
-        let lines = try #require(printed("emit --help")).split(separator: "\n").filter { $0.hasPrefix("  --") }
-        let columns = zip(lines, EmitCommand.flags).map { line, flag in
+        let lines = try #require(printed("event publish --help")).split(separator: "\n").filter { $0.hasPrefix("  --") }
+        let columns = zip(lines, EventPublishCommand.flags).map { line, flag in
             line.range(of: flag.row.summary).map { line.distance(from: line.startIndex, to: $0.lowerBound) }
         }
-        #expect(lines.count == EmitCommand.flags.count && Set(columns).count == 1 && columns.first != .some(nil))
+        #expect(
+            lines.count == EventPublishCommand.flags.count && Set(columns).count == 1 && columns.first != .some(nil))
     }
 
     @Test("The message for an unknown command names the nearest one, or lists all")
     func unknown() {
         #expect(refusal("sreve")?.message == "'sreve' is not a command; did you mean serve?")
-        #expect(refusal("emitt --type x")?.message == "'emitt' is not a command; did you mean emit?")
-        #expect(
-            refusal("xyzzy")?.message.hasSuffix(
-                "serve, init, cluster, members, health, usage, upgrade, demo, emit, events, watch, signals, groups, retention, agents, prompt-agents, messages, chats, context, "
-                    + "tasks, approvals, workflow, execution, logs, costs, budgets, run, llm, mcp, bridge, forward, token, role, can, tenant, login, env, cert, key, blob, data, bench, completions, man"
-            )
-                == true)
+        #expect(refusal("evnts --limit 1")?.message == "'evnts' is not a command; did you mean events?")
+        #expect(refusal("xyzzy")?.message.contains("the commands are signal, agent, chat, serve, init") == true)
         #expect(refusal("")?.message.hasPrefix("a command is missing") == true)
-        #expect(
-            refusal("bench fan")?.message
-                == "bench: expected post, fanout or executions, not 'fan'; did you mean fanout?")
-        #expect(refusal("members --jsn")?.command == "members")
+        #expect(refusal("bench fan")?.message == "'fan' is not a verb of hypha bench; did you mean fanout?")
+        #expect(refusal("members --jsn")?.command == "member list")
     }
 
     @Test("A variable that resembles a setting is refused, and those of other programs are not")
@@ -131,54 +128,18 @@ struct InvocationTests {
             ("members --node http://a:1/path", [:], nil),
         ]
         for (line, environment, expected) in rows {
-            let members = try? read(MembersCommand.self, line, environment)
+            let members = try? read(MemberListCommand.self, line, environment)
             #expect(members?.options.nodes.map(\.description).joined(separator: " ") == expected, "\(line)")
         }
     }
 
-    @Test("emit builds the event from its flags; value and pattern override those in the payload")
-    func emit() throws {
-        let line = [
-            "emit", "--type", "reward", "--scope", "ui.login", "--agent", "a1", "--parent", "p1", "--parent", "p,2",
-            "--payload", #"{"value":1,"why":"x"}"#, "--value", "0.50", "--pattern", "fast", "--id",
-            "9b2f6c1e-5f0a-4d59-9a3e-0c6f1d2b7a48",
-        ]
-        guard case .run(let command as EmitCommand) = try parse(line, ["HYPHA_TRACE": "t9"]) else {
-            Issue.record("not an emit")
-            return
-        }
+    @Test("event publish builds the event from its operands and flags")
+    func publish() throws {
+        let command = try read(EventPublishCommand.self, "event publish jobs.build done [1] --agent ada --trace c")
         #expect(
-            String(decoding: command.event(freshTrace: "t").encoded(), as: UTF8.self)
-                == #"{"id":"9b2f6c1e-5f0a-4d59-9a3e-0c6f1d2b7a48","type":"reward","scope":"ui.login","trace_id":"t9","#
-                + #""agent_id":"a1","parent_ids":["p1","p,2"],"payload":{"why":"x","value":0.50,"pattern":"fast"}}"#)
-    }
-
-    @Test("emit with a topic makes a bus event of any type")
-    func emitOnTopic() throws {
-        let command = try read(EmitCommand.self, "emit --topic jobs.build --type done --agent ada --trace c --data [1]")
-        #expect(
-            String(decoding: command.event(freshTrace: "t").encoded(), as: UTF8.self)
+            String(decoding: command.event.encoded(), as: UTF8.self)
                 == #"{"topic":"jobs.build","type":"done","source":"ada","correlation_id":"c","data":[1]}"#)
-    }
-
-    @Test("emit reports missing or invalid flags before it contacts a node")
-    func emitMistakes() {
-        let start = "emit --type reward --scope s --agent a "
-        #expect(
-            refusal("emit --agent a")?.message.hasPrefix("--topic and --type are missing; usage:") == true)
-        #expect(
-            refusal("emit --scope s --agent a --type rewrad")?.message.hasSuffix("not 'rewrad'; did you mean 'reward'?")
-                == true)
-        #expect(refusal(start + "--payload [1]")?.message.contains("expected a JSON object, for example") == true)
-        #expect(
-            refusal(start + "--payload {")?.message
-                .contains("JSON (the text ends inside an object or array at byte 1)") == true)
-        #expect(refusal(start + "--value x")?.message == "--value: expected a number, for example 0.5, not 'x'")
-        #expect(refusal(start + "--id 12")?.message.contains("expected a UUID") == true)
-        #expect(refusal(start + "--topic t")?.message.hasPrefix("--topic and --scope cannot be used together") == true)
-        #expect(refusal(start + "--data 1")?.message.hasPrefix("--scope and --data cannot be used together") == true)
-        #expect(refusal("emit --topic t --type x --agent a --value 1")?.message.contains("--value cannot") == true)
-        #expect(refusal("events --scope a --id b")?.message.hasPrefix("--scope and --id cannot be used") == true)
+        #expect(refusal("event publish t x --agent a --id 12")?.message.contains("expected a UUID") == true)
     }
 
     @Test(
@@ -224,15 +185,11 @@ struct InvocationTests {
         #expect(restore.source == "s" && restore.directory == "d" && restore.acceptsLoss)
         #expect(show.directory == "d" && show.json && check.directory == "d")
         let rows = [
-            ("data", "data: expected check, show, backup, restore, export or import"),
-            (
-                "data chekc d",
-                "data: expected check, show, backup, restore, export or import, not 'chekc'; did you mean check?"
-            ),
+            ("data chekc d", "'chekc' is not a verb of hypha data; did you mean check?"),
             ("data check", "DIR is missing; usage: hypha data check DIR"),
             ("data backup d", "TARGET is missing; usage: hypha data backup DIR TARGET"),
             ("data check d e", "unexpected argument 'e'; usage: hypha data check DIR"),
-            ("data check --json d", "--json is not a flag of hypha data check; the flags are --key-file"),
+            ("data check --force d", "--force is not a flag of hypha data check; the flags are --json --key-file"),
             (
                 "data restore --acept-loss s d",
                 "--acept-loss is not a flag of hypha data restore; did you mean --accept-loss?"
@@ -242,63 +199,55 @@ struct InvocationTests {
         let help = try #require(printed("data backup --help"))
         #expect(help.contains("\n  DIR     A node's directory\n"))
         #expect(printed("key new --help")?.contains("flags") == false)
-        #expect(printed("data --help")?.contains("usage: hypha data restore [flags] SOURCE DIR\n") == true)
+        #expect(printed("data restore --help")?.contains("usage: hypha data restore [flags] SOURCE DIR\n") == true)
     }
 
-    @Test("The list commands take an optional positional argument, and refuse flags that do not go together")
-    func lists() throws {
-        #expect(try read(AgentsCommand.self, "agents").agent == "")
-        #expect(try read(AgentsCommand.self, "agents --json ada").agent == "ada")
-        #expect(printed("context --help")?.contains(" hypha context [flags] NAMESPACE KEY --delete\n") == true)
-        let context = try read(ContextCommand.self, "context plans goal --set 3")
-        #expect(context.namespace == "plans" && context.key == "goal" && context.value == .number("3"))
+    @Test("Operands are parsed like flags; a negative number and anything after -- is an operand")
+    func operands() throws {
+        #expect(try read(ContextListCommand.self, "context list").namespace == "")
+        #expect(try read(ContextListCommand.self, "context list --json plans").namespace == "plans")
+        let context = try read(ContextSetCommand.self, "context set plans goal -3")
+        #expect(context.key.namespace == "plans" && context.key.key == "goal" && context.value == .number("-3"))
+        #expect(try read(MessageSendCommand.self, "message send bob --agent ada -- --help").text == "--help")
         let rows = [
-            ("messages", "AGENT is missing; usage: hypha messages AGENT"),
+            ("message send bob", "TEXT is missing; usage: hypha message send RECEIVER TEXT"),
+            ("task show -- a b", "unexpected arguments after '--': b"),
             ("completions tcsh", "unknown shell 'tcsh'; completions exist for bash, zsh, fish"),
         ]
         for (line, message) in rows { #expect(refusal(line)?.message == message) }
-        #expect(refusal("context plans goal --set {")?.message.hasPrefix("--set: expected JSON, for example 3") == true)
+        #expect(refusal("context set plans goal {")?.message.hasPrefix("VALUE: expected JSON, for example 3") == true)
     }
 
     @Test(
-        "An argument that would have no effect is refused",
+        "A missing argument is refused, and so is one that would have no effect",
         arguments: [
-            ("context plans --set 3", "KEY is missing"),
-            ("context plans goal --set 3 --delete", "--set and --delete cannot be used together"),
-            ("messages bob --send hi", "--from is missing"), ("chats --say hi", "CHAT and --agent are missing"),
-            ("messages bob --from ada --send hi --all", "--all and --send and --from cannot be used together"),
-            ("execution --approve a", "EXECUTION is missing"), ("execution e --reject", "--approve is missing"),
-            ("tasks t --post x", "TASK and --post cannot be used together"),
-            ("workflow w --run {} --delete", "--run and --delete cannot be used together"),
-            ("agents ada --status idle", "AGENT and --status cannot be used together"),
+            ("context list --reverse", "NAMESPACE is missing"), ("message send bob hi", "--agent is missing"),
+            ("execution fork e", "--from is missing"), ("task delete", "TASK or --before is missing"),
+            ("task delete t --status failed", "TASK and --status cannot be used together"),
+            ("execution delete e --workflow w", "EXECUTION and --workflow cannot be used together"),
+            ("execution resume", "EXECUTION or --workflow is missing"),
+            ("events --scope a --trace b", "--scope and --trace cannot be used together"),
+            ("prompt-agent set poet", "a setting is missing"), ("tenant set-cap t --per day", "an amount is missing"),
             (
                 "bench post --node https://a:1",
                 "--node: expected an http:// URL, because benchmarks do not use TLS, not 'https://a:1'"
             ),
             ("events --topic a --topic b", "--topic is given twice, but takes one value"),
         ])
-    func modes(line: String, message: String) {
+    func conflicts(line: String, message: String) {
         #expect(refusal(line)?.message.split(separator: ";").first == message[...])
     }
 
-    @Test("A variable can complete a mode, and does not rule one out")
-    func modesWithVariables() {
-        for line in ["chats plans --say hi", "tasks t"] { #expect(refusal(line, ["HYPHA_AGENT": "ada"]) == nil) }
-    }
-
-    @Test("Modes name only the command's own operands and flags")
-    func modesAreComplete() {
-        for command in Invocation.commands {
-            let operands = command.words.map { $0.usage.filter { !"[]".contains($0) } }
-            let known = operands + command.allRows.map { "--\($0.name)" }
-            #expect(command.page.modes.flatMap(\.words).map(\.name).filter { !known.contains($0) } == [])
-        }
+    @Test("HYPHA_AGENT names the agent to act as, and filters no list")
+    func agentVariable() throws {
+        #expect(try read(TaskPostCommand.self, "task post x", ["HYPHA_AGENT": "ada"]).agent == "ada")
+        #expect(try read(TaskListCommand.self, "tasks", ["HYPHA_AGENT": "ada"]).agent == nil)
     }
 
     @Test("Completions and the manual page list exactly the commands and flags of the help")
     func tables() throws {
         let man = ManPage.text(Invocation.groups, version: "1").replacing("\\-", with: "-")
-        let scripts = Completions.shells.map { Completions.script($0, for: Invocation.commands) }
+        let scripts = Completions.shells.map { Completions.script($0, for: Invocation.grammar) }
         for command in Invocation.commands {
             let help = try #require(printed("\(command.page.name) --help"))
             let flags = help.split(separator: "\n").filter { $0.hasPrefix("  --") }.map { $0.split(separator: " ")[0] }

@@ -197,7 +197,7 @@ class Nemesis:
         url = self.rng.choice([node.url for node in self.nodes if node.running])
 
         def is_removed() -> bool:
-            done = hypha("members", "remove", old.name, "--node", url)
+            done = hypha("member", "remove", old.name, "--node", url)
             assert done.returncode == 0, done.stderr
             return True
 

@@ -28,7 +28,7 @@ from .writer import Writer
 _UNWIND_TIME = 1.0
 _ADVICE = (
     "Restore the code, pin names with name=, guard the change with patched(), or keep the recorded outcomes with "
-    "`hypha execution resume --accept` (`hypha tasks retry --accept` for a posted task)"
+    "`hypha execution resume --accept` (`hypha task retry --accept` for a posted task)"
 )
 _DETERMINISM_ADVICE = "Code outside steps must be deterministic; move I/O, the time and randomness into steps"
 
