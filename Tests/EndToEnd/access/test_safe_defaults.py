@@ -49,6 +49,8 @@ def test_the_logged_command_logs_the_operator_in(secured, tmp_path, durable):
     assert outdated.returncode == 0 and "is ready" in outdated.stdout and "does not accept your token" in outdated.stderr
     succeeded(hypha(*shlex.split(re.search("`hypha (login .*)`", log)[1]), **home))
     succeeded(hypha("token", "create", "ada", *at, **home))
+    assert json.loads(succeeded(hypha("env", "--json", **home)))["HYPHA_NODES"] == cluster.url(0)
+    assert json.loads(succeeded(hypha("key", "show", "--json", "--key-file", str(cluster.key_file)))) == {"key": cluster.key}
 
 
 def test_a_login_with_the_key_verifies_a_tls_port(networked, tmp_path):

@@ -47,6 +47,7 @@ def test_check_accepts_an_intact_directory(filled):
         for path in files(filled.data):
             assert path.name in text, text
         assert "is intact" in text
+        assert json.loads(succeeded(data_command("check", filled.data, "--json")))["damage"] == []
         assert contents(filled.data) == before
         if filled.running:
             filled.kill()

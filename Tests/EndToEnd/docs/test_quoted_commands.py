@@ -10,8 +10,10 @@ FOLDERS = ["docs", "Sources", "Clients", "Packaging", "Examples"]
 SUFFIXES = {".md", ".swift", ".py", ".js", ".mjs", ".yml"}
 # A command in backticks, or one that begins a line of a shell script.
 QUOTED = re.compile(r"(?:`|^ *(?:sudo )?)hypha ([a-z][^`\n]*)", re.M)
-# Arguments in quotes, and whatever follows the command.
-NOT_FLAGS = re.compile(r"""'[^']*'|"[^"]*"|\$\([^)]*\)|(?: -- |[|;&#)]).*""")
+# The label of a key derivation.
+NOT_COMMANDS = {"keys 1"}
+# Arguments in quotes, substitutions, and whatever follows the command.
+NOT_FLAGS = re.compile(r"""'[^']*'|"[^"]*"|[$\\]\([^)]*\)|(?: -- |[|;&#)]).*""")
 
 
 @functools.cache
@@ -45,6 +47,14 @@ def test_the_check_finds_old_forms():
 
 def test_every_quoted_command_exists():
     files = [ROOT / "README.md", *(file for folder in FOLDERS for file in (ROOT / folder).rglob("*") if file.suffix in SUFFIXES)]
-    quoted = [(file, line) for file in files for line in QUOTED.findall(file.read_text())]
+    quoted = [(file, line) for file in files for line in QUOTED.findall(file.read_text()) if line not in NOT_COMMANDS]
     assert len(quoted) > 300
-    assert [f"{file.relative_to(ROOT)}: hypha {line}: {found}" for file, line in quoted if (found := mistake(line))] == []
+    mistakes = [f"{file.relative_to(ROOT)}: hypha {line}: {found}" for file, line in quoted if (found := mistake(line))]
+    assert not mistakes, "\n".join(mistakes)
+
+
+def test_the_reference_lists_the_verbs_of_every_noun():
+    nouns = re.findall(r"^  ([\w-]+) .*\n {4,}([a-z -]+)$", help_of(), re.M)
+    page = (ROOT / "docs/reference/configuration.md").read_text()
+    rows = {noun: re.findall(r"[\w-]+", verbs) for noun, verbs in re.findall(r"^\| `([\w-]+)` \| (`.*`) \| \[", page, re.M)}
+    assert {noun: sorted(verbs.split()) for noun, verbs in nouns} == {noun: sorted(verbs) for noun, verbs in rows.items()}
