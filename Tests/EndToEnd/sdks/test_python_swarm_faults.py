@@ -5,6 +5,7 @@ import itertools
 import subprocess
 import sys
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -25,9 +26,9 @@ def cluster(tmp_path):
         yield cluster
 
 
-def meet(cluster, **places: int) -> list:
+def meet(cluster, fails_over: bool = True, **places: int) -> list:
     """Returns each agent's chat, once all nodes know all members."""
-    chats = [cluster.agent(name, at).chat("lab", create=True) for name, at in places.items()]
+    chats = [cluster.agent(name, at, fails_over=fails_over).chat("lab", create=True) for name, at in places.items()]
     chats[0].set_rules(slot=SLOT)
     for node in cluster.nodes:
         view = node.client().chat("lab", join=False)
@@ -67,8 +68,21 @@ def test_reading_and_following_get_each_message_once_through_a_partition_and_a_c
     assert read == followed == ["Shall we ship?", "Do not ship: the audit failed.", "We wait."]
 
 
+def test_a_message_that_was_retried_on_the_other_side_is_read_once(cluster):
+    ada, bob = meet(cluster, fails_over=False, ada=2, bob=0)
+    stream = bob.follow(last=0)
+    cluster.partition([cluster.nodes[2]])
+    message = {"id": str(uuid.uuid4()), "from": "ada", "content": "once"}
+    for node in (cluster.nodes[2], cluster.nodes[0]):
+        node.client().request("POST", "/api/chats/lab/messages", message)
+    assert next(stream).content == "once"
+    cluster.heal()
+    ada.say("last")
+    assert next(stream).content == "last"
+
+
 def test_both_speakers_of_a_partition_finish_their_turns_after_the_heal(cluster):
-    chats = meet(cluster, ada=0, cy=2)
+    chats = meet(cluster, fails_over=False, ada=0, cy=2)
     cluster.partition([cluster.nodes[2]])
     have_turns, has_healed = threading.Barrier(3), threading.Event()
 
@@ -130,7 +144,7 @@ def test_the_turn_of_a_killed_agent_moves_on(cluster):
 
 
 def test_a_chat_that_loses_its_id_continues_under_the_new_one(cluster):
-    ada, cy = cluster.agent("ada", at=0), cluster.agent("cy", at=2)
+    ada, cy = cluster.agent("ada", at=0, fails_over=False), cluster.agent("cy", at=2, fails_over=False)
     cluster.partition([cluster.nodes[2]])
     first, second = ada.chat("board", create=True, open=False), cy.chat("board", create=True, open=False)
     second.say("before")

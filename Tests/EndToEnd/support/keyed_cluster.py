@@ -37,6 +37,6 @@ class KeyedCluster(LocalCluster):
     def urls_from(self, first: int) -> list[str]:
         return self.urls[first:] + self.urls[:first]
 
-    def agent(self, name: str, at: int = 0) -> Client:
-        """A client with the agent's own token. It starts at one node, and fails over to the others."""
-        return self._cleanup.enter_context(Client(self.urls_from(at), token=self.token(name)))
+    def agent(self, name: str, at: int = 0, *, fails_over: bool = True) -> Client:
+        """A client with the agent's own token, which starts at one node."""
+        return self._cleanup.enter_context(Client(self.urls_from(at) if fails_over else self.urls[at], token=self.token(name)))

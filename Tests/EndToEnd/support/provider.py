@@ -205,6 +205,8 @@ class Provider:
             texts = body["input"] if isinstance(body["input"], list) else [body["input"]]
             return {"object": "list", "model": body["model"], "usage": {"prompt_tokens": 3, "total_tokens": 3},
                     "data": [{"object": "embedding", "index": at, "embedding": self.embed(text)} for at, text in enumerate(texts)]}
+        if path.endswith("/count_tokens"):
+            return 404, b"404 page not found", {}
         if path.endswith("/responses") and self.stored is not None:
             return self.store(body)
         response = {"completions": chat, "messages": messages, "responses": responses}[path.rpartition("/")[2]](body)
