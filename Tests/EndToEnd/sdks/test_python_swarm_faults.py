@@ -42,7 +42,8 @@ def contents(messages) -> list:
 
 def nodes_of(node, name: str) -> list[str]:
     """The nodes at which an agent is connected, as one node sees it."""
-    return [it["node"] for it in node.client().request("GET", f"/api/presence/{name}")["sessions"] if not it["node_gone"]]
+    connected = node.client().request("GET", "/api/presence")
+    return [it["node"] for found in connected if found["agent_id"] == name for it in found["sessions"] if not it["node_gone"]]
 
 
 def test_reading_and_following_get_each_message_once_through_a_partition_and_a_crash(cluster):
@@ -121,13 +122,17 @@ def test_a_turn_and_a_wait_for_it_outlast_their_node(cluster):
     eventually(lambda: nodes_of(cluster.nodes[1], "ada"), "ada has connected again")
 
 
-def test_the_connection_moves_with_the_requests_to_the_other_side_of_a_partition(cluster):
-    ada, _ = meet(cluster, ada=2, bob=0)
-    ada.set_rules(strict=True)
+def test_connections_move_with_the_requests_to_the_other_side_of_a_partition(cluster):
+    ada = cluster.agent("ada", at=2)
+    chat, events = ada.chat("lab", create=True), ada.follow_signals("dates")
+    chat.set_rules(strict=True)
+    eventually(lambda: all(node.client().chat("lab", join=False).speaker().strict for node in cluster.nodes), "all nodes know the rule")
     cluster.partition([cluster.nodes[2]])
     # Her node has no majority, so her request goes to another.
-    with ada.turn():
-        eventually(lambda: nodes_of(cluster.nodes[0], "ada") in (["node-1"], ["node-2"]), "ada is connected where she speaks")
+    with chat.turn():
+        eventually(lambda: {"node-1", "node-2"} & set(nodes_of(cluster.nodes[0], "ada")), "ada is connected where she speaks")
+        eventually(lambda: "node-3" not in nodes_of(cluster.nodes[2], "ada"), "her old node has no connection of hers")
+        assert ada.propose("dates", "iso").id == next(events).id
 
 
 def test_the_turn_of_a_killed_agent_moves_on(cluster):

@@ -50,7 +50,7 @@ class AsyncEventStream(AsyncStream[E]):
         self._transport, self._model, self._filters = transport, model, filters
         #: The next event, while its values are loaded. It outlives a cancelled `anext`.
         self._loading: asyncio.Future[Any] | None = None
-        self._session = Session(transport, self._handshake)
+        self._session = Session(transport, self._handshake, follows_requests=True)
         self._is_closed = False
 
     async def _handshake(self) -> list[dict[str, Any]]:

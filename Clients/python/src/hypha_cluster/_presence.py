@@ -9,9 +9,6 @@ from ._loop import on_io_loop
 from ._transport import Session, Transport, logger
 from .errors import HyphaError
 
-#: How often the connection checks whether requests still go to its node, in seconds.
-_CHECK_INTERVAL = 1.0
-
 
 async def _handshake() -> list[dict[str, Any]]:
     return [{"type": "unsubscribe"}]
@@ -20,8 +17,7 @@ async def _handshake() -> list[dict[str, Any]]:
 class Presence:
     """A WebSocket without subscriptions. When the process dies, it closes, and the cluster stops waiting for the agent.
 
-    It lives on the I/O loop, so it stays open while the application blocks its own loop. It also moves to the node that
-    gets the client's requests. Otherwise one side of a partition could grant turns to an agent that speaks on the other.
+    It lives on the I/O loop, so it stays open while the application blocks its own loop.
     """
 
     def __init__(self) -> None:
@@ -42,7 +38,7 @@ class Presence:
     async def _open(self, transport: Transport) -> None:
         async with self._opening:
             if self._keeper is None or self._keeper.done():
-                session = self._session = Session(transport, _handshake)
+                session = self._session = Session(transport, _handshake, follows_requests=True)
                 await session.open()
                 self._keeper = asyncio.ensure_future(self._keep(session))
 
@@ -55,17 +51,10 @@ class Presence:
 
     async def _keep(self, session: Session) -> None:
         """Reconnects until the agent is retired or its token is refused."""
-        mover = asyncio.ensure_future(self._follow_requests(session))
         try:
             while (await session.receive())["type"] not in ("retired", "closed"):
                 pass
         except HyphaError as error:
             logger.warning("the agent is no longer present, because its connection was refused: %s", error)
         finally:
-            mover.cancel()
             await session.aclose()
-
-    async def _follow_requests(self, session: Session) -> None:
-        while True:
-            await asyncio.sleep(_CHECK_INTERVAL)
-            await session.move_to_current_node()

@@ -35,7 +35,7 @@ class _SignalWatch(AsyncStream[Signal]):
     def __init__(self, transport: Transport, scope: str | None) -> None:
         super().__init__()
         self._scope = scope
-        self.session = Session(transport, self._handshake)
+        self.session = Session(transport, self._handshake, follows_requests=True)
 
     async def _handshake(self) -> list[dict[str, Any]]:
         return [{"type": "unsubscribe"}, {"type": "subscribe", "signals": True, "filter": present(scope=self._scope)}]

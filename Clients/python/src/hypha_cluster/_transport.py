@@ -58,6 +58,8 @@ _REMEMBERED_BLOBS = 4096
 _COPY_RATE, _MAX_COPY_TIME = 5e6, 600.0
 #: After this time, a command is repeated over HTTP.
 _COMMAND_TIMEOUT = 3.0
+#: How often a `Session` checks whether requests still go to its node, in seconds.
+_MOVE_INTERVAL = 1.0
 #: The beginning of a node's reply to a numbered command.
 _REPLY = re.compile(rb'{"type":"\w+","ref":\d')
 #: Half of a node's limit for the Hypha-Clock header.
@@ -476,10 +478,20 @@ class Session:
     """A WebSocket that reconnects to another node, and repeats its subscription there.
 
     `handshake` returns the commands for a new connection, which is ready when the node has confirmed the last one.
+
+    A connection makes its agent present at its node. With `follows_requests`, it moves when the caller's requests do.
+    Otherwise one side of a partition could grant turns to an agent that speaks on the other.
     """
 
-    def __init__(self, transport: Transport, handshake: Callable[[], Awaitable[list[dict[str, Any]]]]) -> None:
-        self._transport, self._handshake = transport, handshake
+    def __init__(
+        self,
+        transport: Transport,
+        handshake: Callable[[], Awaitable[list[dict[str, Any]]]],
+        *,
+        follows_requests: bool = False,
+    ) -> None:
+        self._transport, self._handshake, self._follows_requests = transport, handshake, follows_requests
+        self._mover: asyncio.Future[None] | None = None
         self._socket: ClientConnection | None = None
         self._is_closed = False
         self._received: collections.deque[dict[str, Any]] = collections.deque()
@@ -516,6 +528,8 @@ class Session:
             )
             confirmation = await asyncio.wait_for(self._shake_hands(self._socket, commands), RESPONSE_TIMEOUT)
             self.node = node
+            if self._follows_requests:
+                self._mover = asyncio.ensure_future(self._close_after_requests_leave(node, self._socket))
             return confirmation
         except InvalidStatus as error:
             raise _error(error.response.status_code, bytes(error.response.body)) from None
@@ -613,10 +627,11 @@ class Session:
         if self._socket is not None and self.node is not None:
             broadcast([self._socket], frame.decode())
 
-    async def move_to_current_node(self) -> None:
-        """Ends a connection to a node that requests have left. `receive` then reconnects."""
-        if self._socket is not None and self.node not in (None, self._transport.nodes.current):
-            await self._socket.close()
+    async def _close_after_requests_leave(self, node: str, socket: ClientConnection) -> None:
+        """`receive` then reconnects to their new node."""
+        while self._transport.nodes.current == node:  # noqa: ASYNC110 (other threads change it)
+            await asyncio.sleep(_MOVE_INTERVAL)
+        await socket.close()
 
     async def aclose(self) -> None:
         self._is_closed = True
@@ -624,6 +639,8 @@ class Session:
 
     async def _disconnect(self) -> None:
         socket, self._socket, self.node = self._socket, None, None
+        if self._mover is not None:
+            self._mover.cancel()
         for ref in self._replies:
             self._resolve(ref, None)
         if socket is not None:
