@@ -4,7 +4,7 @@ import datetime
 import threading
 
 import pytest
-from hypha_cluster import Task, _client, agent, call, errors, remote, workflow
+from hypha_cluster import Task, _base_client, agent, call, errors, remote, workflow
 from hypha_cluster.testing import LocalCluster, eventually
 
 
@@ -48,7 +48,7 @@ def test_work_waits_until_a_cancelled_function_has_stopped(hypha_node, key, limi
 
 
 def test_waiting_for_work_behind_ones_own_key_is_an_error(hypha_node, monkeypatch):
-    monkeypatch.setattr(_client, "POLL", 0.2)
+    monkeypatch.setattr(_base_client, "POLL", 0.2)
 
     @agent
     def outer(kind: str, task: Task):
