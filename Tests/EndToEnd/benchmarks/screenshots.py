@@ -16,7 +16,7 @@ from benchmarks.agent_run import agent_run
 from support.cluster import ROOT, hypha_binary, poll
 from support.console import DESKTOP, PHONE, Sample, demo, launch, refund_desk, region, tab, visit
 
-PICTURES = {("overview", "light"): "console-light", ("execution", "light"): "console-execution-light"}
+PICTURES = {("execution", "light"): "console-execution-light"}
 
 
 @contextlib.contextmanager
@@ -47,6 +47,13 @@ def save(page, name: str):
     (ROOT / "docs" / "pictures" / f"{name}.webp").write_bytes(base64.b64decode(picture["data"]))
 
 
+def save_through(page, last, name: str):
+    """Saves the page from its top through the element `last`."""
+    box = last.bounding_box()
+    page.set_viewport_size(DESKTOP | {"height": int(box["y"] + box["height"]) + 15})
+    save(page, name)
+
+
 def simulator_report(folder: Path):
     report = folder.resolve() / "run.html"
     subprocess.run([Path(hypha_binary()).with_name("simulate"), "partition", "--nodes", "5", "--split", "2/3", "--report", report], check=True)
@@ -58,9 +65,18 @@ def simulator_report(folder: Path):
 def agent_picture():
     with tempfile.TemporaryDirectory() as name, agent_run(Path(name)) as url, launch() as browser, tab(browser) as page:
         visit(page, url)
-        box = region(page, "Recorded steps").bounding_box()
-        page.set_viewport_size(DESKTOP | {"height": int(box["y"] + box["height"]) + 15})
-        save(page, "console-agent-light")
+        save_through(page, region(page, "Recorded steps"), "console-agent-light")
+
+
+def swarm_pictures():
+    """The demo alone, once its agents have learnt."""
+    with tempfile.TemporaryDirectory() as name, demo(Path(name)) as sample, launch() as browser:
+        time.sleep(60)
+        for picture, path, last in [("console-light", "", ".tiles"), ("console-ranking-light", "signals", ".card >> nth=1"),
+                                    ("console-chat-light", "chats/demo", ".split")]:
+            with tab(browser) as page:
+                visit(page, f"{sample.url}/#/{path}")
+                save_through(page, page.locator(last), picture)
 
 
 def main():
@@ -68,6 +84,7 @@ def main():
     folder.mkdir(exist_ok=True)
     simulator_report(folder)
     agent_picture()
+    swarm_pictures()
     with application() as (_, views), launch() as browser:
         time.sleep(float(sys.argv[2]) if len(sys.argv) > 2 else 180)
         for scheme in ("light", "dark"):

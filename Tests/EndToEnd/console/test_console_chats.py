@@ -92,8 +92,6 @@ def test_a_person_who_gives_up_leaves_the_queue(page, node, give_up):
 
 def test_a_message_whose_response_was_lost_is_stored_once(page, node):
     def lose_the_response(route):
-        if route.request.method == "GET":
-            return route.fallback()
         route.fetch()
         route.abort()
 

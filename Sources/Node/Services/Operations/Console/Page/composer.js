@@ -136,7 +136,8 @@ export function composer({ id, chat_type, participants }) {
     h("div.actions", {},
       viewer.agent_id
         ? h("span.muted", {}, `Write as ${line(viewer.agent_id, 60)}`)
-        : h("label.muted", {}, "Write as ", h("input", { required: true, readonly: isBusy, value: draft.name, autocomplete: "off", autocapitalize: "off", oninput: rename })),
+        : h("label.muted", {}, "Write as ",
+          h("input", { required: true, pattern: ".*\\S.*", readonly: isBusy, value: draft.name, autocomplete: "off", autocapitalize: "off", oninput: rename })),
       h("span.progress", { "aria-live": "polite" }, draft.delivery?.isWaiting && "Waiting for the turn…"),
       draft.delivery?.isWaiting
         ? button("Cancel", () => draft.delivery?.cancel())
