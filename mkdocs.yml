@@ -89,6 +89,7 @@ nav:
           - guides/pydantic-ai.md
           - guides/langgraph.md
           - guides/openai-agents.md
+          - guides/agent-frameworks.md
           - guides/run.md
           - guides/workers.md
           - guides/models.md

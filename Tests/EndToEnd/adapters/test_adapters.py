@@ -1,10 +1,6 @@
-"""Unmodified MCP, A2A and NATS clients against three nodes, one of which is killed during the test.
-
-HYPHA_FRAMEWORKS=1 adds the agent frameworks whose packages take gigabytes.
-"""
+"""Unmodified MCP, A2A and NATS clients against three nodes, one of which is killed during the test."""
 
 import json
-import os
 import subprocess
 from pathlib import Path
 
@@ -69,7 +65,7 @@ def test_a_client_fails_over(cluster, tmp_path, environment, role):
     go_on(cluster, tmp_path, environment, role)
 
 
-@pytest.mark.skipif(not os.environ.get("HYPHA_FRAMEWORKS"), reason="takes gigabytes; set HYPHA_FRAMEWORKS=1")
+@pytest.mark.soak
 @pytest.mark.parametrize("framework", ["agent-framework", "autogen", "crewai"])
 def test_a_framework_fails_over(cluster, tmp_path, framework):
     go_on(cluster, tmp_path, f"large/{framework}", framework)

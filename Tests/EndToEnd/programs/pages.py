@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shlex
 import socket
 import string
 import subprocess
@@ -253,7 +254,8 @@ class Reader:
         elif name := step.options.get("installed"):
             pinned = (environments.WANTED / f"{name}.txt").read_text()
             assert step.text.startswith("pip install "), "expected pip install"
-            assert all(re.search(f"^{package}\\b", pinned, re.MULTILINE) for package in step.text.split()[2:]), f"not all in {name}.txt"
+            packages = [re.escape(package) for package in shlex.split(step.text)[2:]]
+            assert all(re.search(f"^{package}(?!\\w)", pinned, re.MULTILINE) for package in packages), f"not all in {name}.txt"
             environment = self.machine(step).environment
             environment["PATH"] = f"{Path(environments.make(name)).parent}:{environment['PATH']}"
             # A reader installs the package beside the SDK.

@@ -11,7 +11,12 @@ import os
 import sys
 from uuid import uuid4
 
-TOOLS = {"overview", "delegate", "take_task", "finish_task", "send_message", "check_inbox", "remember", "recall", "emit_signal", "read_more"}
+TOOLS = {
+    "overview", "delegate", "take_task", "finish_task", "send_message", "check_inbox", "remember", "recall", "emit_signal", "read_more",
+    "signal_choose", "signal_report", "signal_rank", "signal_list", "signal_propose", "signal_reward", "signal_penalize",
+    "agent_register", "agent_find", "agent_show", "chat_join", "chat_say", "chat_members", "chat_leave", "chat_read", "chat_mark_read",
+    "chat_take_turn", "chat_pass_turn", "chat_end_turn", "chat_set_rules",
+}
 
 
 async def request_node_failure():

@@ -46,7 +46,7 @@ extension MCP.Client {
         guard let first = page.first.flatMap(Self.request) else { return unknown(uri) }
         return .ask(.get(first.url.adding("cursor", page.dropFirst().first))) { answer in
             guard !answer.isAbsent else { return unknown(uri) }
-            guard answer.isGood else { return refuse(-32_603, answer.message) }
+            guard answer.isGood else { return refuse(-32_603, answer.advice) }
             return .resolve(answer.body) { body in
                 var contents: [JSONValue] = [
                     ["uri": .string(uri), "mimeType": "application/json", "text": .string(body.plain)]
@@ -65,7 +65,7 @@ extension MCP.Client {
     /// Reads `task://ID/SOURCE/INDEX`, a file that was too large for a tool's result.
     private func readFile(_ uri: String, task: String, _ source: Excerpt.Source, _ index: Int) -> ExchangeStep {
         .ask(.get("/api/tasks/\(task)")) { answer in
-            guard answer.isGood || answer.isAbsent else { return refuse(-32_603, answer.message) }
+            guard answer.isGood || answer.isAbsent else { return refuse(-32_603, answer.advice) }
             return TaskContent.loadParts(of: answer.body, source) { parts in
                 parts.indices.contains(index) ? show(parts[index], at: uri) : unknown(uri)
             }

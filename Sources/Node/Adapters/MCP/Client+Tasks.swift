@@ -39,7 +39,7 @@ extension MCP.Client {
 
     private func find(then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
         .find(task: taskID, where: { $0["type"]?.string == "question" }) { answer in
-            answer.isGood ? then(answer) : refuse(answer.isAbsent ? -32_602 : -32_603, answer.message)
+            answer.isGood ? then(answer) : refuse(answer.isAbsent ? -32_602 : -32_603, answer.advice)
         }
     }
 
@@ -63,7 +63,7 @@ extension MCP.Client {
             }
             let text = given["content"]?["answer"]?.plain ?? Self.declined
             return .ask(.post("/api/tasks/\(taskID)/input", ["text": .string(text)])) { answer in
-                answer.isGood ? result([:]) : refuse(-32_602, answer.message)
+                answer.isGood ? result([:]) : refuse(-32_602, answer.advice)
             }
         }
     }
@@ -72,7 +72,7 @@ extension MCP.Client {
         find { _ in
             // Cancelling a task that has ended is not an error.
             .ask(.delete("/api/tasks/\(taskID)")) { answer in
-                answer.isGood || answer.status == 409 ? result([:]) : refuse(-32_602, answer.message)
+                answer.isGood || answer.status == 409 ? result([:]) : refuse(-32_602, answer.advice)
             }
         }
     }

@@ -2,10 +2,12 @@ import JSON
 import ServiceKit
 
 extension MCP.Client {
-    static let tools = [
+    static let tools = generalTools + signalTools + agentTools + chatTools + chatReadingTools + turnTools
+
+    private static let generalTools = [
         Tool(
             "overview",
-            "Show your name, the agents and their skills, open tasks, waiting messages and the strongest signals.",
+            "Show your name, the agents and their skills, open tasks, chats, waiting messages and the strongest signals.",
             returning: ClusterOverview.self, isReadOnly: true
         ) { $0.overview($1) },
         Tool(
@@ -30,10 +32,6 @@ extension MCP.Client {
         Tool("remember", "Store a value that all agents can find.", returning: StoredKey.self) { $0.remember($1) },
         Tool("recall", "Find a stored value by its key, or else by words.", returning: Recalled.self, isReadOnly: true)
         { $0.recall($1) },
-        Tool(
-            "emit_signal", "Report that an approach works well or badly. Signals fade unless others confirm them.",
-            returning: SignalStrength.self
-        ) { $0.emit($1) },
         Tool("read_more", "Continue a text that another tool has shortened.", returning: Excerpt.self, isReadOnly: true)
         { try $0.readMore($1) },
     ]
@@ -49,9 +47,11 @@ extension MCP.Client {
         }
     }
 
-    /// Sends a request to the node. An error becomes a failed tool call, which the model can correct.
-    private func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
-        .ask(request) { answer in answer.isGood ? then(answer) : fail(answer.message) }
+    /// Sends a request to the node, in the client's trace. An error becomes a failed tool call, which the model can correct.
+    func ask(_ request: APIRequest, then: @escaping @Sendable (APIResponse) -> ExchangeStep) -> ExchangeStep {
+        var request = request
+        if let traceparent { request.headers.append(("traceparent", traceparent)) }
+        return .ask(request) { answer in answer.isGood ? then(answer) : fail(answer.advice) }
     }
 
     /// Like `ask`, and replaces the moved values in the response by their contents.
@@ -63,7 +63,7 @@ extension MCP.Client {
 
     // MARK: - Overview
 
-    /// The filter `about` searches this many bytes of each agent, task and signal.
+    /// The filter `about` searches this many bytes of each agent, task, chat and signal.
     private static let searchedBytes = 16 << 10
 
     private func overview(_ arguments: Overview) -> ExchangeStep {
@@ -71,6 +71,7 @@ extension MCP.Client {
             .get("/api/cluster"), .get("/api/agents?limit=200"), .get("/api/tasks?status=open&limit=200"),
             .get("/api/tasks?for=\(agent)&limit=50"), .get("/api/bus/count?agent_id=\(agent)"),
             .get("/api/signals?min_strength=0.1"), .get("/api/tasks?status=claimed&limit=200"),
+            .get("/api/chats?limit=200"),
         ]
         return .ask(requests) { answers in
             func list(_ index: Int) -> [JSONValue] { answers[index].body.elements ?? [] }
@@ -84,7 +85,7 @@ extension MCP.Client {
             func add(_ title: String, _ found: [String], most: Int, more: String) -> [String] {
                 guard !found.isEmpty else { return [] }
                 var shown = found.prefix(most).map { String(decoding: $0.utf8.prefix(320), as: UTF8.self) }
-                if found.count > most { shown.append("and \(found.count - most) more: read \(more)") }
+                if found.count > most { shown.append("and \(found.count - most) more: \(more)") }
                 lines += ["\n\(title)"] + shown.map { "- \($0)" }
                 return shown
             }
@@ -94,7 +95,7 @@ extension MCP.Client {
             let waiting = answers[4].body["count"]?.wholeNumber ?? 0
             if waiting > 0 { lines.append("\(waiting) messages are waiting for you: call check_inbox.") }
             let mine = list(3).filter { ["open", "claimed", "waiting"].contains($0["status"]?.string) }
-            let ownTasks = add("Tasks for you:", mine.map(Self.line), most: 20, more: "the resource tasks://open")
+            let ownTasks = add("Tasks for you:", mine.map(Self.line), most: 20, more: "read the resource tasks://open")
             // An agent need not be connected while it works.
             let working = Set(list(6).compactMap { $0["assigned_to"]?.elements?.first?.string })
             let agents = add(
@@ -104,13 +105,18 @@ extension MCP.Client {
                     let name = agent["agent_id"]?.plain ?? ""
                     return "\(name) (\(working.contains(name) ? "working" : agent["online_status"]?.plain ?? ""))"
                         + (names.isEmpty ? "" : ": \(names)")
-                }, most: 40, more: "the resource agents://all")
+                }, most: 40, more: "call agent_find")
             let skills = SkillList(of: list(1), matching: arguments.word).lines
             if !skills.isEmpty { lines += ["\n\(SkillList.title)"] + skills.map { "- \($0)" } }
             let openTasks = add(
                 "Open tasks:",
                 list(2).filter { isWanted($0) }.map(Self.line),
-                most: 20, more: "the resource tasks://open")
+                most: 20, more: "read the resource tasks://open")
+            let chats = add(
+                "Chats:",
+                list(7).filter { isWanted($0) }.map { chat in
+                    (chat["id"]?.plain ?? "") + (chat["topic"]?.string.map { ": \($0)" } ?? "")
+                }, most: 20, more: "call overview with `about`")
             let signals = list(5).filter { isWanted($0) }.sorted {
                 $0["strength"]?.double ?? 0 > $1["strength"]?.double ?? 0
             }
@@ -118,10 +124,10 @@ extension MCP.Client {
                 "Strongest signals:",
                 signals.map { signal in
                     "\(signal["scope"]?.plain ?? ""): \(signal["pattern"]?.plain ?? "") (\(signal["strength"]?.plain ?? ""))"
-                }, most: 10, more: "the resource signals://all")
+                }, most: 10, more: "call signal_list")
             let output = ClusterOverview(
                 agent: agent, waitingMessages: waiting, ownTasks: ownTasks, agents: agents, openTasks: openTasks,
-                signals: strongest, skills: skills)
+                chats: chats, signals: strongest, skills: skills)
             return succeed(lines.joined(separator: "\n"), output)
         }
     }
@@ -181,7 +187,7 @@ extension MCP.Client {
         // Report progress often, because clients time out after a long silence.
         let left = min(until - min(until, nowMs ?? atMs), 10_000)
         return .events(ofTask: id, after: cursor, waitMs: Int(left)) { answer in
-            guard answer.isGood else { return fail(answer.message) }
+            guard answer.isGood else { return fail(answer.advice) }
             let task = answer.body["task"] ?? .null
             let said = (answer.body["events"]?.elements ?? []).filter { $0["type"]?.string == "chunk" }.compactMap {
                 $0["data"]?["text"]?.string
@@ -263,11 +269,11 @@ extension MCP.Client {
         let (skill, waitMs) = (arguments.skill, arguments.waitMs)
         return .ask(.get("/api/agents/\(agent)")) { answer in
             if answer.isGood, skill.map(Self.skills(of: answer.body).contains) ?? true { return claim(waitMs: waitMs) }
-            // Register the skill, so that tasks which require it are assigned to this agent.
-            let capabilities = (answer.body["capabilities"]?.elements ?? []) + (skill.map { [.string($0)] } ?? [])
-            let draft: JSONValue = ["capabilities": .array(capabilities)]
-            let request = APIRequest(answer.isGood ? .patch : .put, "/api/agents/\(agent)", draft)
-            return ask(request) { _ in claim(waitMs: waitMs) }
+            guard let skill else { return ask(registration()) { _ in claim(waitMs: waitMs) } }
+            // Add the skill, so that tasks which require it are assigned to this agent. That needs the existing ones.
+            guard answer.isGood || answer.isAbsent else { return fail(answer.advice) }
+            let capabilities = (answer.body["capabilities"]?.elements ?? []) + [.string(skill)]
+            return ask(registration(["capabilities": .array(capabilities)])) { _ in claim(waitMs: waitMs) }
         }
     }
 
@@ -330,12 +336,7 @@ extension MCP.Client {
 
     private func send(_ arguments: SendMessage) -> ExchangeStep {
         let (message, receiver) = (arguments.text, arguments.receiver)
-        if receiver.hasPrefix("chat:") {
-            let body = JSONValue.members(["id": key.map { .string($0) }, "content": .string(message)])
-            return ask(.post("/api/chats/\(String(receiver.dropFirst(5)))/messages", body)) {
-                succeed("Sent.", SentMessage(id: $0.body["id"]?.plain ?? ""))
-            }
-        }
+        if receiver.hasPrefix("chat:") { return say(Say(chat: String(receiver.dropFirst(5)), content: message)) }
         let body = JSONValue.members([
             "id": key.map { .string($0) }, "sender": .string(agent),
             "receiver": .string(receiver == "everybody" ? "broadcast" : receiver),
@@ -352,13 +353,11 @@ extension MCP.Client {
     /// Takes only as many messages as fit into one result. The others stay in the mailbox.
     private func checkInbox(_ arguments: CheckInbox) -> ExchangeStep {
         askResolving(.get("/api/bus/peek?agent_id=\(agent)&limit=100")) { waiting in
-            var remainingBytes = Excerpt.maximumBytes
-            let fitting = (waiting.elements ?? []).prefix { message in
-                remainingBytes -= Self.text(of: message).utf8.count + (message["sender"]?.plain.utf8.count ?? 0) + 40
-                return remainingBytes >= 0
+            let sizes = (waiting.elements ?? []).map { message in
+                Self.text(of: message).utf8.count + (message["sender"]?.plain.utf8.count ?? 0) + 40
             }
             return askResolving(
-                .post("/api/bus/mailbox/\(agent)/take?max=\(max(fitting.count, 1))&wait_ms=\(arguments.waitMs)")
+                .post("/api/bus/mailbox/\(agent)/take?max=\(sizes.fittingCount)&wait_ms=\(arguments.waitMs)")
             ) { taken in
                 .ask([.get("/api/agents/\(agent)/unread"), .get("/api/bus/count?agent_id=\(agent)")]) {
                     show(taken, $0[0].body, $0[1].body)
@@ -384,7 +383,7 @@ extension MCP.Client {
         var lines = messages.map { "\($0.sender) (\($0.type)): \($0.content.shown)" }
         if inbox.remaining > 0 { lines.append("\(inbox.remaining) more messages are waiting. Call check_inbox again.") }
         lines += zip(chats, inbox.unreadChats).map {
-            "\($0["unread"]?.plain ?? "") new messages in chat:\($1); read the resource chat://\($1)"
+            "\($0["unread"]?.plain ?? "") new messages in chat \"\($1)\". Call chat_read."
         }
         return succeed(lines.isEmpty ? "Nothing new." : lines.joined(separator: "\n"), inbox)
     }
@@ -416,19 +415,34 @@ extension MCP.Client {
             return askResolving(.get("/api/context/\(path.first ?? "")/\(path.last ?? "")")) {
                 respond($0["value"]?.plain)
             }
+        case .manifest: return ask(.get("/api/agents/\(id)")) { respond($0.body.plain) }
         case .message:
-            // The id is the message's stamp, `TIME-REPLICA`. No replica is 0, so this is just before it.
-            let before = "\(id.prefix { $0 != "-" })-0000000000000000"
-            return ask(.get("/api/bus/history?agent_id=\(agent)&after=\(before)&limit=4")) { history in
-                guard let message = history.body.elements?.first(where: { $0["stamp"]?.string == id }) else {
-                    return respond(nil)
+            return findMessage(stamped: id, in: "/api/bus/history?agent_id=\(agent)") { respond($0.map(Self.text)) }
+        case .chat:
+            let parts = id.split(separator: "/", maxSplits: 1).map(String.init)
+            return .acting(as: agent) {
+                findMessage(stamped: parts.first ?? "", in: "/api/chats/\(parts.last ?? "")/messages") {
+                    respond($0?["content"]?.plain)
                 }
-                return .resolve(message) { respond(Self.text(of: $0)) }
             }
         }
     }
 
-    // MARK: - Shared context and signals
+    /// Continues with a message from a history, or with nil if it is no longer stored.
+    private func findMessage(
+        stamped stamp: String, in history: URLText, then: @escaping @Sendable (JSONValue?) -> ExchangeStep
+    ) -> ExchangeStep {
+        // A stamp is `TIME-REPLICA`. No replica is 0, so this is just before it.
+        let before = "\(stamp.prefix { $0 != "-" })-0000000000000000"
+        return ask(.get(history.adding("after", before).adding("limit", "4"))) { response in
+            guard let message = response.body.elements?.first(where: { $0["stamp"]?.string == stamp }) else {
+                return then(nil)
+            }
+            return .resolve(message) { then($0) }
+        }
+    }
+
+    // MARK: - Shared context
 
     private func remember(_ arguments: Remember) -> ExchangeStep {
         ask(.put("/api/context/\(arguments.space)/\(arguments.key)", ["value": arguments.value])) { _ in
@@ -442,7 +456,7 @@ extension MCP.Client {
         let (query, space) = (arguments.query, arguments.space)
         return .ask([.get("/api/context/\(space)/\(query)"), .get("/api/context/\(space)?q=\(query)&limit=10")]) {
             answers in
-            guard answers[0].isGood || answers[1].isGood else { return fail(answers[1].message) }
+            guard answers[0].isGood || answers[1].isGood else { return fail(answers[1].advice) }
             let found = answers[0].isGood ? [answers[0].body] : answers[1].body.elements ?? []
             return .resolve(.array(found)) { show(recalled: $0.elements ?? [], in: space) }
         }
@@ -460,25 +474,5 @@ extension MCP.Client {
         return succeed(
             lines.isEmpty ? "Nothing in \(space) has these words." : lines.joined(separator: "\n"),
             Recalled(entries: entries))
-    }
-
-    private func emit(_ arguments: EmitSignal) -> ExchangeStep {
-        let (scope, pattern, value, why) = (arguments.scope, arguments.pattern, arguments.value, arguments.reason)
-        let payload = JSONValue.members([
-            "pattern": .string(pattern), "value": value.map { .number("\($0)") }, "why": why.map { .string($0) },
-        ])
-        let type = value.map { $0 < 0 ? "penalty" : "reward" } ?? "proposal"
-        let event = JSONValue.members([
-            "id": key.map { .string($0) }, "type": .string(type), "scope": .string(scope),
-            "trace_id": .string("mcp:\(agent)"), "agent_id": .string(agent), "payload": payload,
-        ])
-        return ask(.post("/api/events", event)) { _ in
-            .ask(.get("/api/signals/\(scope)/\(pattern)")) { signal in
-                let strength = signal.body["strength"] ?? .number(0)
-                return succeed(
-                    "Noted. \(pattern) in \(scope) has a strength of \(strength.plain) now.",
-                    SignalStrength(strength: strength.double ?? 0))
-            }
-        }
     }
 }

@@ -55,7 +55,7 @@ extension MCP {
         ) { trace in
             """
             Read the resource trace://\(trace.percentEncoded). Say in a few sentences what happened, what failed or took long, and \
-            why. Then propose what to do differently, and tell the others with emit_signal.
+            why. Then propose what to do differently, and tell the others with signal_propose.
             """
         },
     ]

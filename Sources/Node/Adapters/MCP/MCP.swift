@@ -16,13 +16,15 @@ package struct MCP: Service {
     static let withHandshake = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"]
     static let tasksExtension = "io.modelcontextprotocol/tasks"
     static let headers: [StaticString] = [
-        "mcp-protocol-version", "mcp-method", "mcp-name", "mcp-session-id", "idempotency-key",
+        "mcp-protocol-version", "mcp-method", "mcp-name", "mcp-session-id", "idempotency-key", "traceparent",
     ]
     private static let prefix = "io.modelcontextprotocol/"
 
     static let instructions = """
         You share a cluster with other agents. Call `overview` to list them, `delegate` to give one of them a task, and \
-        `take_task` in a loop to work on their tasks. Share results with `remember`.
+        `take_task` in a loop to work on their tasks. Share results with `remember`. If there are several ways to do \
+        something, get one from `signal_choose`, and tell `signal_report` whether it worked. To talk in a group, call \
+        `chat_join`, then `chat_read` and `chat_say`.
         """
 
     package static let exchanges = [
@@ -58,7 +60,8 @@ package struct MCP: Service {
         client.keepFinishedMs = call.keepFinishedMs
         client.hasForms = capabilities?["elicitation"] != nil
         client.progressToken = call.acceptsStream ? meta?["progressToken"] : nil
-        client.key = call.headers["idempotency-key"]
+        (client.key, client.uniqueID) = (call.headers["idempotency-key"], call.uniqueID)
+        client.traceparent = meta?["traceparent"]?.string ?? call.headers["traceparent"]
         // A client with a handshake sends its name only once, so the name is encoded in its session id.
         let info = isModern ? meta?[prefix + "clientInfo"] : request.params["clientInfo"]
         let session = call.headers["mcp-session-id"].flatMap {
@@ -130,7 +133,13 @@ extension MCP {
         var progressToken: JSONValue?
         /// The header `Idempotency-Key`.
         var key: String?
+        /// A random UUID.
+        var uniqueID = ""
+        /// The caller's W3C trace context, from `_meta` or else from the header. The routes that keep it validate it.
+        var traceparent: String?
         var issuesSession = false
+
+        var traceID: String? { traceparent?.split(separator: "-").dropFirst().first.map(String.init) }
 
         private var params: JSONValue { request.params }
 

@@ -25,12 +25,18 @@ struct Tool: Sendable {
 }
 
 extension JSONField {
-    fileprivate static func text(_ name: String, _ path: Path<String?>, _ about: String) -> Self {
+    static func text(_ name: String, _ path: Path<String?>, _ about: String) -> Self {
         field(name, path, .optional(.text), about)
     }
 
+    static func texts(_ name: String, _ path: Path<[String]?>, _ about: String) -> Self {
+        field(name, path, .optional(.list(of: .text)), about)
+    }
+
+    static func cursor(_ path: Path<String?>) -> Self { text("cursor", path, "Continues the previous result.") }
+
     /// A wait in milliseconds, given in seconds. Defaults stay below 30 seconds, after which many clients give up.
-    fileprivate static func wait(_ path: Path<Int>, for subject: String) -> Self {
+    static func wait(_ path: Path<Int>, for subject: String) -> Self {
         let type = JSONType<Double>.number(0...600).converting(read: { Int($0 * 1_000) }, write: { Double($0) / 1_000 })
         return field("wait_s", path, type, "How long to wait for \(subject), in seconds.")
     }
@@ -39,7 +45,7 @@ extension JSONField {
 struct Overview: ToolArguments {
     var word: String?
     static let fields: [JSONField<Self>] = [
-        .text("about", \.word, "List only the agents, tasks and signals that contain this word.")
+        .text("about", \.word, "List only the agents, tasks, chats and signals that contain this word.")
     ]
 }
 
@@ -110,17 +116,5 @@ struct ReadMore: ToolArguments {
     var cursor = ""
     static let fields: [JSONField<Self>] = [
         .required("cursor", \.cursor, .text, "The cursor at the end of a shortened text.")
-    ]
-}
-
-struct EmitSignal: ToolArguments {
-    var scope = "", pattern = "", value: Double?, reason: String?
-    static let fields: [JSONField<Self>] = [
-        .required("scope", \.scope, .text, "The subject, such as `build.docs`."),
-        .required("pattern", \.pattern, .text, "The approach that you rate."),
-        .field(
-            "value", \.value, .optional(.number(-1...1)),
-            "From -1 for harmful to 1 for good. Without it, the approach is only proposed."),
-        .text("why", \.reason, "A short reason."),
     ]
 }

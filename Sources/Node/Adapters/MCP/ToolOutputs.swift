@@ -12,7 +12,7 @@ struct Excerpt: ToolOutput {
     static let maximumBytes = 30_000
 
     /// The place where a whole text is stored. Its name and `id` are part of the cursor.
-    enum Source: String { case result, input, question, message, value }
+    enum Source: String { case result, input, question, message, value, chat, manifest }
 
     let text: String
     let cursor: String?
@@ -108,13 +108,13 @@ struct TaskContent {
 
 struct ClusterOverview: ToolOutput {
     let agent: String, waitingMessages: Int, ownTasks: [String], agents: [String], openTasks: [String],
-        signals: [String], skills: [String]
+        chats: [String], signals: [String], skills: [String]
 
     static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent, .text, "Your name."), .computed("waiting_messages", \.waitingMessages, .count),
         .computed("your_tasks", \.ownTasks, .list(of: .text)), .computed("agents", \.agents, .list(of: .text)),
-        .computed("open_tasks", \.openTasks, .list(of: .text)), .computed("signals", \.signals, .list(of: .text)),
-        .computed("skills", \.skills, .list(of: .text)),
+        .computed("open_tasks", \.openTasks, .list(of: .text)), .computed("chats", \.chats, .list(of: .text)),
+        .computed("signals", \.signals, .list(of: .text)), .computed("skills", \.skills, .list(of: .text)),
     ]
 }
 
@@ -187,9 +187,4 @@ struct Recalled: ToolOutput {
     static let fields: [JSONField<Self>] = [
         .computed("entries", \.entries, .list(of: .record), "The best match first.")
     ]
-}
-
-struct SignalStrength: ToolOutput {
-    let strength: Double
-    static let fields: [JSONField<Self>] = [.computed("strength", \.strength, .number)]
 }

@@ -29,8 +29,8 @@ extension ToolArguments {
         ]
     }
 
-    /// Repairs common mistakes of models: they send null or an empty string for an argument that they mean to omit, and
-    /// put numbers in quotes.
+    /// Repairs common mistakes of models: they send null, an empty string or an empty list for an argument that they mean
+    /// to omit, put other values in quotes, and give a score as true or false.
     package static func normalized(_ json: JSONValue) throws(NodeError) -> JSONValue {
         guard case .object(let given) = json else { return json == .null ? [:] : json }
         let known = properties
@@ -38,7 +38,10 @@ extension ToolArguments {
             given.compactMap { key, value in
                 switch (known.first { $0.name == key }?.schema.withoutNull, value) {
                 case (_?, .null), (.text?, .string("")): nil
-                case (.number?, .string(let text)) where Double(text) != nil: (key, .number(text))
+                case (.array?, .array(let elements)) where elements.isEmpty: nil
+                case (.number(let range)?, .bool(let isTrue)) where range == 0...1: (key, .number(isTrue ? 1 : 0))
+                case (.text?, _), (.any?, _): (key, value)
+                case (_?, .string(let text)): (key, (try? JSONValue(Array(text.utf8))) ?? value)
                 default: (key, value)
                 }
             })

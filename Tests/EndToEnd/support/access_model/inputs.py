@@ -83,12 +83,12 @@ class Inputs:
         self.optional = 0.3
         generators = {
             self.actor: "agent agentid agentname source sender from createdby owneragentid",
-            self.agent: "receiver to participants voters assignedto moderator agents for subject",
+            self.agent: "receiver to participants members voters assignedto moderator agents for subject",
             self.name: "name id correlationid correlationids traceid runid key planid parentplanid taskid subtasks "
-                       "sessionid chatid executionid externalid schemaname eventname workflow workflowname group scope",
+                       "sessionid chat chatid trace executionid externalid schemaname eventname workflow workflowname group scope",
             self.topic: "topic topics responsetopic deadlettertopic",
             self.namespace: "namespace space",
-            self.event_id: "ids parentids",
+            self.event_id: "ids parentids parents",
             self.user: "userid",
             lambda: PROBE: "type",
             lambda: "fact": "types responseevent",

@@ -5,7 +5,7 @@ import JSON
 import ServiceKit
 
 struct FeedQuery: JSONRecord {
-    var id: Name = "", cursor = "", last: Int?, limit: Int?, waitMs = 0
+    var id: Name = "", cursor = "", last: Int?, startsAtUnread = false, limit: Int?, waitMs = 0
 
     static let fields: [JSONField<Self>] = [
         .chat(\.id),
@@ -13,6 +13,7 @@ struct FeedQuery: JSONRecord {
         .field(
             "last", \.last, .optional(.integer(0...Paging.maximumLimit)),
             "Instead of `cursor`: start with this many of the newest messages."),
+        .field("unread", \.startsAtUnread, .bool, "Instead of `cursor`: start after the messages that count as read."),
         .field(
             "max_messages", \.limit, .optional(.integer(1...Paging.maximumLimit)),
             "The most messages in the response. By default `last`, or else \(Paging.defaultLimit)."),
@@ -21,6 +22,9 @@ struct FeedQuery: JSONRecord {
 
     func validate() throws(NodeError) {
         guard last == nil || cursor.isEmpty else { throw .badQuery("last", "give either last or cursor") }
+        guard !startsAtUnread || last == nil && cursor.isEmpty else {
+            throw .badQuery("unread", "excludes last and cursor")
+        }
     }
 }
 
@@ -77,13 +81,23 @@ extension Chats {
         _ query: FeedQuery, of chat: Int, for reader: Member?, _ tx: borrowing Transaction
     ) throws(NodeError) -> ChatFeed {
         let (cursor, limit) = (try cursor(query.cursor, of: chat), query.limit ?? Paging.defaultLimit)
-        let unseen = try tx.events.unseen(after: cursor, from: index[chat].createdAt)
+        let earliest = query.startsAtUnread ? try firstUnreadTime(of: reader, in: chat, tx) : index[chat].createdAt
+        let unseen = try tx.events.unseen(after: cursor, from: earliest)
         let start = HybridTimestamp(time: unseen.start - min(unseen.start, 1), replica: ReplicaID(.max))
         let page = try page(of: chat, for: reader, after: start, Page(limit: limit), among: unseen, tx)
         let next = tx.events.cursor(cursor, after: page.events, end: page.next)
         return ChatFeed(
             messages: page.messages, cursor: text(of: next, in: chat), hasMore: page.next != nil,
             isRecovered: unseen.isComplete)
+    }
+
+    /// The hybrid time from which messages are unread for a member.
+    private mutating func firstUnreadTime(
+        of reader: Member?, in chat: Int, _ tx: borrowing Transaction
+    ) throws(NodeError) -> UInt64 {
+        guard let reader else { throw .badQuery("unread", "only members have unread messages; name the calling agent") }
+        index[chat].readReceipts(tx)
+        return index[chat].readMark(of: reader.participant) + 1
     }
 
     private func text(of cursor: FeedCursor, in chat: Int) -> String {
