@@ -94,6 +94,58 @@ def test_an_agent_has_only_the_grants_that_its_file_declares(shared, run):
     poll(lambda: first.get("/api/access/me").status_code == 401, 20, "the old token expires", every=0.3)
 
 
+SWARM_MEMBER = """
+    # hypha: scopes=dates chats=lab
+    import os
+    from hypha_cluster import APIError, Client, agent
+
+    @agent
+    def learner(_: object) -> dict:
+        with Client() as me:
+            me.register(capabilities=["dates"])
+            chat = me.chat("lab", create=True)
+            approach = me.choose("dates", ["iso"])
+            me.report("dates", approach, True)
+            with chat.turn():
+                chat.say(approach)
+            chat.mark_read()
+            refusals = []
+            for forbidden in (lambda: me.report("other", "iso", True), lambda: me.rank("other"), lambda: me.chat("other", create=True)):
+                try:
+                    forbidden()
+                except APIError as error:
+                    refusals.append(str(error))
+            return {"said": [chat.read()[0].content, next(chat.follow(last=1)).content], "best": me.rank("dates")[0].pattern,
+                    "found": [found.agent_id for found in me.find_agents(capability="dates")],
+                    "present": [member.present for member in chat.members()], "refusals": refusals, "token": os.environ["HYPHA_TOKEN"]}
+    """
+
+
+def test_one_line_gives_a_file_its_scopes_and_chats(shared, run):
+    result = run({"learner.py": SWARM_MEMBER}).ask(shared[0], "learner", None, wait_ms=30_000)
+    assert (result["said"], result["best"], result["found"], result["present"]) == (["iso", "iso"], "iso", ["learner"], [True])
+    for refusal, grant in zip(result["refusals"], ["write scope other", "read scope other", "write chat other"], strict=True):
+        assert grant in refusal and "# hypha: scopes=" in refusal and "chats=" in refusal
+    member = Client(shared[0], result["token"])
+    member.denied("PUT", "/api/context/global/x", {"value": 1})
+    member.denied("POST", "/api/events", {"topic": "dates", "type": "t", "source": "learner"})
+
+
+def test_a_script_uses_the_commands_as_its_agent_and_in_the_trace_of_its_task(shared, run):
+    folder = run({"script": """
+        #!/bin/sh -e
+        # hypha: scopes=sums chats=desk
+        hypha signal report sums "$(hypha signal choose sums long)" success >&2
+        hypha chat join desk --create >&2
+        hypha chat say desk done --turn "$(hypha chat take-turn desk)" --json
+        hypha chat pass-turn desk >&2
+        """})
+    assert folder.ask(shared[0], "script", None)["from"] == "script"
+    trace = "4bf92f3577b34da6a3ce929d0e0e4736"
+    traced = shared.operator.ok("POST", "/api/agents/script/execute?wait_ms=30000", {"input": 1}, {"traceparent": f"00-{trace}-00f067aa0ba902b7-01"})
+    assert trace in traced["output"]["traceparent"]
+
+
 def test_a_powerhouse_class_needs_no_settings(shared, run):
     folder = run({"scout.py": """
         from core.base_agent import BaseAgent

@@ -1,37 +1,11 @@
-"""The commands for manifests, chats, log lines and costs. The first node in their HYPHA_NODES is always down."""
-
-import json
-import shlex
+"""The commands for members, log lines and costs. The first node in their HYPHA_NODES is always down."""
 
 import pytest
 
-from support.cluster import LOOPBACK, free_ports
-from support.commands import hypha, succeeded
+from support.commands import Terminal, hypha, succeeded
 from support.executions import Run
 from support.journal import Holder, begin
-from support.world import call, exists
-
-
-class Terminal:
-    """Runs command lines with HYPHA_NODES set."""
-
-    def __init__(self, node):
-        self.dead = f"{LOOPBACK}:{free_ports(1)}"
-        self.nodes = f"{self.dead},{node.url}"
-
-    def run(self, line: str):
-        return hypha(*shlex.split(line), HYPHA_NODES=self.nodes)
-
-    def rows(self, line: str) -> list[list[str]]:
-        return [row.split() for row in succeeded(self.run(line)).splitlines()]
-
-    def values(self, line: str) -> list[dict]:
-        return [json.loads(row) for row in succeeded(self.run(f"{line} --json")).splitlines()]
-
-    def error(self, line: str) -> str:
-        done = self.run(line)
-        assert done.returncode != 0, done.stdout
-        return done.stderr
+from support.world import call
 
 
 @pytest.fixture
@@ -51,48 +25,6 @@ def test_health_checks_every_node(three, terminal):
     assert [row[0] for row in terminal.rows("health --node " + ",".join(node.url for node in three))] == ["n1", "n2", "n3"]
     done = terminal.run("health")
     assert done.returncode == 1 and terminal.dead in done.stderr and done.stdout.startswith("n1 is ")
-
-
-def test_an_agent_is_registered_changed_and_retired(one, terminal):
-    assert "--register" in terminal.error("agents eve --set status=away")
-    terminal.rows("agents eve --register --set capabilities=search,sql --set description=7 --set metadata.team=red --set metadata.gone=")
-    terminal.rows("agents eve --register --set status=away --set metadata.rank=2 --set public_profile.motto=a=b,c")
-    expected = {"capabilities": ["search", "sql"], "description": "7", "status": "away", "metadata": {"team": "red", "rank": 2},
-                "public_profile": {"motto": "a=b,c"}}
-    manifest = call(one, "GET", "/api/agents/eve")
-    assert {field: manifest[field] for field in expected} == expected
-    assert terminal.values("agents eve --set metadata.team=")[0]["metadata"] == {"rank": 2}
-    assert "colour" in terminal.error("agents eve --set colour=red")
-    assert "FIELD=VALUE" in terminal.error("agents eve --set status")
-    assert "--retire" in terminal.error("agents eve --retire --set status=active")
-    terminal.rows("agents eve --retire")
-    assert not exists(one, "/api/agents/eve")
-
-
-def test_a_chat_is_created_joined_and_left(one, terminal):
-    for agent in ("ada", "bob", "cy"):
-        terminal.rows(f"agents {agent} --register")
-    assert terminal.rows("chats plans --agent ada --create --topic Friday --with bob")[1:] == [["ada", "owner"], ["bob", "member"]]
-    terminal.rows("chats plans --agent cy --join")
-    terminal.rows("chats plans --agent cy --say hello")
-    terminal.rows("chats plans --agent bob --leave")
-    assert terminal.rows("chats plans --members")[1:] == [["ada", "owner"], ["cy", "member"]]
-    assert call(one, "GET", "/api/chats/plans")["topic"] == "Friday"
-    assert "--agent" in terminal.error("chats plans --join")
-    assert "plans" in terminal.error("chats plans --agent cy --create")
-
-
-def test_an_owner_or_an_operator_ends_a_turn(one, terminal):
-    for agent in ("ada", "bob", "cy"):
-        terminal.rows(f"agents {agent} --register")
-    terminal.rows("chats debate --agent ada --create --with bob,cy")
-    assert "no agent has the turn" in terminal.error("chats debate --end-turn")
-    for agent in ("bob", "cy"):
-        call(one, "POST", "/api/chats/debate/speaker/request", {}, agent)
-    assert "may not" in terminal.error("chats debate --agent cy --end-turn")
-    assert terminal.values("chats debate --agent ada --end-turn")[0]["current_speaker"] == "cy"
-    terminal.rows("chats debate --end-turn")
-    assert call(one, "GET", "/api/chats/debate/speaker")["current_speaker"] is None
 
 
 def test_logs_costs_and_executions_are_filtered(one, terminal):

@@ -313,15 +313,6 @@ def test_health_reports_through_its_exit_code(one):
     assert nobody.returncode == 1 and "cannot connect to" in nobody.stderr
 
 
-def test_the_demo_generates_activity(one):
-    with Terminal("demo", "--node", one.url, "--agents", "12") as demo:
-        poll(lambda: len(one.get("/api/presence").json()) >= 12, 20, "twelve agents are connected")
-        poll(lambda: one.get("/api/signals?scope=kitchen.bread").json() + one.get("/api/signals?scope=kitchen.sauce").json(),
-             20, "the demo agents post rewards")
-        demo.child.terminate()
-        demo.child.wait(5)
-
-
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_shells_accept_the_completions(shell, tmp_path):
     script = tmp_path / "hypha"

@@ -25,9 +25,7 @@ def sample(tmp_path_factory):
 @pytest.mark.parametrize("viewport, scheme", [
     (DESKTOP, "light"), (PHONE, "dark"), pytest.param(DESKTOP, "dark", marks=pytest.mark.soak), pytest.param(PHONE, "light", marks=pytest.mark.soak),
 ], ids=["desktop-light", "phone-dark", "desktop-dark", "phone-light"])
-def test_the_demo_fills_every_view_and_each_is_accessible(browser, sample, viewport, scheme):
-    sample.first("/api/approvals")
-    sample.first("/api/chats/kitchen/messages")
+def test_every_view_shows_its_data_and_is_accessible(browser, sample, viewport, scheme):
     with tab(browser, viewport=viewport, color_scheme=scheme) as page:
         hosts, found = set(), []
         page.on("request", lambda request: hosts.add(urlsplit(request.url).hostname))

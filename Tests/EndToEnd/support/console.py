@@ -19,6 +19,7 @@ from axe_playwright_python.sync_playwright import Axe
 from hypha_cluster.testing import model_server
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from support import kitchen
 from support.cluster import ROOT, clean_environment, free_ports, hypha_binary, poll
 
 DESKTOP, PHONE = {"width": 1440, "height": 900}, {"width": 390, "height": 844}
@@ -131,15 +132,13 @@ class Sample:
         poll(lambda: [dead(0), dead(2)] == [1, 2], 60, "the cluster has two sides")
 
     def views(self) -> dict[str, str]:
-        """The address of every view, by a name. Waits until the demo has created their objects."""
+        """The address of every view, by a name. Waits until their objects exist."""
+        if not self.get("/api/executions?workflow=dinner"):
+            kitchen.fill(self)
+        self.first("/api/chats/demo/messages")
         failed = self.first("/api/executions?workflow=dinner&status=failed")["id"]
-        self.first("/api/events?topic=hypha.dead_letters.kitchen")
         reward = self.first("/api/events?scope=kitchen.sauce")
-        # The demo's penalties can delete any of its own signals.
         signal = {"scope": "kitchen.bread", "pattern": "knead well"}
-        event = {"type": "reward", "scope": signal["scope"], "trace_id": "bread", "agent_id": "bob", "parent_ids": [],
-                 "payload": {"pattern": signal["pattern"], "value": 0.5}}
-        self.send("POST", "/api/events", event)
         paths = {
             "overview": "", "executions": "executions", "execution": f"executions/{failed}", "timeline": f"executions/{failed}?view=timeline",
             "approvals": "approvals", "tasks": "tasks", "task": "tasks/" + self.first("/api/tasks?status=completed")["id"],

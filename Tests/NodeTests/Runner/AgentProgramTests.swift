@@ -29,6 +29,16 @@ struct AgentProgramTests {
         #expect(throws: Problem.self) { try AgentPermissions.inferred(["manage task >"]) }
     }
 
+    @Test("get the grants for the scopes and chats that they declare, and no others")
+    func swarmGrants() throws {
+        #expect(
+            try read("# hypha: scopes=dates,ui.> chats=lab").permissions.grants == [
+                "read scope dates", "write scope dates", "read scope ui.>", "write scope ui.>", "read chat lab",
+                "write chat lab", "read agent >",
+            ])
+        #expect(try read("# hypha: max=2").permissions.grants.isEmpty)
+    }
+
     @Test("declare their capabilities in a comment near the top of the file")
     func settings() throws {
         let found = try read(

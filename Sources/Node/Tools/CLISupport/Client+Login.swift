@@ -20,7 +20,8 @@ extension Client {
 
 /// An error as one line for the terminal, with advice where the user can fix the cause.
 package func describe(_ error: any Error) -> String {
-    guard let error = error as? ConnectionError else { return error is APIError ? printable("\(error)") : "\(error)" }
+    if let error = error as? APIError { return printable(error.withCommandAdvice) }
+    guard let error = error as? ConnectionError else { return "\(error)" }
     let node = error.node
     let advice =
         switch error.kind {

@@ -20,6 +20,8 @@ public struct Client: Sendable {
     public let nodes: [NodeURL]
     /// The agent that the client acts as. If nil, the node uses the agent of the token.
     public var agent: String?
+    /// The W3C trace context that every request carries. Events, chat messages and tasks keep it.
+    public var traceparent: String?
     /// How long to keep retrying a request. With zero, each node is tried once.
     public var retryTimeout = Duration.seconds(60)
     /// Whether uploads belong to strict work. A majority must then store them, as it does the decision that refers to them.
@@ -101,7 +103,7 @@ public struct Client: Sendable {
         _ request: Request, at node: NodeURL, until deadline: ContinuousClock.Instant
     ) async throws -> ResponseReader {
         let body = request.bytes ?? request.body?.encoded() ?? []
-        var headers = [("Host", "\(node.target)")] + identityHeaders + request.headers.map { ($0.name, $0.value) }
+        var headers = [("Host", "\(node.target)")] + commonHeaders + request.headers.map { ($0.name, $0.value) }
         if request.body != nil { headers.append(("Content-Type", "application/json")) }
         if request.method != .get { headers.append(("Content-Length", "\(request.stream?.size ?? body.count)")) }
         let lines = ["\(request.method.rawValue) \(request.path) HTTP/1.1"] + headers.map { "\($0): \($1)" }
@@ -127,10 +129,10 @@ public struct Client: Sendable {
         return reader
     }
 
-    private var identityHeaders: [(String, String)] {
+    private var commonHeaders: [(String, String)] {
         [
             ("Authorization", token.map { "Bearer \($0)" }), ("Hypha-Tenant", tenant),
-            ("Hypha-Agent", agent?.percentEncoded),
+            ("Hypha-Agent", agent?.percentEncoded), ("traceparent", traceparent),
         ]
         .compactMap { name, value in value.map { (name, $0) } }
     }

@@ -10,6 +10,12 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
     public let message: String
     /// The field, parameter or header at fault, if there is one.
     public let field: String?
+    /// A stable identifier such as `not_a_member`, for some of the errors that the caller can fix.
+    public let reason: String?
+    /// The message without its advice, which names HTTP requests. It is set together with ``reason``.
+    public let cause: String?
+    /// The current id of a chat, if the code is `chat_renamed`.
+    package let newID: String?
 
     /// The header `Retry-After`: how long the node expects the problem to last.
     public internal(set) var retryAfter: Duration?
@@ -19,8 +25,11 @@ public struct APIError: Error, Equatable, CustomStringConvertible {
         code = body["code"]?.string ?? ""
         message = body["message"]?.string ?? body.plain
         field = body["field"]?.string
+        (reason, cause, newID) = (body["reason"]?.string, body["cause"]?.string, body["new_id"]?.string)
         self.status = status ?? Int(ErrorCode(rawValue: code)?.status ?? 400)
     }
+
+    package func has(_ reason: ErrorReason) -> Bool { self.reason == reason.rawValue }
 
     /// Whether the subject of the request does not exist on the node (`ErrorCode.Category.absent`).
     package var isAbsent: Bool { status == 404 }

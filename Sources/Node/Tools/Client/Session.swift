@@ -34,7 +34,7 @@ package actor Session {
 
     /// Connects within the client's retry timeout, and waits until the node has confirmed the subscription. Returns the
     /// messages that arrived before the confirmation.
-    func subscribe() async throws -> [JSONValue] {
+    package func subscribe() async throws -> [JSONValue] {
         try await client.withFailover(isIdempotent: true) { node in try await self.subscribe(at: node) }
     }
 

@@ -8,7 +8,17 @@ package struct CommandGroup {
 
 /// The commands of this module, by group.
 package enum Commands {
-    package static let swarm: [any Command.Type] = [SignalsCommand.self, AgentsCommand.self, ChatsCommand.self]
+    package static let swarm: [any Command.Type] = [
+        SignalChooseCommand.self, SignalReportCommand.self, SignalRankCommand.self, SignalProposeCommand.self,
+        SignalRewardCommand.self, SignalPenalizeCommand.self, SignalListCommand.self, SignalWatchCommand.self,
+        SignalFollowCommand.self,
+        AgentRegisterCommand.self, AgentShowCommand.self, AgentListCommand.self, AgentFindCommand.self,
+        AgentWatchCommand.self, AgentRetireCommand.self,
+        ChatJoinCommand.self, ChatCreateCommand.self, ChatListCommand.self, ChatSayCommand.self, ChatReadCommand.self,
+        ChatFollowCommand.self, ChatMarkReadCommand.self, ChatMembersCommand.self, ChatAddCommand.self,
+        ChatRemoveCommand.self, ChatLeaveCommand.self, ChatTakeTurnCommand.self, ChatPassTurnCommand.self,
+        ChatEndTurnCommand.self, ChatSetRulesCommand.self,
+    ]
     package static let nodes: [any Command.Type] = [
         InitCommand.self, ClusterCommand.self, DemoCommand.self, HealthCommand.self, UsageCommand.self,
         MemberListCommand.self, MemberRemoveCommand.self,

@@ -61,7 +61,7 @@ final class GatewayWorker: Sendable {
         while true {
             do {
                 try await worker.run(connectingWith: local) {
-                    try await local.request(.put, "/api/agents/\(name)?merge=true", body: manifest)
+                    try await local.register(name, merging: manifest)
                 } onMessage: { [self] message in
                     message["type"] == "embed" ? await embed(message, local) : nil
                 }

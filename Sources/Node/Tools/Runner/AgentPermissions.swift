@@ -11,6 +11,13 @@ struct AgentPermissions: Hashable, Sendable {
         "read blob >", "write blob >",
     ])
 
+    /// The grants to learn in these scopes, to take part in these chats, and to find the other agents.
+    static func swarm(scopes: Set<String>, chats: Set<String>) -> Self {
+        let resources = scopes.map { "scope \($0)" } + chats.map { "chat \($0)" }
+        guard !resources.isEmpty else { return Self() }
+        return Self(grants: Set(resources.flatMap { ["read \($0)", "write \($0)"] } + ["read agent >"]))
+    }
+
     func union(_ other: Self) -> Self { Self(roles: roles.union(other.roles), grants: grants.union(other.grants)) }
 
     /// The grants that follow from the definitions in a Python file. Any imported module could send these, so they

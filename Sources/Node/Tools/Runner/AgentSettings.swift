@@ -12,6 +12,7 @@ struct SettingsComment: JSONRecord {
     var timeoutMs: UInt64?
     var mode: Mode?
     var roles: String?, grants: String?
+    var scopes: String?, chats: String?
 
     static let fields: [JSONField<Self>] = [
         .field("capabilities", \.capabilities, .optional(.text(bytes: 1...Int.max))),
@@ -26,6 +27,8 @@ struct SettingsComment: JSONRecord {
         .field("mode", \.mode, .optional(.choice)),
         .field("role", \.roles, .optional(.text(bytes: 1...Int.max))),
         .field("can", \.grants, .optional(.text(bytes: 1...Int.max))),
+        .field("scopes", \.scopes, .optional(.text(bytes: 1...Int.max))),
+        .field("chats", \.chats, .optional(.text(bytes: 1...Int.max))),
     ]
 
     private static let commentMarks = "#/-*;%<>!"
@@ -35,6 +38,7 @@ struct SettingsComment: JSONRecord {
             Set((text ?? "").split(separator: ",").map { trimmed($0) }.filter { !$0.isEmpty })
         }
         return AgentPermissions(roles: list(roles), grants: list(grants))
+            .union(.swarm(scopes: list(scopes), chats: list(chats)))
     }
 
     init() {}

@@ -86,7 +86,7 @@ final class PythonFile: Sendable {
             // A module without agents exits at once.
             guard exit.status == .exited(0), !agents.isFulfilled else { throw Problem(reason) }
             deployment.drainPredecessors()
-            await removeProblem()
+            await removeProblem(keepsAgent: false)
             try await deployment.draining.value()
         } _: { [self] in
             try await race(deployment.draining.value) { [self] in
@@ -123,16 +123,22 @@ final class PythonFile: Sendable {
         process.send(["tokens": .object(tokens), "retired": .texts(agents.filter(context.isRetired))])
         deployment.hasLoaded.store(true, ordering: .relaxed)
         deployment.drainPredecessors()
-        if !agents.contains(program.name) { await removeProblem() }
+        await removeProblem(keepsAgent: agents.contains(program.name))
     }
 
     /// A file that fails to load is shown as a failed agent with the file's name, until it loads.
-    private func removeProblem() async {
+    ///
+    /// - Parameter keepsAgent: Whether the file defines an agent with that name.
+    private func removeProblem(keepsAgent: Bool) async {
         var client = deployment.context.cluster
-        (client.agent, client.retryTimeout) = (deployment.program.name, .zero)
+        client.agent = deployment.program.name
         let path: Client.Path = "/api/agents/\(deployment.program.name)"
-        guard (try? await client.request(.get, path))?["metadata"]?["problem"]?.string != nil else { return }
-        _ = try? await client.request(.delete, path)
+        guard let manifest = try? await client.request(.get, path), RunnerContext.showsProblem(manifest) else { return }
+        if keepsAgent {
+            _ = try? await client.request(.patch, path, body: RunnerContext.state(problem: nil))
+        } else {
+            _ = try? await client.request(.delete, path)
+        }
     }
 
     private func handle(_ message: JSONValue, _ agents: Promise<JSONValue>) {

@@ -131,6 +131,7 @@ final class RunnerContext: Sendable {
         }
         variables["HYPHA_NODES"] = cluster.nodes.map(\.description).joined(separator: ",")
         (variables["HYPHA_AGENT"], variables["HYPHA_TASK"]) = (agent, task?.id)
+        if let trace = task?.json["traceparent"]?.string { variables["TRACEPARENT"] = trace }
         variables["HYPHA_TOKEN"] = try await token(for: agent, in: deployment, verifies: task == nil)
         let gateway = gateway.withLock { $0 }
         variables["HYPHA_GATEWAY"] = gateway
@@ -167,7 +168,8 @@ final class RunnerContext: Sendable {
 
     func forgetRetirements(in file: String) { retired.withLock { $0 = $0.filter { $0.value != file } } }
 
-    /// Registers an agent. A problem shows in its manifest.
+    /// Registers an agent with the fields that its file declares, and keeps the others. A problem shows in its manifest
+    /// until the next registration without one.
     func register(
         _ agent: String, capabilities: JSONValue, description: String = "", clusterMaximum: Int?,
         problem: String? = nil
@@ -177,12 +179,21 @@ final class RunnerContext: Sendable {
         var client = cluster
         client.agent = agent
         if problem != nil { client.retryTimeout = .zero }
-        try await client.request(
-            .put, "/api/agents/\(agent)",
-            body: [
-                "status": problem == nil ? "active" : "failed", "capabilities": capabilities,
-                "description": .string(description), "metadata": ["problem": .optional(problem)],
-                "cluster_concurrency": clusterMaximum.map { .number($0) } ?? .null,
-            ])
+        let fields = JSONValue.members([
+            "capabilities": capabilities, "description": description.isEmpty ? .none : .string(description),
+            "cluster_concurrency": clusterMaximum.map { .number($0) },
+        ])
+        let manifest = try await client.register(
+            agent, merging: problem.map { fields.overwritten(by: Self.state(problem: $0)) } ?? fields)
+        if problem == nil, Self.showsProblem(manifest) {
+            try await client.register(agent, merging: Self.state(problem: nil))
+        }
     }
+
+    /// The fields of a manifest that show or clear a problem, as a merge patch.
+    static func state(problem: String?) -> JSONValue {
+        ["status": problem == nil ? "active" : "failed", "metadata": ["problem": .optional(problem)]]
+    }
+
+    static func showsProblem(_ manifest: JSONValue) -> Bool { manifest["metadata"]?["problem"]?.string != nil }
 }

@@ -7,13 +7,33 @@ extension Client {
         return agent
     }
 
-    /// Registers ``agent`` with the cluster, replacing its earlier manifest. An agent must be registered before it
-    /// works on tasks or joins chats. `clusterConcurrency` is the most tasks that all its workers may hold together.
+    /// Registers ``agent`` with the cluster. An agent must be registered before it works on tasks.
+    ///
+    /// The other fields of its manifest stay as they are.
+    ///
+    /// - Parameters:
+    ///   - capabilities: Replaces the agent's skills.
+    ///   - clusterConcurrency: The most tasks that all its workers may hold together; nil keeps the current limit.
     public func register(capabilities: [String] = [], clusterConcurrency: Int? = nil) async throws {
-        let manifest = JSONValue.members([
+        let fields = JSONValue.members([
             "capabilities": .texts(capabilities), "cluster_concurrency": clusterConcurrency.map { JSONValue($0) },
         ])
-        try await request(.put, "/api/agents/\(agentID)", body: manifest)
+        try await register(agentID, merging: fields)
+    }
+
+    /// Registers an agent, applies a merge patch (RFC 7396) to its manifest, and returns the whole manifest.
+    @discardableResult
+    package func register(_ agent: String, merging fields: JSONValue) async throws -> JSONValue {
+        let path: Path = "/api/agents/\(agent)"
+        do {
+            return try await request(.put, "\(path)?merge=true", body: fields)
+        } catch let error as APIError where error.code == "unknown_field" && error.field == "merge" {
+            // The node runs release 0.3.0, where only `PATCH` merges and only `PUT` creates.
+            do { return try await request(.patch, path, body: fields) } catch let error as APIError where error.isAbsent
+            {
+                return try await request(.put, path, body: fields)
+            }
+        }
     }
 
     /// Puts a message from ``agent`` into another agent's mailbox, and returns the stored message.
@@ -34,23 +54,6 @@ extension Client {
         client.requestTimeout += wait
         let path: Path = "/api/bus/mailbox/\(agentID)/take?wait_ms=\(wait.wholeMilliseconds)"
         return try await client.request(.post, path).elements ?? []
-    }
-
-    /// Adds ``agent`` to a group chat, and creates the chat if it does not exist.
-    public func joinChat(_ chat: String) async throws {
-        do {
-            try await request(
-                .post, "/api/chats", body: ["id": .string(chat), "chat_type": "group"], retry: .idempotent)
-        } catch let error as APIError where error.status == 409 {
-            // The chat already exists, for example because another agent created it.
-        }
-        try await request(.put, "/api/chats/\(chat)/members/\(agentID)", body: [:])
-    }
-
-    /// Posts a message from ``agent`` in a chat, and returns the stored message.
-    @discardableResult
-    public func post(_ content: JSONValue, inChat chat: String) async throws -> JSONValue {
-        try await request(.post, "/api/chats/\(chat)/messages", body: ["content": content], retry: .withIdempotencyKey)
     }
 
     /// Returns a value from the shared context, or nil if the key does not exist.

@@ -91,49 +91,14 @@ extension Subscription.Element {
     }
 }
 
-/// The strength of a pattern within a scope. Rewards raise it, and penalties and the passage of time lower it.
-public struct Signal: Equatable, Sendable {
-    /// The problem that the signal is about, such as `ui.login`.
-    public let scope: String
-    /// The approach that the signal rates, such as `passkeys`.
-    public let pattern: String
-    /// The current strength, from 0 to 1.
-    public let strength: Double
-}
-
 extension Client {
     /// Publishes a bus event. It is stored once, even if the request is retried at another node.
     @discardableResult
     public func publish(_ topic: String, type: String, data: JSONValue? = nil) async throws -> Event {
-        try await post(event: [
+        let event = JSONValue.members([
             "topic": .string(topic), "type": .string(type), "source": .optional(agent), "data": data,
         ])
-    }
-
-    /// Rewards a pattern if `value` is positive, and penalizes it if `value` is negative.
-    @discardableResult
-    public func reinforce(_ pattern: String, in scope: String, by value: Double) async throws -> Event {
-        try await post(event: [
-            "type": value < 0 ? "penalty" : "reward", "scope": .string(scope), "agent_id": .optional(agent),
-            "trace_id": .string(Self.randomID()),
-            "payload": ["pattern": .string(pattern), "value": JSONValue(abs(value))],
-        ])
-    }
-
-    private func post(event fields: KeyValuePairs<String, JSONValue?>) async throws -> Event {
-        Event(json: try await request(.post, "/api/events", body: .members(fields), retry: .withIdempotencyKey))
-    }
-
-    /// Returns the current signals, of one scope or of all.
-    public func signals(in scope: String? = nil) async throws -> [Signal] {
-        var found: [Signal] = []
-        for try await signal in list(Path("/api/signals").query(["scope": scope])) {
-            found.append(
-                Signal(
-                    scope: signal["scope"]?.string ?? "", pattern: signal["pattern"]?.string ?? "",
-                    strength: signal["strength"]?.double ?? 0))
-        }
-        return found
+        return Event(json: try await request(.post, "/api/events", body: event, retry: .withIdempotencyKey))
     }
 
     /// Subscribes to the events that match any of the filters, and returns once a node has confirmed the subscription.

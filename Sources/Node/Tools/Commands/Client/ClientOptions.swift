@@ -11,8 +11,13 @@ struct ClientOptions {
     /// The agent that sends the requests (`Hypha-Agent`).
     var agent: String?
 
-    /// A client that tries each node once, so that commands report errors immediately.
-    var client: Client { .forUser(nodes, agent: agent, retryTimeout: .zero) }
+    /// A client that tries each node once, so that commands report errors immediately. Its requests belong to the trace
+    /// in the variable `TRACEPARENT`.
+    var client: Client {
+        var client = Client.forUser(nodes, agent: agent, retryTimeout: .zero)
+        client.traceparent = ProcessEnvironment.variables["TRACEPARENT"].flatMap { $0.isEmpty ? nil : $0 }
+        return client
+    }
 
     /// The client and the `for_task` of a command that starts work. In a process that does a task for `hypha run`, that
     /// task's starters also pay, unless the command names another agent.

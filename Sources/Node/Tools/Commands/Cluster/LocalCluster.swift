@@ -232,7 +232,7 @@ struct LocalCluster {
         var keys = ["keys: 1-\(min(9, options.nodes))  freeze or resume a node"]
         if options.nodes > 1 { keys.append("      p    partition the cluster, or heal the partition") }
         keys.append("      k    kill a node; it restarts automatically")
-        keys.append("      l    start or stop ten demo agents")
+        keys.append("      l    start or stop the demo")
         return keys.joined(separator: "\n")
     }
 

@@ -16,9 +16,9 @@ import HyphaClient
         try await ada.sendMessage("How far are you?", to: "bob")
         for message in try await bob.takeMessages(wait: .seconds(10)) { print("message:", message["content"] ?? .null) }
 
-        try await ada.joinChat("plans")
-        try await bob.joinChat("plans")
-        try await bob.post("We ship on Friday.", inChat: "plans")
+        try await ada.chat("plans").join(creating: true)
+        try await bob.chat("plans").join()
+        try await bob.chat("plans").say("We ship on Friday.")
         for try await message in ada.list("/api/chats/plans/messages") { print("chat:", message["content"] ?? .null) }
 
         do {

@@ -104,8 +104,7 @@ struct EventShowCommand: AsyncCommand {
 
 /// Prints events as they happen. It exits on a signal, or if the node is unreachable at startup.
 struct EventFollowCommand: AsyncCommand {
-    var nodes = [NodeURL.local]
-    var json = false
+    var options = ClientOptions()
     var topic: String?
     var scope: String?
 
@@ -125,25 +124,15 @@ struct EventFollowCommand: AsyncCommand {
                 "topic", "PATTERN", \.topic, "Matching topics: * is one segment, > the rest", variable: false,
                 Read.text),
             .value("scope", "PATTERN", \.scope, "Matching scopes", variable: false, Read.text),
-            nodesFlag(\.nodes, "Nodes, tried in order"),
-            jsonFlag(\.json),
-        ]
+        ] + ClientOptions.flags(\.options)
     }
 
     func execute() async throws {
-        var client = Client.forUser(nodes, retryTimeout: .zero)
-        client.onError = { printError("\(printable("\($0)")); reconnecting") }
-        let subscription = try await client.subscribe(to: filters)
+        let subscription = try await options.streamingClient.subscribe(to: filters)
         let patterns = [topic, scope].compactMap { $0 }.joined(separator: " and ")
-        printError(
-            "watching \(patterns.isEmpty ? "all events" : patterns) at \(nodes.map(\.description).joined(separator: ", "))"
-        )
-        for try await element in subscription {
-            switch element {
-            case .event(let event, _): printOutput(json ? line(event.json) : eventText(event.json) + "\n")
-            case .gap: printError("some events were missed, because the cluster no longer stores them")
-            }
-        }
+        let nodes = options.nodes.map(\.description).joined(separator: ", ")
+        printError("watching \(patterns.isEmpty ? "all events" : patterns) at \(nodes)")
+        try await options.print(subscription, as: eventText)
     }
 
     /// The filters for the given patterns, or for all events if there is no pattern.
