@@ -55,7 +55,7 @@ struct FullRoster: Sendable {
 extension Cluster {
     package static let fullAdvice =
         "the cluster has reached its limit of \(Membership.Limits().roster) members; remove former members with "
-        + "`hypha members remove`, or start a second cluster and connect the two with `hypha bridge`"
+        + "`hypha member remove`, or start a second cluster and connect the two with `hypha bridge`"
 
     /// Nil while the cluster has room for another member, or has yet to be founded.
     var fullRoster: FullRoster? {

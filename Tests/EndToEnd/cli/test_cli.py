@@ -273,9 +273,9 @@ def test_the_lists_show_what_agents_do(one):
     at = ["--node", one.url]
     for agent in (ada, bob):
         assert one.request("PUT", f"/api/agents/{agent}", json={"capabilities": [own]}).status_code == 201
-    text = succeeded(hypha("agents", *at, "--capability", own))
+    text = succeeded(hypha("agent", "find", *at, "--capability", own, "--all"))
     assert ada in text and bob in text and "2 agents" in text
-    assert own in succeeded(hypha("agents", bob, *at)) and listed(one, "agents", bob)[0]["agent_id"] == bob
+    assert own in succeeded(hypha("agent", "show", bob, *at)) and listed(one, "agent", "show", bob)[0]["agent_id"] == bob
 
     task = succeeded(hypha("task", "post", *at, "sum it up", "--capability", own, "--agent", ada)).strip()
     assert [row["id"] for row in listed(one, "tasks", "--capability", own)] == [task]
@@ -283,9 +283,9 @@ def test_the_lists_show_what_agents_do(one):
     assert "sum it up" in succeeded(hypha("task", "show", task, *at))
 
     one.post("/api/chats", {"id": chat, "chat_type": "group", "created_by": ada, "participants": [bob], "topic": "x"})
-    succeeded(hypha("chats", chat, *at, "--agent", bob, "--say", "on friday?"))
+    succeeded(hypha("chat", "say", chat, "on friday?", *at, "--agent", bob))
     assert chat in succeeded(hypha("chats", *at, "--agent", ada))
-    assert re.search(rf"{bob}\s+on friday\?", succeeded(hypha("chats", chat, *at, "--agent", ada)))
+    assert re.search(rf"{bob}\s+on friday\?", succeeded(hypha("chat", "read", chat, *at, "--agent", ada)))
 
     succeeded(hypha("message", "send", bob, "how far?", *at, "--agent", ada))
     assert re.search(rf"{ada}\s+{bob}\s+notification\s+how far\?", succeeded(hypha("messages", "--agent", bob, *at)))

@@ -214,7 +214,7 @@ def swap_disks(nodes, swapped) -> list:
 @pytest.mark.parametrize("is_old", [True, False], ids=["old disks", "empty disks"])
 def test_a_majority_that_is_replaced_at_once_votes_only_by_force(world, is_old):
     c, a, b = nodes = world.launch("c a b", "--ack-timeout", "2s")
-    remedy = "hypha members remove NAME --force"
+    remedy = "hypha member remove NAME --force"
     disks = swap_disks(nodes, [a, b])
     for agent in "bob", "eve":
         call(a, "PUT", f"/api/agents/{agent}?ack=3", {})

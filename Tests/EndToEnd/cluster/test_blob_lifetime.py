@@ -76,7 +76,7 @@ def test_the_files_that_wait_for_an_absent_member_are_limited(world):
     for data in versions:
         call(a, "PUT", "/api/context/files/a", {"value": upload(a, data)})
     reply = send(a, refused)
-    assert reply.status_code == 507 and "hypha members remove" in reply.text, reply.text
+    assert reply.status_code == 507 and "hypha member remove" in reply.text, reply.text
     call(a, "DELETE", path_of(versions[0]))
     poll(lambda: send(a, refused).status_code == 201, 10, "there is space")
 

@@ -28,7 +28,7 @@ def test_the_129th_member_is_refused_until_a_former_one_is_removed(make_cluster)
         member.kill()
     late = start()
     advice = late.wait_for_output("the cluster has reached its limit of 128 members", 20)
-    assert "hypha members remove" in advice and late.status() == "joining"
+    assert "hypha member remove" in advice and late.status() == "joining"
 
     member.start()
     poll(member.alive, 30, "a member that restarts without its data is accepted")

@@ -100,7 +100,7 @@ def test_members_shows_the_credits_that_wait_at_an_absent_node(world):
     assert call(a, "GET", "/api/accounts/ada")["waiting"] == {call(away, "GET", "/health")["replica"]: 100}
     shown = hypha("members", "--node", a.url)
     assert re.search(r"^away +dead .* voter$", shown, re.M), shown
-    assert shown.endswith("100 credits of 1 account are held by away; if it will not return, run: hypha members remove away\n"), shown
+    assert shown.endswith("100 credits of 1 account are held by away; if it will not return, run: hypha member remove away\n"), shown
 
     world.heal()
     settle(world.nodes)
@@ -112,7 +112,7 @@ def test_a_removed_node_loses_its_share_and_refuses_writes(world):
     a, b, away = strand_credits(world)
     payment = "/api/accounts/ada/transfers", {"to": "bob", "amount": 100}
     refused = b.post(*payment)
-    assert refused.status_code == 409 and "hypha members remove" in refused.json()["message"]
+    assert refused.status_code == 409 and "hypha member remove" in refused.json()["message"]
     call(away, "PUT", "/api/context/global/note", {"value": "written while away"})
     hypha("member", "remove", "away", "--node", a.url)
     poll(lambda: b.post(*payment).ok, 20, "the share is inherited", every=0.2)

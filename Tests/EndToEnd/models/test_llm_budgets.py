@@ -209,7 +209,7 @@ def test_the_share_of_the_creator_is_released_by_its_removal(make_cluster, gatew
     budget = cluster[0].get("/api/budgets/agent/ada").json()
     assert (budget["tokens_left"], budget["tokens_unavailable"]) == (426, 214)
     assert [(share["node"], share["reason"]) for share in budget["unavailable"]] == [(cluster[2].name, "unreachable")]
-    assert f"hypha members remove {cluster[2].name}" in succeeded(hypha("budgets", "--node", cluster[0].url))
+    assert f"hypha member remove {cluster[2].name}" in succeeded(hypha("budgets", "--node", cluster[0].url))
     assert succeeded(hypha("budget", "release", "--node", cluster[0].url)) == "no share is lost\n"
     refusal = spend(cluster[0], "ada")
     assert refusal.status_code == 503 and cluster[2].name in refusal.text and billed(provider) == 400
@@ -244,7 +244,7 @@ def test_the_share_of_a_wiped_node_is_unavailable_until_it_is_released(world, ga
     node.start()
     settle(nodes)
     poll(lambda: node.metric("hypha_model_gateways") == 1, 20, "the gateway has connected")
-    poll(lambda: "hypha budgets release" in spend(node, "ada").text, 30, "the other shares are spent")
+    poll(lambda: "hypha budget release" in spend(node, "ada").text, 30, "the other shares are spent")
     budget = node.get("/api/budgets/agent/ada").json()
     assert (billed(provider), budget["tokens_left"], budget["tokens_unavailable"]) == (450, 26, 164)
     assert [share["reason"] for share in budget["unavailable"]] == ["lost"]

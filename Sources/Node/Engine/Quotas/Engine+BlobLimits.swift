@@ -91,7 +91,7 @@ extension Engine {
         throw refusal(
             Self.blobBytesName,
             "\(quota.describe(reason, to: owner, unit: "bytes for blob files")), including released ones that an "
-                + "unreachable member may still need; start that member, remove it with `hypha members remove`, or "
+                + "unreachable member may still need; start that member, remove it with `hypha member remove`, or "
                 + "delete such blobs with DELETE /api/blobs/{digest}")
     }
 

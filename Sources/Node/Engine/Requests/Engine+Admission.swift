@@ -190,7 +190,7 @@ extension Engine {
         guard !away.isEmpty else { return nil }
         let more = away.count > 3 ? " and \(away.count - 3) more" : ""
         return "\(away.prefix(3).joined(separator: ", "))\(more), which this node cannot reach; if a member will not "
-            + "return, replace it or run `hypha members remove`"
+            + "return, replace it or run `hypha member remove`"
     }
 
     /// Summarizes the latest reports of the present peers.

@@ -21,7 +21,7 @@ extension Engine {
             } else if !admission.isComplete {
                 "it lacks some of the cluster's data; `hypha members` shows the progress"
             } else if roster.electorate.contains(where: { $0.replica == me }) {
-                "no majority has admitted it yet; start the absent members, or remove them with `hypha members remove`"
+                "no majority has admitted it yet; start the absent members, or remove them with `hypha member remove`"
             } else {
                 "it has no disk, and other members have one; start it with --data if it should count toward majorities"
             }

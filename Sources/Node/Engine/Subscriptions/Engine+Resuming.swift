@@ -217,7 +217,7 @@ extension Engine {
             return suspend(resume, of: session)
         }
         let reason =
-            "this cursor needs entries of an absent member; resume at another node, or run `hypha members remove`"
+            "this cursor needs entries of an absent member; resume at another node, or run `hypha member remove`"
         end(session, code: 1_012, reason, &reaction)
         return .done
     }

@@ -32,7 +32,7 @@ extension Engine {
             throw .conflict(
                 "every member must run a release that supports cluster version \(upgrade.target), but "
                     + reasons.joined(separator: ", ")
-                    + "; upgrade and start each member, or remove it with `hypha members remove`")
+                    + "; upgrade and start each member, or remove it with `hypha member remove`")
         case .ready:
             adopt(ClusterVersion(active: cluster.version.active, required: upgrade.target), &reaction)
             return true

@@ -12,7 +12,7 @@ package struct Majority: Equatable, Sendable {
     /// The cause and the remedy of a lost majority, for errors and the log.
     static let lostAdvice: String =
         "most voters were replaced at once, so the cluster has no majority; their disks may have writes that no "
-        + "running node has; start those disks if they exist, then run `hypha members remove NAME --force` "
+        + "running node has; start those disks if they exist, then run `hypha member remove NAME --force` "
         + "for each replaced node until all vote"
 
     package init(reachable: Int, needed: Int) { (self.reachable, self.needed) = (reachable, needed) }

@@ -27,7 +27,7 @@ extension OldForm {
     ]
 
     private static let swarm = [
-        OldForm("agents --capability NAME", "agent find --capability NAME"),
+        OldForm("agents --capability NAME", "agent find --capability NAME --all"),
         OldForm("agents AGENT --register", "agent register AGENT"),
         OldForm("agents AGENT --set CHANGE", "agent register AGENT --set CHANGE"),
         OldForm("agents AGENT --retire", "agent retire AGENT"),

@@ -195,7 +195,7 @@ struct ClockTests {
         world.tick(0, afterMs: 2_000)
         let late = try #require(world.responses(0, to: 6).first)
         #expect(late.status == 503 && late.lost.isEmpty && clock(late.behind) == unheard)
-        #expect(late.message.contains("may be at n2") && late.message.contains("hypha members remove"))
+        #expect(late.message.contains("may be at n2") && late.message.contains("hypha member remove"))
 
         #expect(world.send(0, as: 5, .delete("/api/cluster/members/n2"), after: nil)?.status == 204)
         world.deliver()

@@ -40,7 +40,7 @@ struct MemberLimitTests {
         #expect(!world.hasJoined(3) && (0...1).allSatisfy { world.rosterSize(at: $0) == 3 })
         for i in [0, 3] { #expect(world.lines[i].contains { $0.contains("n3 cannot join, because the cluster has") }) }
         let refusal = world.post(3, #"{"topic":"a","type":"b","source":"c"}"#)
-        #expect(refusal.status == 503 && refusal.message.contains("hypha members remove"))
+        #expect(refusal.status == 503 && refusal.message.contains("hypha member remove"))
 
         world.begin(.delete("/api/cluster/members/n2"), at: 0)
         world.run(milliseconds: 120_000)

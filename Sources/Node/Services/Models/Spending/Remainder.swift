@@ -33,10 +33,10 @@ struct Remainder: Sendable {
         var message: String {
             switch reason {
             case .unreachable:
-                "\(node.shown) is unreachable or impaired; wait for it, or run `hypha members remove \(node.shown)` if "
+                "\(node.shown) is unreachable or impaired; wait for it, or run `hypha member remove \(node.shown)` if "
                     + "it will not return"
             case .lost:
-                "\(node.shown) has lost its data, and may have spent its share; run `hypha budgets release` to use it anyway"
+                "\(node.shown) has lost its data, and may have spent its share; run `hypha budget release` to use it anyway"
             case .moving: "another node takes over the share of \(node.shown) as soon as all members are reachable"
             case .noMajority: "\(node.shown) needs a majority of the cluster to get its first share; use another node"
             }

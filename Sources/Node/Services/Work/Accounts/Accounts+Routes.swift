@@ -95,7 +95,7 @@ extension Accounts {
             .computed(
                 "waiting", \.waiting, .map(of: .count),
                 "The credits that absent nodes hold, by replica id. They become available when the node returns, or "
-                    + "after `hypha members remove`."
+                    + "after `hypha member remove`."
             ).omitting(json: "{}"),
         ]
 

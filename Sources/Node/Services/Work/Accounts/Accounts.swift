@@ -163,7 +163,7 @@ package struct Accounts: Service {
         let refusal = NodeError.conflict(
             "\(agent.shown) has \(counter.value) credits and needs \(amount), but this side of the cluster may spend "
                 + "only \(counter.share(of: tx.cluster.me)). The rest is held by \(names), which is not reachable; "
-                + "send the request there, wait for it, or run `hypha members remove` if it will not return")
+                + "send the request there, wait for it, or run `hypha member remove` if it will not return")
         return .lacking(ShareRequest(DocumentKind.account.name(agent), [("credits", UInt64(amount))]), refusal: refusal)
     }
 
