@@ -132,9 +132,7 @@ let package = Package(
         module("ServiceKit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["Search"]),
         module("NodeCore", uses: parts, settings: [importingFeatures]),
         module("HyphaClient", "Tools/Client", uses: system),
-        module(
-            "CLISupport", "Tools/CLISupport", uses: system + ["HyphaClient"],
-            embedsFiles: true),
+        module("CLISupport", "Tools/CLISupport", uses: system + ["HyphaClient"]),
         module("Gateway", "Tools/Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
         module("Runner", "Tools/Runner", uses: system + ["HyphaClient", "CLISupport", "PartFormats"]),
         module("Bridge", "Tools/Bridge", uses: system + ["HyphaClient", "CLISupport"]),
@@ -145,12 +143,14 @@ let package = Package(
                 "NodeCore", "Transport", "CEpoll", "CLISupport", "Commands", "Console", "Access", "Blobs", "ModelAPI",
                 "Imports",
             ],
-            path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone),
+            path: "Sources/Node/Server", swiftSettings: strict, linkerSettings: standalone,
+            plugins: ["EmbedJavaScriptClient"]),
         .executableTarget(
             name: "Simulate", dependencies: node, path: "Simulations",
             exclude: ["README.md", "Seeds.txt", "Mutants/Edits"],
             swiftSettings: strict, linkerSettings: standalone),
         .plugin(name: "EmbedFiles", capability: .buildTool(), path: "Packaging/EmbedFiles"),
+        .plugin(name: "EmbedJavaScriptClient", capability: .buildTool(), path: "Packaging/EmbedJavaScriptClient"),
         // Chooses between the fast run of the unit tests and the full one.
         .target(name: "Soak", path: "Tests/Soak", swiftSettings: strict),
         .testTarget(name: "CRDTTests", dependencies: ["CRDT", "Soak"], swiftSettings: strict),

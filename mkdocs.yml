@@ -149,6 +149,7 @@ nav:
           - reference/tasks.md
           - reference/journal.md
           - reference/python.md
+          - reference/javascript.md
           - reference/durable-functions.md
           - reference/frameworks.md
           - reference/langgraph.md

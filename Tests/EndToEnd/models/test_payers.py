@@ -264,7 +264,7 @@ def test_a_prompt_agent_lends_its_model_only_to_those_who_may_give_it_work(share
 
 def test_a_program_under_hypha_run_passes_its_starters_on(shared, agents, tmp_path):
     starter, worker = agents(2)
-    name, library = worker.name, ROOT / "Sources/Node/Tools/CLISupport/Libraries/hypha.mjs"
+    name, library = worker.name, ROOT / "Clients/javascript/src/index.mjs"
     worker.ok("PUT", f"/api/agents/{name}", {"capabilities": [name]})
     shared.operator.ok("PUT", f"/api/workflows/{name}", {"steps": worker.steps})
     delegation = {"name": "delegate", "arguments": {"task": "d", "to": name, "wait_s": 0}}

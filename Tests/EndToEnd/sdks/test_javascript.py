@@ -4,84 +4,64 @@ import json
 import re
 import shutil
 import signal
-import subprocess
+from collections import Counter
 
 import pytest
 from hypha_cluster import Client
 from hypha_cluster.testing import serving
 
 from support.browser import Page, Site
-from support.cluster import ROOT, Process, clean_environment
+from support.cluster import ROOT, Process
+from support.commands import hypha, succeeded
+from support.javascript import PACKAGE, execute
 from support.journal import Holder, begin
 from support.painter import painter
 
-LIBRARIES = ROOT / "Sources/Node/Tools/CLISupport/Libraries"
-FILES = ["hypha.mjs", "hypha.d.mts"]
-PRELUDE = """
-import assert from "node:assert/strict";
-import { createHash, randomBytes } from "node:crypto";
-import { once } from "node:events";
-import { createServer } from "node:http";
-import { setTimeout as sleep } from "node:timers/promises";
-import * as hypha from "./hypha.mjs";
-const { Client, NonRetryableError } = hypha;
-const [nodes, pids, errors, stop] = [%s, %s, [], new AbortController()];
-const connect = (agent, urls = nodes, options) => new Client(urls, { agent, onError: (error) => errors.push(error), ...options });
-const [ada, bob] = [connect("ada"), connect("bob")];
-const register = (name, node = nodes[0]) => connect(name, node).request("PUT", `/api/agents/${name}`, {});
-const until = async (condition) => { while (!(await condition())) await sleep(20); };
-const all = async (iterator) => { const items = []; for await (const item of iterator) items.push(item); return items; };
-"""
+
+def test_a_node_serves_the_joined_modules_and_their_declarations(one, javascript_project):
+    for name in ("hypha.mjs", "hypha.d.mts"):
+        assert one.get(f"/clients/{name}").content == (javascript_project / name).read_bytes(), name
 
 
-@pytest.fixture
-def project(tmp_path):
-    """A directory with the client and its declarations."""
-    if not shutil.which("node"):
-        pytest.skip("Node.js is missing: apt-get install nodejs")
-    for name in FILES:
-        shutil.copy(LIBRARIES / name, tmp_path)
-    return tmp_path
+def test_the_package_has_the_served_exports_and_version_and_runs_its_readme(one, javascript_project, javascript):
+    (javascript_project / "node_modules").mkdir()
+    (javascript_project / "node_modules/hypha-cluster").symlink_to(PACKAGE)
+    (javascript_project / "readme.mjs").write_text(re.search(r"^```js\n(.*?)^```", (PACKAGE / "README.md").read_text(), re.M | re.S)[1])
+    javascript([one], """
+        assert.deepEqual(Object.keys(await import("hypha-cluster")), Object.keys(hypha));
+        process.env.HYPHA_NODES = nodes[0];
+        await import("./readme.mjs");
+        assert.equal((await (await ada.chat("lab")).read()).length, 3);
+    """)
+    assert json.loads((PACKAGE / "package.json").read_text())["version"] == succeeded(hypha("--version")).split()[1]
 
 
-def execute(directory, *command: str) -> str:
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=90, env=clean_environment())
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+def test_the_modules_can_be_joined():
+    """The joined file has one scope, in which a second function of one name would silently replace the first."""
+    texts = [module.read_text() for module in (PACKAGE / "src").glob("*.mjs")]
+    names = [name for text in texts for name in re.findall(r"^(?:export )?(?:async )?(?:function\*?|class|const|let) (\S+?)\b", text, re.M)]
+    assert len(names) > len(texts) and [name for name, count in Counter(names).items() if count > 1] == []
+    for line in (line for text in texts for line in text.splitlines() if line.startswith("import ")):
+        assert re.fullmatch(r'import \{ \w+(, \w+)* \} from "\./[\w-]+\.mjs";', line), line
 
 
-@pytest.fixture
-def run(project):
-    """Runs a script after PRELUDE. It must exit by itself, so a leaked timer or connection fails the test."""
-    def run(nodes, script: str) -> str:
-        urls = [node.url for node in nodes] or ["http://127.0.0.1:5000"]
-        (project / "test.mjs").write_text(PRELUDE % (urls, [node.pid for node in nodes]) + script)
-        return execute(project, "node", "test.mjs")
-    return run
-
-
-def test_a_node_serves_both_files(one):
-    for name in FILES:
-        assert one.get(f"/clients/{name}").content == (LIBRARIES / name).read_bytes(), name
-
-
-def test_the_guide(three, project):
+def test_the_guide(three, javascript_project):
     page = (ROOT / "docs/guides/javascript.md").read_text()
     for index, node in enumerate(three):
         page = page.replace(f'"http://127.0.0.1:500{index}"', f'"{node.url}"')
     blocks = re.findall(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```', page, re.M | re.S)
-    worker = Process("worker", ["node", str(project / "worker.mjs")], project / "worker.log")
+    worker = Process("worker", ["node", str(javascript_project / "worker.mjs")], javascript_project / "worker.log")
     unused, output = set(), None
     try:
         for language, title, text in blocks:
             if language == "js":
-                (project / title).write_text(text)
+                (javascript_project / title).write_text(text)
                 unused.add(title)
             elif language == "text":
                 assert output == text
             elif text.startswith("node "):
                 unused.remove(text.split()[1])
-                output = worker.start() if "worker.mjs" in text else execute(project, *text.split())
+                output = worker.start() if "worker.mjs" in text else execute(javascript_project, *text.split())
         worker.child.send_signal(signal.SIGINT)
         assert (worker.child.wait(30), worker.output(), unused) == (0, "", {"client.mjs"})
     finally:
@@ -89,10 +69,10 @@ def test_the_guide(three, project):
             worker.kill()
 
 
-def test_streams_tasks_and_workers_fail_over(make_cluster, run):
+def test_streams_tasks_and_workers_fail_over(make_cluster, javascript):
     cluster = make_cluster(3).start()
     with Client(cluster[2].url) as client, serving(painter, client=client):
-        run(cluster, """
+        javascript(cluster, """
             const [received, eva] = [[], connect("eva", nodes[2])];
             await ada.subscribe("jobs.>", (event) => received.push(event.data), { signal: stop.signal });
             await register("bob", nodes[2]);
@@ -118,9 +98,9 @@ def test_streams_tasks_and_workers_fail_over(make_cluster, run):
         """)
 
 
-def test_signals_messages_context_and_pages(three, run):
-    run(three, """
-        const events = await ada.events({ scope: "ui" }, { types: ["penalty", "test"] });
+def test_signals_messages_context_and_pages(three, javascript):
+    javascript(three, """
+        const events = await ada.followSignals("ui", { types: ["penalty", "test"] });
         await ada.reward("ui", "fast");
         await ada.penalize("ui", "fast", 0.1);
         assert.equal((await events.next()).value.type, "penalty");
@@ -135,8 +115,8 @@ def test_signals_messages_context_and_pages(three, run):
     """)
 
 
-def test_a_subscription_survives_exceptions_and_reports_gaps(make_cluster, run):
-    run(make_cluster(1, extra=("--log-events", "1000")).start(), """
+def test_a_subscription_survives_exceptions_and_reports_gaps(make_cluster, javascript):
+    javascript(make_cluster(1, extra=("--log-events", "1000")).start(), """
         const received = [];
         const handler = async (event) => { received.push(event); throw new Error("broken"); };
         await ada.subscribe("a", handler, { signal: stop.signal });
@@ -156,8 +136,8 @@ def test_a_subscription_survives_exceptions_and_reports_gaps(make_cluster, run):
     """)
 
 
-def test_outcomes_of_tasks(three, run):
-    run(three, """
+def test_outcomes_of_tasks(three, javascript):
+    javascript(three, """
         const handlers = {
           nothing: (task) => { task.output("one "); task.output("two"); },
           resumed: async function crash(task) {
@@ -194,8 +174,8 @@ def test_outcomes_of_tasks(three, run):
     """)
 
 
-def test_heartbeats_concurrency_cancellation_and_stopping(three, run):
-    run(three, """
+def test_heartbeats_concurrency_cancellation_and_stopping(three, javascript):
+    javascript(three, """
         const [started, release] = [new Map(), new AbortController()];
         async function handler(input, task) {
           started.set(task.id, task);
@@ -225,8 +205,8 @@ def test_heartbeats_concurrency_cancellation_and_stopping(three, run):
     """)
 
 
-def test_rejected_and_cancelled_executions(three, run):
-    run(three, """
+def test_rejected_and_cancelled_executions(three, javascript):
+    javascript(three, """
         await ada.request("PUT", "/api/workflows/gate", { steps: [{ id: "check", approve: { question: "Ship?", by: ["ada"] } }] });
         const [first, second] = [await ada.start("gate"), await ada.start("gate", null, { id: "second-run" })];
         await until(async () => (await all(ada.approvals(undefined, { workflow: "gate" }))).length === 2);
@@ -241,10 +221,10 @@ def test_rejected_and_cancelled_executions(three, run):
     """)
 
 
-def test_a_listed_question_is_answered_and_a_message_is_received(three, run):
+def test_a_listed_question_is_answered_and_a_message_is_received(three, javascript):
     holder = Holder.of_step(three[0], {"id": "asking"})
     holder.append(begin("question", "a", input="First?"), begin("question", "b", input="Second?"), begin("receive", "c", topic="news"))
-    run(three, """
+    javascript(three, """
         await until(async () => (await all(ada.approvals("asking"))).length === 2);
         const [, second] = await all(ada.approvals("asking"));
         await assert.rejects(ada.approve(second), /this is a question/);
@@ -254,8 +234,8 @@ def test_a_listed_question_is_answered_and_a_message_is_received(three, run):
     assert {entry["name"]: entry["value"]["text"] for entry in holder.collect()} == {"b": "yes", "c": "hello"}
 
 
-def test_transfers_stream_and_fail_over(make_cluster, run):
-    run(make_cluster(3).start(), """
+def test_transfers_stream_and_fail_over(make_cluster, javascript):
+    javascript(make_cluster(3).start(), """
         const piece = randomBytes(1_000_003);
         let opened = 0;
         async function* open() {
@@ -282,8 +262,8 @@ def test_transfers_stream_and_fail_over(make_cluster, run):
     """)
 
 
-def test_failed_transfers(make_cluster, run):
-    run(make_cluster(1, extra=("--blob-size", "8MiB")).start(), """
+def test_failed_transfers(make_cluster, javascript):
+    javascript(make_cluster(1, extra=("--blob-size", "8MiB")).start(), """
         const [unknown, huge] = [`sha256:${"0".repeat(64)}`, new Uint8Array(9 << 20)];
         await assert.rejects(ada.upload(huge), { status: 413 });
         await assert.rejects(ada.upload("a", { digest: unknown }), { status: 400 });
@@ -319,8 +299,8 @@ def test_failed_transfers(make_cluster, run):
     """)
 
 
-def test_large_and_binary_values_arrive_unchanged(three, run):
-    run(three, """
+def test_large_and_binary_values_arrive_unchanged(three, javascript):
+    javascript(three, """
         const [text, file, worker] = ["é".repeat(600_000), await ada.upload("a file"), connect("echo", nodes[1])];
         const value = { kind: "report", pages: [text, file], image: Uint8Array.of(0, 255) };
         const stored = await ada.store(value);
@@ -357,8 +337,8 @@ def test_large_and_binary_values_arrive_unchanged(three, run):
     """)
 
 
-def test_long_output_arrives_whole_and_in_order(one, run):
-    run([one], """
+def test_long_output_arrives_whole_and_in_order(one, javascript):
+    javascript([one], """
         const pieces = ["a", `\\n${"🍄".repeat(300_000)}`, "", "z"];
         await register("eva");
         const working = connect("eva").work((_, task) => (stop.abort(), pieces.forEach(task.output)), { signal: stop.signal });
@@ -373,8 +353,8 @@ def test_long_output_arrives_whole_and_in_order(one, run):
     """)
 
 
-def test_the_last_of_concurrent_checkpoints_is_kept(one, run):
-    run([one], """
+def test_the_last_of_concurrent_checkpoints_is_kept(one, javascript):
+    javascript([one], """
         await register("eva");
         const working = connect("eva").work(async (_, task) => {
           if (task.lastCheckpoint) return stop.abort(), task.lastCheckpoint.page;
@@ -388,8 +368,8 @@ def test_the_last_of_concurrent_checkpoints_is_kept(one, run):
     """)
 
 
-def test_binary_data_is_stored_or_refused_wherever_it_is(one, run):
-    run([one], """
+def test_binary_data_is_stored_or_refused_wherever_it_is(one, javascript):
+    javascript([one], """
         const metadata = { bytes: Uint8Array.of(0, 255) };
         const [parts, input] = [[{ text: "a", metadata }], { toJSON: () => ({ bytes: { toJSON: () => Buffer.of(0, 255) } }) }];
         await register("eva");
@@ -409,8 +389,8 @@ def test_binary_data_is_stored_or_refused_wherever_it_is(one, run):
     """)
 
 
-def test_context_prefixes_concurrency_keys_and_deletion(one, run):
-    run([one], """
+def test_context_prefixes_concurrency_keys_and_deletion(one, javascript):
+    javascript([one], """
         const [namespace, later] = ["threads", new Date(Date.now() + 3_600_000)];
         const keys = async (options) => (await all(ada.listContext({ namespace, ...options }))).map((it) => it.key);
         for (const key of ["a/1", "a/2", "b/1", "c"]) await ada.setContext(key, 1, { namespace });
@@ -450,8 +430,8 @@ def test_context_prefixes_concurrency_keys_and_deletion(one, run):
     """)
 
 
-def test_only_safe_requests_are_retried(run):
-    run([], """
+def test_only_safe_requests_are_retried(javascript):
+    javascript([], """
         let replies, requests;
         const server = createServer((request, response) => {
           requests.push(request);
@@ -487,9 +467,9 @@ def test_only_safe_requests_are_retried(run):
     """)
 
 
-def test_a_page_from_another_origin(make_cluster, project):
-    (project / "index.html").write_text("<title>client</title>")
-    with Site(project) as site:
+def test_a_page_from_another_origin(make_cluster, javascript_project):
+    (javascript_project / "index.html").write_text("<title>client</title>")
+    with Site(javascript_project) as site:
         node = make_cluster(1, extra=("--origin", site.url)).start()[0]
         page = Page(f"{site.url}/index.html")
         try:
@@ -513,15 +493,18 @@ def test_a_page_from_another_origin(make_cluster, project):
             page.close()
 
 
-def test_declared_and_real_members_are_the_same(three, run):
-    text = (LIBRARIES / "hypha.d.mts").read_text()
+def test_declared_and_real_members_are_the_same(three, javascript):
+    text = (PACKAGE / "hypha.d.mts").read_text()
     classes = re.findall(r"^export class (\w+)(.*?)^\}", text, re.M | re.S)
     declared = {name: sorted({"constructor", *re.findall(r"^  (\w+)[<(]", body, re.M)}) for name, body in classes}
-    task = re.search(r"^export interface Task \{(.*?)^\}", text, re.M | re.S)[1]
-    declared["Task"] = sorted(re.findall(r"^  (?:readonly )?(\w+)[<(:]", task, re.M))
-    assert declared == json.loads(run(three, """
+    for name in ("Task", "Chat"):
+        body = re.search(rf"^export interface {name} \{{(.*?)^\}}", text, re.M | re.S)[1]
+        declared[name] = sorted(re.findall(r"^  (?:readonly )?(\w+)[<(:]", body, re.M))
+    assert declared == json.loads(javascript(three, """
         const real = {};
         for (const name in hypha) real[name] = Object.getOwnPropertyNames(hypha[name].prototype).sort();
+        const chat = Object.getPrototypeOf(await ada.chat("any", { join: false }));
+        real.Chat = Object.getOwnPropertyNames(chat).filter((name) => name !== "constructor").sort();
         await register("mirror");
         await ada.postTask("reflect", null, { to: "mirror" });
         await connect("mirror").work((_, task) => { real.Task = Object.keys(task).sort(); stop.abort(); }, { signal: stop.signal });
@@ -529,13 +512,33 @@ def test_declared_and_real_members_are_the_same(three, run):
     """))
 
 
-@pytest.mark.skipif(not shutil.which("tsc"), reason="TypeScript is missing: apt-get install node-typescript")
-def test_the_declarations_accept_and_reject_usage(project):
-    (project / "usage.mts").write_text("""
+needs_typescript = pytest.mark.skipif(not shutil.which("tsc"), reason="TypeScript is missing: apt-get install node-typescript")
+
+
+@needs_typescript
+def test_the_modules_implement_the_declarations():
+    execute(PACKAGE, "tsc")
+
+
+@needs_typescript
+def test_the_declarations_accept_and_reject_usage(javascript_project):
+    (javascript_project / "usage.mts").write_text("""
         import { APIError, Client, NonRetryableError, type Task } from "./hypha.mjs";
         const client = new Client(["http://127.0.0.1:5000"], { agent: "ada", ack: "mem:2" });
         for await (const event of await client.events<{ n: number }>("a.>")) console.log(event.data.n + 1, event.cursor.length);
-        await client.subscribe({ scope: "ui" }, (event) => event.payload, { signal: new AbortController().signal });
+        await client.subscribe("a", (event) => event.source, { signal: new AbortController().signal });
+        const approaches = { short: (text: string) => text.length, long: () => 0 };
+        const chosen = await client.choose("ui", approaches);
+        const names: "a"[] = [await client.choose("ui", ["a"]), await client.choose("ui", new Map([["a" as const, 1]]))];
+        await client.report("ui", chosen, approaches[chosen]("text") > names.length, { parents: [await client.propose("ui", "a")] });
+        // @ts-expect-error: a string is no list of names
+        await client.choose("ui", "short");
+        const chat = await client.chat("lab", { create: true });
+        const length: number = await chat.turn(async () => (await chat.say("Hello")).content.length);
+        for await (const message of await chat.follow<string>({ last: length })) await chat.markRead(message);
+        for await (const event of await client.watchAgents()) if (event.type === "AgentStatusUpdated") event.data.new_status.length;
+        // @ts-expect-error: unknown role
+        await chat.add("bob", { role: "king" });
         await client.work(async (input: { topic: string }, task: Task) => {
           if (task.signal.aborted) throw new NonRetryableError(input.topic);
           // @ts-expect-error: unknown level
@@ -558,4 +561,4 @@ def test_the_declarations_accept_and_reject_usage(project):
         // @ts-expect-error: unknown level
         new Client(undefined, { ack: "all" });
     """)
-    execute(project, "tsc", "--strict", "--noEmit", "--target", "es2022", "--module", "node16", "usage.mts")
+    execute(javascript_project, "tsc", "--strict", "--noEmit", "--target", "es2022", "--module", "node16", "usage.mts")

@@ -1,4 +1,3 @@
-import CLISupport
 import Console
 import JSON
 import NodeCore
@@ -11,9 +10,9 @@ struct Document: Sendable {
     var headers = HTTPHeaderLines()
     let body: [UInt8]
 
-    static let javaScript = Document(contentType: "text/javascript", body: ClientLibraries.javaScript)
+    static let javaScript = Document(contentType: "text/javascript", body: Array(JavaScriptClient.module.utf8))
     static let typeDeclarations = Document(
-        contentType: "text/plain; charset=utf-8", body: ClientLibraries.typeDeclarations)
+        contentType: "text/plain; charset=utf-8", body: Array(JavaScriptClient.declarations.utf8))
     static let openAPI = Document(
         contentType: "application/json", body: Router.standard.reference(release: Release.version).openAPI.encoded())
     static let reference = page(

@@ -45,6 +45,10 @@ extension Queues {
         guard let name = query.group else {
             let cursor = query.lastEventID.isEmpty ? query.cursor : query.lastEventID
             try tx.clients.openStream(request, of: filter, cursor: cursor, agent: query.agent)
+            if query.signals {
+                let scopes = try Filter(scope: query.scope, topic: nil, types: [], agents: [])
+                try tx.clients.watchSignals(SessionID(request.rawValue), [scopes])
+            }
             return .sent
         }
         try tx.clients.checkOpen()

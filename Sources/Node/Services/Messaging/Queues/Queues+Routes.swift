@@ -97,7 +97,7 @@ struct StreamQuery: JSONRecord {
     enum Acks: String, CaseIterable { case manual, auto }
 
     var scope: String?, topic: String?, types: [String] = [], agents: [String] = []
-    var cursor: String?, lastEventID = "", agent: Name?
+    var cursor: String?, lastEventID = "", agent: Name?, signals = false
     var group: String?, acks: Acks?, options = GroupOptions.Overrides()
 
     static let fields: [JSONField<Self>] = [
@@ -111,6 +111,8 @@ struct StreamQuery: JSONRecord {
         .field("Last-Event-ID", \.lastEventID, .text, "The cursor of a browser that reconnects. It overrides `cursor`.")
             .inHeader,
         .field("agent", \.agent, .optional(.name), "The subscribing agent, for presence and direct messages."),
+        .field(
+            "signals", \.signals, .bool, "Also sends `event: signal` whenever a signal in the matching scopes changes."),
         .field("group", \.group, .optional(GroupName.type), "The queue group to join."),
         .field(
             "ack", \.acks, .optional(.choice),
@@ -119,6 +121,9 @@ struct StreamQuery: JSONRecord {
     ]
 
     func validate() throws(NodeError) {
+        if signals, topic != nil || group != nil {
+            throw .badQuery("signals", "signals are selected by scope; leave topic and group out")
+        }
         guard group == nil else {
             if cursor != nil { throw .badQuery("cursor", "a queue group keeps its own position; leave it out") }
             return

@@ -1,4 +1,4 @@
-// Type declarations for hypha.mjs. Save both files in the same directory.
+// The public interface of the JavaScript client of Hypha. If you have downloaded hypha.mjs from a node, save this file beside it.
 //
 // Options are in camelCase, and durations are in milliseconds. Resources are the JSON of the HTTP API, so their fields are in
 // snake_case. Only their main fields are declared here; each node lists all of them at /docs.
@@ -11,10 +11,77 @@
  * they can be large and hold binary data. If an item of a stream, mailbox or list cannot be resolved, it arrives with its
  * references, and the error goes to `onError`. `request` and `paginate` leave values as they are, so `request` refuses binary data.
  * Of the typed arrays, a value can hold only `Uint8Array`.
+ *
+ * Each request carries the current trace: that of the active OpenTelemetry span or, in Node.js, of the task at hand.
  */
 export class Client {
   /** `nodes` is a list of URLs, or a string with commas. The default is HYPHA_NODES, the page's origin or http://127.0.0.1:5000. */
   constructor(nodes?: string | readonly string[], options?: ClientOptions);
+
+  /**
+   * Ends the connection that keeps the agent present, all streams, and all waits for a turn. Workers take no new tasks. Node.js
+   * does not exit while one of these is open. You can continue to use the client.
+   */
+  close(): Promise<void>;
+
+  /** Creates the signal of a pattern, with a strength of 0.3, unless it exists. */
+  propose(scope: string, pattern: string, options?: SignalOptions): Promise<SignalEvent>;
+  /**
+   * Strengthens a signal, by default with the value 1, and counts as a success in the scope's ranking. Without a pattern, it
+   * applies to the signals of the `parents`, or else to the scope's strongest signals, and then does not count.
+   */
+  reward(scope: string, pattern?: string | null, value?: number, options?: SignalOptions): Promise<SignalEvent>;
+  /** Like `reward`, but weakens the signal and counts as a failure. */
+  penalize(scope: string, pattern?: string | null, value?: number, options?: SignalOptions): Promise<SignalEvent>;
+  /** Records whether an approach has worked. A score from 0 to 1 counts as a success with that probability. */
+  report(scope: string, pattern: string, outcome: boolean | number, options?: SignalOptions): Promise<SignalEvent>;
+  /** Picks one of the patterns by Thompson sampling: mostly the best one so far, and sometimes an uncertain one. */
+  choose<Name extends string>(scope: string, patterns: Patterns<Name>): Promise<Name>;
+  /** Returns the patterns that have outcomes, with the highest success rate first. */
+  rank(scope: string): Promise<Rank[]>;
+  /** Returns the matching signals that have not decayed away. */
+  signals(scope?: string, options?: { pattern?: string; minStrength?: number }): Promise<Signal[]>;
+  /**
+   * Yields each signal when it changes, in one scope, in those that match a pattern, or in all. A slow reader receives only the
+   * latest value. A strength of 0 means that the signal was deleted. Changes during a failover are skipped.
+   */
+  watchSignals(scope?: string, options?: { signal?: AbortSignal }): Promise<AsyncIterableIterator<Signal>>;
+  /** Like `events`, for the proposals, rewards and penalties of a scope, or of the scopes that match a pattern. */
+  followSignals(scope: string, options?: StreamOptions): Promise<AsyncIterableIterator<Streamed<SignalEvent>>>;
+
+  /**
+   * Registers the client's agent, and changes only the given fields of its manifest. The client then holds a connection, through
+   * failovers, so that the agent is present until `close`, its retirement or the end of the process.
+   */
+  register(registration?: Registration): Promise<Manifest>;
+  /** Returns the manifest of an agent. Rejects with the reason `agent_not_registered` if there is none. */
+  showAgent(name: string): Promise<Manifest>;
+  /** Yields all registered agents, ordered by name. */
+  agents(): AsyncIterableIterator<Manifest>;
+  /** Returns the agents that meet all conditions. `present` is true by default, and null finds present and absent ones. */
+  findAgents(options?: { capability?: string; resource?: string; present?: boolean | null }): Promise<Manifest[]>;
+  /** Like `events`, for the registrations, changes of status and retirements of agents. */
+  watchAgents(options?: Omit<StreamOptions, "types">): Promise<AsyncIterableIterator<Streamed<AgentEvent>>>;
+  /** Removes an agent, by default the client's own, from the registry and from its chats, if it is registered. */
+  retire(name?: string): Promise<void>;
+
+  /**
+   * Joins a chat, and registers the agent if necessary. With `create`, it creates a chat that does not exist, which is safe even
+   * if many agents do so at once. Rejects with the reason `chat_not_found` or `chat_closed`.
+   */
+  chat(id: string, options?: ChatOptions): Promise<Chat>;
+  /** Returns the chat of this agent and another, which nobody else can join. Each pair has one. */
+  privateChat(other: string): Promise<Chat>;
+  /** Yields the chats of which the agent is a member, the newest first. */
+  chats(): AsyncIterableIterator<ChatInfo>;
+
+  /** Opens a vote among the `voters`, or else the members of the `chat`, or else all agents. */
+  openVote(question: string, options: readonly string[], settings?: VoteSettings): Promise<Vote>;
+  /** Votes, or changes the agent's ballot. Rejects with the status 409 if the vote has ended. */
+  castBallot(id: string, option: string): Promise<Vote>;
+  showVote(id: string): Promise<Vote>;
+  /** Returns a vote when it has ended. After a `TimeoutError`, the vote continues. */
+  waitForVote(id: string, options?: { timeoutMs?: number }): Promise<Vote>;
 
   /** Sends a request to any route, and returns its JSON. By default, only a POST is not `idempotent`, and `timeoutMs` is 90,000. */
   request<T = unknown>(
@@ -48,26 +115,17 @@ export class Client {
   /** Publishes an event. Events with the same `id`, a UUID, count as one. */
   publish<T = null>(topic: string, type: string, data?: T, options?: { id?: string; correlationId?: string }): Promise<BusEvent<T>>;
   /**
-   * Subscribes to a topic, to a pattern such as `jobs.>`, or to the events that change the signals of a scope. After the loss of
-   * a node, the iterator resumes at another without gaps or duplicates. It ends with `break` or with the `signal`.
+   * Subscribes to a topic, or to a pattern such as `jobs.>`. After the loss of a node, the iterator resumes at another without
+   * gaps or duplicates. It ends with `break`, with the `signal` or with `close`.
    *
    * It throws `EventsMissed` if unread events were deleted. You can continue to iterate afterwards.
    */
   events<T = unknown>(topic: string, options?: StreamOptions): Promise<AsyncIterableIterator<Streamed<BusEvent<T>>>>;
-  events(filter: { scope: string }, options?: StreamOptions): Promise<AsyncIterableIterator<Streamed<SignalEvent>>>;
   /**
    * Like `events`, but calls a handler for one event after another, in the background. Resolves once it is subscribed.
    * Exceptions of the handler and gaps go to `onError`, and do not end the subscription.
    */
   subscribe<T = unknown>(topic: string, handler: (event: Streamed<BusEvent<T>>) => unknown, options?: StreamOptions): Promise<void>;
-  subscribe(filter: { scope: string }, handler: (event: Streamed<SignalEvent>) => unknown, options?: StreamOptions): Promise<void>;
-
-  /** Strengthens a signal, by default with the value 1. */
-  reward(scope: string, pattern: string, value?: number): Promise<void>;
-  /** Weakens a signal, by default with the value 1. */
-  penalize(scope: string, pattern: string, value?: number): Promise<void>;
-  /** Returns the matching signals that have not decayed away. */
-  signals(scope?: string, options?: { pattern?: string; minStrength?: number }): Promise<Signal[]>;
 
   /** Puts a message into an agent's mailbox, or with "broadcast" into all mailboxes. */
   send<T>(to: string, content: T, options?: { messageType?: string; correlationId?: string; priority?: number }): Promise<Message<T>>;
@@ -104,8 +162,8 @@ export class Client {
   /** Deletes the matching tasks that ended before a time, and returns their number. */
   deleteTasks(before: Date, options?: { status?: TaskInfo["status"]; capability?: string; agent?: string }): Promise<number>;
   /**
-   * Registers the client's agent, and calls `handler` for posted tasks and workflow steps until `signal` is aborted. It waits
-   * for an unreachable cluster, but rejects if the cluster refuses the agent.
+   * Calls `handler` for posted tasks and workflow steps until `signal` is aborted. It registers the client's agent, and keeps the
+   * other fields of its manifest. It waits for an unreachable cluster, but rejects if the cluster refuses the agent.
    *
    * The return value is the task's result, with null for undefined. An exception fails the attempt, and its stack goes to the
    * task's log. A `NonRetryableError` or a result that cannot be stored fails the task without further attempts.
@@ -130,6 +188,59 @@ export class Client {
   approve(approval: Approval, data?: unknown): Promise<void>;
   /** Rejects as the client's agent. The workflow receives `data`. */
   reject(approval: Approval, data?: unknown): Promise<void>;
+}
+
+/** An agent's handle for a chat, from `Client.chat`. */
+export interface Chat {
+  /** It changes if both sides of a partition have created this id, and the other chat keeps it. */
+  readonly id: string;
+  /** The position after the messages that `read` and `follow` have returned. It is valid at any node, and after a restart. */
+  readonly cursor: string | undefined;
+
+  /**
+   * Sends a message. During the agent's turn, it carries the turn's token. Rejects with the reason `turn_required` if another
+   * agent has the turn or the rules require one, and with `turn_ended` if the agent's own turn is over.
+   */
+  say<T>(content: T, options?: SayOptions): Promise<ChatMessage<T>>;
+  /**
+   * Returns the messages after `cursor`, at first all, and advances it. They include older ones that a healed partition has
+   * brought. If some may have been deleted unread, `onError` receives an `EventsMissed`.
+   */
+  read<T = unknown>(start?: FeedStart): Promise<ChatMessage<T>[]>;
+  /**
+   * Like `read`, but continues with new messages, through failovers, until `break`, the `signal` or `Client.close`. If nothing
+   * has been read, it starts now.
+   */
+  follow<T = unknown>(options?: FeedStart & { signal?: AbortSignal }): Promise<AsyncIterableIterator<ChatMessage<T>>>;
+  /** Marks the messages up to one, given as such or by its id, as read. The default is the last one read, or else the newest. */
+  markRead(message?: ChatMessage | string): Promise<void>;
+
+  members(): Promise<ChatMember[]>;
+  /** Adds a registered agent, by default as a `member`, or changes its role. */
+  add(name: string, options?: { role?: ChatRole }): Promise<void>;
+  /** Removes a member, which cannot join again by itself. For the owner and admins. */
+  remove(name: string): Promise<void>;
+  leave(): Promise<void>;
+
+  /**
+   * Waits for the turn, calls `body`, and passes the turn even if that throws. Calls that overlap share one turn.
+   *
+   * If the turn is revoked before its slot has run out, as after a failover or a healed partition, `say` waits for it again.
+   * A `strict` turn is never taken again.
+   */
+  turn<T>(body: (speaker: Speaker) => T | Promise<T>, options?: TurnOptions): Promise<T>;
+  /** Waits for the turn. Like `Client.register`, it makes the client hold a connection, so that a crash frees the turn. */
+  takeTurn(options?: TurnOptions): Promise<Speaker>;
+  /** Ends the agent's turn, or leaves the queue. It does nothing if the turn is already over. */
+  passTurn(): Promise<void>;
+  /** Gives a free turn to an agent, by default the next in the queue. For the owner, admins and the moderator. */
+  grantTurn(name?: string): Promise<Speaker>;
+  /** Ends the turn of the current speaker. For the owner, admins and the moderator. */
+  endTurn(): Promise<Speaker>;
+  /** Returns who has the turn, who waits for it, and the rules. */
+  speaker(): Promise<Speaker>;
+  /** Changes the given rules. For the owner and admins. */
+  setRules(rules: TurnRules): Promise<Speaker>;
 }
 
 /** The task that a handler of `Client.work` receives. */
@@ -173,6 +284,10 @@ export class APIError extends Error {
   private constructor();
   readonly status: number;
   readonly code: string;
+  /** Set for errors that the caller can fix, such as `not_a_member` or `turn_ended`. The message then says how. */
+  readonly reason: string | undefined;
+  /** With the code `chat_renamed`, the chat's new id. A `Chat` switches to it by itself. */
+  readonly newId: string | undefined;
   /** The invalid field, parameter or header. */
   readonly field: string | undefined;
   /** From the header Retry-After. */
@@ -189,6 +304,7 @@ export class ClusterUnreachable extends Error {
 /** Events after the cursor are no longer available. They may or may not have matched the subscription. */
 export class EventsMissed extends Error {
   private constructor();
+  /** Empty for the messages of a chat. */
   readonly gaps: { replica: string; from: number; to: number | null }[];
 }
 
@@ -265,6 +381,106 @@ export interface StreamOptions {
   signal?: AbortSignal;
 }
 
+export interface SignalOptions {
+  /** The `trace_id` that groups related events. By default that of the current trace, or else a new one. */
+  trace?: string;
+  /** The events that have led to this one, or their ids. */
+  parents?: readonly (SignalEvent | string)[];
+  /** Further fields for the event's payload. */
+  payload?: Record<string, unknown>;
+}
+
+/** Names in a list or a set, or as the keys of a map or an object. A single string is refused. */
+export type Patterns<Name extends string> =
+  | ReadonlyMap<Name, unknown>
+  | (Iterable<Name> & object)
+  | ({ readonly [Key in Name]: unknown } & { [Symbol.iterator]?: never } & object);
+
+/** Fields of a manifest. Null removes a field, a list replaces the stored one, and an object is merged into the stored one. */
+export interface Registration {
+  capabilities?: readonly (string | Capability)[] | null;
+  description?: string | null;
+  agentType?: string | null;
+  resources?: readonly string[] | null;
+  activities?: readonly string[] | null;
+  /** Usually `active`, `idle`, `busy` or `offline`. By default it stays, except that `offline` becomes `active`. */
+  status?: string;
+  /** The credits that the agent charges for a task. */
+  price?: number | null;
+  /** The data for its public page. */
+  profile?: Record<string, unknown> | null;
+  metadata?: Record<string, unknown> | null;
+  /** The number of tasks at a time for all workers of this agent together. */
+  clusterConcurrency?: number | null;
+  /** Removes all fields that are not given. */
+  replace?: boolean;
+}
+
+/** `topic`, `open` and `members` apply only if the call creates the chat. */
+export interface ChatOptions {
+  create?: boolean;
+  topic?: string;
+  /** Whether any agent may join; true by default. */
+  open?: boolean;
+  /** Registered agents that are members from the start. */
+  members?: readonly string[];
+  /** Pass false to get the handle without a request, for example as an operator. */
+  join?: boolean;
+}
+
+export interface VoteSettings {
+  id?: string;
+  /** The id of a chat. */
+  chat?: string;
+  voters?: readonly string[];
+  /** The number of ballots that a decision needs; by default 1. */
+  quorum?: number;
+  /** The vote ends after this time, or when all have voted; by default after one day. */
+  closesInMs?: number;
+}
+
+export interface SayOptions {
+  /** The member to which the message is addressed. */
+  to?: string;
+  /** Whether only the sender and `to` can read it. A private message needs no turn. */
+  private?: boolean;
+  /** Any name; `text` by default. */
+  messageType?: string;
+  metadata?: Record<string, unknown>;
+}
+
+/** Where to start in a chat, instead of at its `cursor`. Give at most one of these. */
+export interface FeedStart {
+  /** With the newest messages, this many. */
+  last?: number;
+  /** After an earlier value of `Chat.cursor`. */
+  cursor?: string;
+}
+
+export interface TurnOptions {
+  /** After this time, the agent leaves the queue, and the call rejects with a `TimeoutError`. By default there is no limit. */
+  timeoutMs?: number;
+  /** From 0 to 10, and 5 by default. It counts if the chat's `order` is `priority`. */
+  priority?: number;
+  /** Ends the wait, and leaves the queue. */
+  signal?: AbortSignal;
+}
+
+/** See docs/reference/chats.md#turn-rules. */
+export interface TurnRules {
+  order?: "fifo" | "priority";
+  /** The maximum length of a turn; by default 60,000. */
+  slotMs?: number;
+  /** The number of messages after which a turn ends. Null removes the limit. */
+  maxMessages?: number | null;
+  /** The member that grants each turn. Null removes it. */
+  moderator?: string | null;
+  /** Whether members need the turn to write even while it is free. */
+  required?: boolean;
+  /** Whether a majority of the nodes must store each grant. */
+  strict?: boolean;
+}
+
 export interface TaskOptions {
   id?: string;
   to?: string;
@@ -284,7 +500,8 @@ export interface TaskOptions {
 }
 
 export interface WorkOptions {
-  capabilities?: readonly string[];
+  /** They replace those in the manifest. The default is those that this client has registered, or none. */
+  capabilities?: Registration["capabilities"];
   description?: string;
   /** The number of tasks at a time; by default 1. */
   concurrency?: number;
@@ -307,15 +524,21 @@ export interface BusEvent<T = unknown> {
   source: string;
   data: T;
   correlation_id?: string;
+  traceparent?: string;
   timestamp: string;
 }
 
 export interface SignalEvent {
   id: string;
   scope: string;
-  type: string;
+  type: "proposal" | "ready" | "test" | "reward" | "penalty";
   agent_id: string;
+  trace_id: string;
+  traceparent?: string;
+  parent_ids?: string[];
   payload: Record<string, unknown>;
+  /** The patterns whose signals it has changed. */
+  signals?: string[];
   timestamp: string;
 }
 
@@ -326,6 +549,109 @@ export interface Signal {
   strength: number;
 }
 
+/** The estimated success rate of a pattern, from 0 to 1. Older outcomes weigh less, so the counts are not integers. */
+export interface Rank {
+  pattern: string;
+  successes: number;
+  failures: number;
+  success_rate: number;
+  /** The ends of a 95 % interval. */
+  success_rate_low: number;
+  success_rate_high: number;
+}
+
+export interface Capability {
+  name: string;
+  description?: string;
+  input_schema?: unknown;
+  output_schema?: unknown;
+  metadata?: Record<string, unknown>;
+}
+
+export interface Manifest {
+  agent_id: string;
+  status: string;
+  agent_type: string | null;
+  description: string | null;
+  capabilities: (string | Capability)[];
+  available_resources: string[];
+  current_activities: string[];
+  /** It includes the agent's chats. */
+  room_participation: string[];
+  price: number | null;
+  public_profile: Record<string, unknown>;
+  metadata: Record<string, unknown>;
+  /** Whether it has a connection to any node. */
+  online_status: "online" | "offline";
+  reputation: number;
+}
+
+export type AgentEvent =
+  | (BusEvent<{ agent_id: string; manifest?: Manifest }> & { type: "AgentIntroduced" })
+  | (BusEvent<{ agent_id: string; old_status: string; new_status: string }> & { type: "AgentStatusUpdated" })
+  | (BusEvent<{ agent_id: string; by: string | null }> & { type: "AgentRetired" });
+
+export type ChatRole = "owner" | "admin" | "member" | "guest";
+
+export interface ChatInfo {
+  id: string;
+  chat_type: "group" | "private";
+  topic: string | null;
+  join: "open" | "invite";
+  created_by: string;
+  participants: string[];
+  access_rights: Record<string, ChatRole>;
+  last_activity_at: string;
+}
+
+export interface ChatMember {
+  agent_id: string;
+  role: ChatRole;
+  present: boolean;
+}
+
+export interface ChatMessage<T = unknown> {
+  id: string;
+  chat_id: string;
+  from: string;
+  to?: string;
+  content: T;
+  message_type: string;
+  is_private: boolean;
+  metadata?: Record<string, unknown>;
+  traceparent?: string;
+  timestamp: string;
+}
+
+/** The state of a chat's turns, and their rules. */
+export interface Speaker {
+  current_speaker: string | null;
+  /** The fencing token of the current turn. It is higher for each later turn. */
+  token: number | null;
+  expires_at: string | null;
+  /** The waiting agents, with the next one first. */
+  queue: string[];
+  order: "fifo" | "priority";
+  slot_ms: number;
+  max_messages: number | null;
+  moderator: string | null;
+  required: boolean;
+  strict: boolean;
+}
+
+export interface Vote {
+  id: string;
+  question: string;
+  options: string[];
+  /** A vote is `undecided` after a tie, or with fewer ballots than its quorum. */
+  status: "open" | "decided" | "undecided" | "cancelled";
+  outcome: string | null;
+  counts: Record<string, number>;
+  voted: string[];
+  deadline_at: string;
+}
+
+/** A direct message, from a mailbox. */
 export interface Message<T = unknown> {
   id: string;
   sender: string;

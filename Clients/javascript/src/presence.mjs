@@ -1,0 +1,55 @@
+import { hasStatus } from "./errors.mjs";
+import { followFrames } from "./event-stream.mjs";
+import { segment } from "./transport.mjs";
+
+/**
+ * A connection that keeps the client's agent present, and lets the cluster notice its crash
+ * (docs/reference/agents.md#liveness-and-load). It is an event stream, because Node.js 20 has no WebSocket.
+ */
+export class Presence {
+  #transport;
+  /** @type {{ opened: Promise<unknown>, stop: AbortController } | undefined} */
+  #connection;
+
+  /** @param {import("./transport.mjs").Transport} transport */
+  constructor(transport) {
+    this.#transport = transport;
+  }
+
+  /** Opens the connection unless it is open. It lasts, through failovers, until `release` or the agent's retirement. */
+  async hold() {
+    if (!this.#connection) {
+      const stop = new AbortController();
+      // A stream needs a filter, and this topic has no events.
+      const frames = followFrames(this.#transport, { topic: "hypha.idle", resumes: false }, stop.signal);
+      const connection = { opened: frames.next(), stop };
+      this.#connection = connection;
+      const forget = () => {
+        if (this.#connection === connection) this.#connection = undefined;
+      };
+      // The callers of `hold` receive the error of a failed opening.
+      const keep = () => this.#keep(frames, stop.signal).catch(this.#transport.settings.onError);
+      connection.opened.then(keep, () => {}).finally(forget);
+    }
+    await this.#connection.opened;
+  }
+
+  release() {
+    this.#connection?.stop.abort();
+    this.#connection = undefined;
+  }
+
+  /**
+   * A node ends the streams of a retired agent without a message, so each reconnection checks for that.
+   * @param {ReturnType<typeof followFrames>} frames
+   * @param {AbortSignal} signal
+   */
+  async #keep(frames, signal) {
+    const path = `/api/agents/${segment(this.#transport.agent)}`;
+    for await (const { name } of frames) {
+      if (name !== "connected") continue;
+      const isRetired = await this.#transport.get(path, {}, { signal }).then(() => false, (error) => hasStatus(error, 404));
+      if (isRetired) return;
+    }
+  }
+}

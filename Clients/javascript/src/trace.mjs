@@ -1,0 +1,41 @@
+import { IS_BROWSER, platform } from "./platform.mjs";
+
+/**
+ * The trace of the task at hand, and the span that was already active when its handler began. Browsers have no such storage.
+ * @type {{ getStore(): TaskTrace | undefined, run<T>(store: TaskTrace, body: () => T): T } | undefined}
+ * @typedef {{ traceparent: string | null, outerSpan: string | undefined }} TaskTrace
+ */
+let taskTraces;
+
+/** The active span of OpenTelemetry as a `traceparent`. All copies of `@opentelemetry/api` 1.x share this global object. */
+function activeSpan() {
+  const context = platform[Symbol.for("opentelemetry.js.api.1")]?.context?.active();
+  const span = context?.getValue(Symbol.for("OpenTelemetry Context Key SPAN"))?.spanContext();
+  if (!span || [span.traceId, span.spanId].some((id) => /^0+$/.test(id))) return undefined;
+  return `00-${span.traceId}-${span.spanId}-${span.traceFlags.toString(16).padStart(2, "0")}`;
+}
+
+/** The `traceparent` for a request (W3C Trace Context): that of the innermost span or task, if there is one. */
+export function currentTraceparent() {
+  const [span, task] = [activeSpan(), taskTraces?.getStore()];
+  return task?.traceparent && span === task.outerSpan ? task.traceparent : span;
+}
+
+export function currentTraceId() {
+  return currentTraceparent()?.split("-")[1];
+}
+
+/**
+ * Runs the handler of a task, so that its requests carry the task's trace.
+ * @template T
+ * @param {string | null} traceparent
+ * @param {() => T} handler
+ */
+export async function withTaskTrace(traceparent, handler) {
+  if (IS_BROWSER) return handler();
+  // A variable keeps bundlers for browsers from resolving the module.
+  const specifier = "node:async_hooks";
+  const { AsyncLocalStorage } = await import(specifier);
+  const storage = (taskTraces ??= /** @type {NonNullable<typeof taskTraces>} */ (new AsyncLocalStorage()));
+  return storage.run({ traceparent, outerSpan: activeSpan() }, handler);
+}

@@ -1,0 +1,272 @@
+import { Activities } from "./activities.mjs";
+import { CausalTokens } from "./causal-tokens.mjs";
+import { APIError, ClusterUnreachable, DECLINED, isTransient } from "./errors.mjs";
+import { platform } from "./platform.mjs";
+import { currentTraceparent } from "./trace.mjs";
+import { findParts, isBinary, toPlain } from "./values.mjs";
+import { POLL_MS, onAbort, sleep } from "./waiting.mjs";
+
+/** A healthy node responds within its --clock-wait and its --ack-timeout, which are 7 seconds together by default. */
+export const RESPONSE_MS = 10_000;
+/** With these errors of Node.js, the request was not sent. Browsers do not reveal why a request has failed. */
+const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+
+/**
+ * @typedef {Required<Omit<API.ClientOptions, "agent" | "token">> & API.ClientOptions} Settings
+ * @typedef {{ idempotent?: boolean, retryTimeoutMs?: number, signal?: AbortSignal }} RetryOptions
+ * @typedef {{ method?: string, body?: any, signal?: AbortSignal, timeoutMs: number, isTransfer?: boolean }} Outgoing
+ * @typedef {object} RequestOptions
+ * @property {API.Params} [params]
+ * @property {API.ClientOptions["ack"]} [ack]
+ * @property {number} [timeoutMs]
+ * @property {boolean} [finishesAttempt] Whether `signal` stops only the retries, so that the outcome of the request is known.
+ * @typedef {RequestOptions & RetryOptions} SendOptions
+ */
+
+export const segment = encodeURIComponent;
+
+/**
+ * @param {string} path
+ * @param {API.Params} params
+ */
+export function withQuery(path, params = {}) {
+  // Without the slash, a path such as "@example.org" would send the token to another host.
+  if (!path.startsWith("/")) throw new TypeError(`path: expected a path such as /api/agents, found ${path}`);
+  const query = new URLSearchParams();
+  for (const [name, value] of Object.entries(params)) if (value != null) query.set(name, String(value));
+  return String(query) ? path + (path.includes("?") ? "&" : "?") + query : path;
+}
+
+/** Sends requests to one node until that fails, and then to the next. */
+export class Transport {
+  activities = new Activities();
+  #tokens = new CausalTokens();
+  /** The URLs of the nodes, with the current one first. */
+  #nodes;
+  /** @type {Set<() => void>} */
+  #moveListeners = new Set();
+
+  /**
+   * @param {readonly string[]} nodes
+   * @param {Settings} settings
+   */
+  constructor(nodes, settings) {
+    const addresses = nodes.map((node) => node.trim().replace(/\/+$/, ""));
+    this.#nodes = addresses.map((node) => (node.includes("://") ? node : `http://${node}`));
+    this.settings = settings;
+  }
+
+  /** The name of the client's agent, for requests that need one. */
+  get agent() {
+    if (!this.settings.agent) throw new TypeError('this needs the name of an agent: pass { agent: "NAME" } to the client');
+    return this.settings.agent;
+  }
+
+  /** The author of the client's events, messages and tasks. */
+  get source() {
+    return this.settings.agent || "javascript";
+  }
+
+  /**
+   * Moves to the next node, unless a concurrent request has already left `node`.
+   * @param {string} node
+   */
+  leave(node) {
+    if (this.#nodes[0] !== node || this.#nodes.length === 1) return;
+    this.#nodes = [...this.#nodes.slice(1), node];
+    for (const listener of this.#moveListeners) listener();
+  }
+
+  /**
+   * Calls `listener` whenever the client moves to another node. Returns a function that removes it.
+   * @param {() => void} listener
+   */
+  onMove(listener) {
+    this.#moveListeners.add(listener);
+    return () => this.#moveListeners.delete(listener);
+  }
+
+  /**
+   * Tries one node after another. A request that is not idempotent is repeated only if no node can have executed it.
+   * @template T
+   * @param {(node: string) => Promise<T>} attempt
+   * @param {RetryOptions} options
+   * @returns {Promise<T>}
+   */
+  async failover(attempt, { idempotent = true, retryTimeoutMs = this.settings.retryTimeoutMs, signal }) {
+    const deadline = Date.now() + retryTimeoutMs;
+    for (let failures = 0, pauseMs = 50, maybeExecuted = false; ; ) {
+      signal?.throwIfAborted();
+      const node = this.#nodes[0];
+      try {
+        return await attempt(node);
+      } catch (error) {
+        signal?.throwIfAborted();
+        if (!isTransient(error)) throw error;
+        const { code = "", retryAfterMs } = error instanceof APIError ? error : { code: undefined, retryAfterMs: 0 };
+        if (error instanceof ClusterUnreachable) error.maybeExecuted = maybeExecuted ||= error.maybeExecuted;
+        else maybeExecuted ||= !DECLINED.includes(code);
+        // The node is healthy if it waits for others or limits the caller's rate.
+        const isHealthy = ["rate_limited", "ack_timeout"].includes(code);
+        if (!isHealthy) this.leave(node);
+        const hasTriedAll = isHealthy || ++failures % this.#nodes.length === 0;
+        if ((maybeExecuted && !idempotent) || (hasTriedAll && Date.now() >= deadline)) throw error;
+        if (!hasTriedAll) continue;
+        await sleep((isHealthy && retryAfterMs) || pauseMs * (0.5 + Math.random() / 2), signal);
+        pauseMs = Math.min(pauseMs * 2, 1_600);
+      }
+    }
+  }
+
+  /** @param {string} node */
+  async #responds(node) {
+    const response = await fetch(`${node}/health`, { signal: platform.AbortSignal.timeout(POLL_MS) }).catch(() => null);
+    return Boolean(await response?.text().catch(() => null));
+  }
+
+  /**
+   * Makes one attempt at a request. Returns a successful response and the chunks of its body, which the caller must read
+   * to the end or `return`.
+   * @param {string} node
+   * @param {string} path
+   * @param {Outgoing & { headers?: Record<string, string> }} request
+   */
+  async open(node, path, request) {
+    const parts = this.#fetch(node, path, request);
+    const response = /** @type {Response} */ ((await parts.next()).value);
+    return { response, chunks: /** @type {AsyncGenerator<Uint8Array, void>} */ (parts) };
+  }
+
+  /**
+   * Yields a successful response, and then the chunks of its body. Each must arrive within `timeoutMs`. The response to a
+   * transfer takes as long as its blob needs, so it is awaited while the node responds to other requests.
+   * @param {string} node
+   * @param {string} path
+   * @param {Outgoing & { headers?: Record<string, string> }} request
+   * @returns {AsyncGenerator<Response | Uint8Array, void>}
+   */
+  async *#fetch(node, path, { method, headers = {}, body, signal, timeoutMs, isTransfer }) {
+    const [{ agent, token }, traceparent] = [this.settings, currentTraceparent()];
+    if (agent) headers["Hypha-Agent"] = segment(agent);
+    if (token) headers.Authorization = `Bearer ${token}`;
+    if (traceparent) headers.traceparent = traceparent;
+    // Built before the `try`, so that an invalid token or method is not mistaken for a network error.
+    const { url } = new Request(node + path, { method, headers, body: body && "" });
+    // Unless redirects are errors and there is no window, Node.js keeps a copy of the whole upload in memory.
+    /** @type {RequestInit & { duplex?: "half" }} */
+    const mode = isTransfer ? { redirect: "error", window: null, duplex: "half", cache: "no-store" } : { redirect: "manual" };
+    const connection = new AbortController();
+    const unlisten = onAbort(signal, () => connection.abort());
+    /** @type {<T>(promise: Promise<T>, isPatient?: boolean) => Promise<T>} */
+    const inTime = (promise, isPatient) => {
+      let isPending = true;
+      const check = async () => {
+        if (!(isPatient && (await this.#responds(node))) && isPending) connection.abort(new Error("timeout"));
+      };
+      const timer = setInterval(check, timeoutMs);
+      return promise.finally(() => {
+        isPending = false;
+        clearInterval(timer);
+      });
+    };
+    try {
+      const response = await inTime(fetch(url, { method, headers, body, ...mode, signal: connection.signal }), isTransfer);
+      if (!response.ok) throw new APIError(response, (await inTime(response.json()).catch(() => null)) ?? {});
+      yield response;
+      const reader = response.body?.getReader();
+      while (reader) {
+        const chunk = await inTime(reader.read());
+        if (chunk.done) break;
+        yield chunk.value;
+      }
+    } catch (/** @type {any} */ error) {
+      if (error instanceof APIError) throw error;
+      const reason = error.cause?.code ?? error.message;
+      throw new ClusterUnreachable(`cannot reach ${node}: ${reason}`, { maybeExecuted: !NOT_SENT.includes(reason) });
+    } finally {
+      unlisten();
+      connection.abort();
+    }
+  }
+
+  /**
+   * Makes one attempt at a request, and returns the JSON and the headers of its response.
+   * @param {string} node
+   * @param {string} path
+   * @param {Outgoing & { ack?: API.ClientOptions["ack"], mediaType?: string }} request
+   * @returns {Promise<{ json: any, headers: Headers }>}
+   */
+  async exchange(node, path, { ack = this.settings.ack, mediaType, ...request }) {
+    const sent = this.#tokens.all;
+    /** @type {Record<string, string>} */
+    const headers = { "Hypha-Ack": ack };
+    if (mediaType) headers["Content-Type"] = mediaType;
+    if (sent.length) headers["Hypha-Clock"] = sent.join(",");
+    const { response, chunks } = await this.open(node, path, { ...request, headers });
+    const decoder = new TextDecoder();
+    let text = "";
+    for await (const chunk of chunks) text += decoder.decode(chunk, { stream: true });
+    this.#tokens.keep(response.headers, { node, sent, isRead: request.method === "GET" });
+    return { json: text ? JSON.parse(text) : null, headers: response.headers };
+  }
+
+  /**
+   * Returns the JSON and the headers of a response. The request counts as idempotent by default.
+   * @param {string} method
+   * @param {string} path
+   * @param {any} [json]
+   * @param {SendOptions} options
+   */
+  async #send(method, path, json, { params, ack, timeoutMs, finishesAttempt, ...retry } = {}) {
+    if (findParts(toPlain(json), isBinary).length) {
+      throw new TypeError(`${method} ${path}: JSON cannot hold binary data; pass it through store()`);
+    }
+    timeoutMs ??= RESPONSE_MS + Number(params?.wait_ms ?? json?.wait_ms ?? 0);
+    const [target, body] = [withQuery(path, params), JSON.stringify(json)];
+    const signal = finishesAttempt ? undefined : retry.signal;
+    const request = { method, body, mediaType: body && "application/json", ack, timeoutMs, signal };
+    return this.failover((node) => this.exchange(node, target, request), retry);
+  }
+
+  /**
+   * @param {string} method
+   * @param {string} path
+   * @param {unknown} [body]
+   * @param {SendOptions} [options]
+   */
+  async json(method, path, body, options) {
+    return (await this.#send(method, path, body, options)).json;
+  }
+
+  /**
+   * @param {string} path
+   * @param {API.Params} [params]
+   * @param {SendOptions} [options]
+   */
+  get(path, params, options) {
+    return this.json("GET", path, undefined, { params, ...options });
+  }
+
+  /**
+   * @param {string} path
+   * @param {unknown} [body]
+   * @param {SendOptions} [options]
+   */
+  post(path, body, options) {
+    return this.json("POST", path, body, options);
+  }
+
+  /**
+   * Yields the items on all pages of a list.
+   * @param {string} path
+   * @param {API.Params} [params]
+   * @returns {AsyncGenerator<any, void>}
+   */
+  async *paginate(path, params) {
+    for (let next = withQuery(path, params); next; ) {
+      const { json, headers } = await this.#send("GET", next);
+      yield* json;
+      next = headers.get("Link")?.match(/<([^>]*)>; *rel="next"/)?.[1] ?? "";
+    }
+  }
+}
