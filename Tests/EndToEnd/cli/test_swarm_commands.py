@@ -282,7 +282,7 @@ def test_a_token_names_its_agent_and_a_missing_grant_names_the_setting(keyed):
 
 def test_the_demo_learns_each_format_and_notices_a_change(keyed, start, tmp_path):
     home = {"HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path)}
-    succeeded(hypha("login", keyed.url(0), HYPHA_KEY=keyed.key, **home))
+    succeeded(hypha("login", keyed.url(0), "--key-file", keyed.key, **home))
     demo = start("demo --rate 200", *keyed, **home)
     demo.wait_for_output("us: iso works best", 120)
     poll(lambda: len(call(keyed[0], "GET", "/api/presence")) == 5, 20, "all agents are connected")
