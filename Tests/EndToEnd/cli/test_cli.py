@@ -204,13 +204,13 @@ def test_members(three):
 def test_emit_signals_and_events(three):
     scope = f"cli.{uuid.uuid4()}"
 
-    def emit(*flags):
-        out = succeeded(hypha("emit", "--node", three[0].url, "--scope", scope, "--agent", "ada", *flags))
+    def send(verb, *flags):
+        out = succeeded(hypha("signal", verb, scope, "passkeys", "--node", three[0].url, "--agent", "ada", *flags))
         return re.search(r"[0-9a-f-]{36}", out)[0]
 
-    first = emit("--type", "proposal", "--pattern", "passkeys", "--trace", "t-1")
+    first = send("propose", "--trace", "t-1")
     own = str(uuid.uuid4())
-    assert emit("--type", "reward", "--pattern", "passkeys", "--value", "0.5", "--parent", first, "--id", own) == own
+    assert send("reward", "--value", "0.5", "--parent", first, "--id", own) == own
     stored = three[0].get(f"/api/events/{own}").json()
     assert stored["payload"] == {"value": 0.5, "pattern": "passkeys"} and stored["parent_ids"] == [first]
 
