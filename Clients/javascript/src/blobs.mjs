@@ -1,4 +1,4 @@
-import { TransferError, hasStatus } from "./errors.mjs";
+import { TransferError, hasStatus, isTransient } from "./errors.mjs";
 import { IS_BROWSER } from "./platform.mjs";
 import { RESPONSE_MS, withQuery } from "./transport.mjs";
 import { collect, findParts, isBinary, isContainer, isLarge, isLong, isReference, replaceParts, toPlain } from "./values.mjs";
@@ -121,8 +121,9 @@ export class Blobs {
           yield step.value;
         }
         return;
-      } catch {
+      } catch (error) {
         signal?.throwIfAborted();
+        if (!isTransient(error)) throw error;
         transport.leave(node);
       } finally {
         await chunks.return();

@@ -4,7 +4,7 @@ import { APIError, ClusterUnreachable, DECLINED, isTransient } from "./errors.mj
 import { platform } from "./platform.mjs";
 import { currentTraceparent } from "./trace.mjs";
 import { findParts, isBinary, toPlain } from "./values.mjs";
-import { POLL_MS, onAbort, sleep } from "./waiting.mjs";
+import { POLL_MS, onAbort, sleep, unlessAborted } from "./waiting.mjs";
 
 /** A healthy node responds within its --clock-wait and its --ack-timeout, which are 7 seconds together by default. */
 export const RESPONSE_MS = 10_000;
@@ -164,7 +164,8 @@ export class Transport {
         if (!(isPatient && (await this.#responds(node))) && isPending) connection.abort(new Error("timeout"));
       };
       const timer = setInterval(check, timeoutMs);
-      return promise.finally(() => {
+      // In Node.js 20, the read of an aborted response may never settle.
+      return unlessAborted(promise, connection.signal).finally(() => {
         isPending = false;
         clearInterval(timer);
       });

@@ -28,6 +28,20 @@ export async function sleep(ms, signal) {
   unlisten();
 }
 
+/**
+ * Settles like `promise`, or rejects as soon as `signal` is aborted.
+ * @template T
+ * @param {Promise<T>} promise
+ * @param {AbortSignal} signal
+ * @returns {Promise<T>}
+ */
+export function unlessAborted(promise, signal) {
+  return new Promise((resolve, reject) => {
+    const unlisten = onAbort(signal, () => reject(signal.reason));
+    promise.then(resolve, reject).finally(unlisten);
+  });
+}
+
 /** Divides a wait into long polls, and yields the `wait_ms` of each. There is at least one. */
 export function* polls(timeoutMs = Infinity) {
   const deadline = Date.now() + timeoutMs;
