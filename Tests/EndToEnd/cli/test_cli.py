@@ -201,7 +201,7 @@ def test_members(three):
         assert node.gossip_address in json.dumps(found)
 
 
-def test_emit_signals_and_events(three):
+def test_signals_and_their_events_are_read_at_another_node(three):
     scope = f"cli.{uuid.uuid4()}"
 
     def send(verb, *flags):

@@ -12,7 +12,7 @@ import pytest
 from support.access import Guarded
 from support.cluster import Process, hypha_binary, poll
 from support.commands import Terminal, hypha, succeeded
-from support.world import call, exists
+from support.world import call, exists, settle
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
@@ -228,6 +228,20 @@ def test_following_a_chat_survives_the_death_of_its_node(make_cluster, start):
     terminal.rows("chat say lab after")
     follow.wait_for_output('"after"', 30)
     assert [message["content"] for message in printed(follow)] == ["before", "after"]
+
+
+def test_commands_switch_to_the_new_id_of_a_renamed_chat(world):
+    a, b = world.launch("a b")
+    world.cut([a], [b])
+    ada, bob = Terminal(a, HYPHA_AGENT="ada"), Terminal(b, HYPHA_AGENT="bob")
+    for terminal in (ada, bob):
+        terminal.rows("chat create board --invite-only")
+    world.heal()
+    settle([a, b])
+    done = bob.run("chat say board mine --json")
+    assert f"use {json.loads(succeeded(done))['chat_id']} from now on" in done.stderr
+    assert [message["content"] for message in bob.values("chat read board")] == ["mine"]
+    assert ada.values("chat read board") == []
 
 
 def test_agents_take_turns(one, terminal, start):

@@ -17,7 +17,7 @@ import HyphaClient
         for message in try await bob.takeMessages(wait: .seconds(10)) { print("message:", message["content"] ?? .null) }
 
         try await ada.chat("plans").join(creating: true)
-        try await bob.chat("plans").join()
+        try await bob.chat("plans").join(creating: true)
         try await bob.chat("plans").say("We ship on Friday.")
         for try await message in ada.list("/api/chats/plans/messages") { print("chat:", message["content"] ?? .null) }
 
