@@ -66,7 +66,8 @@ struct InvocationTests {
         for group in Invocation.groups {
             let first = try #require(group.commands.first).page
             #expect(help.contains("\n\n\(group.title):\n  "))
-            #expect(man.contains("\(group.title.uppercased())\"\n.SS \"hypha \(first.name)"))
+            #expect(
+                man.contains("\(group.title.uppercased())\"\n.SS \"hypha \(first.name.replacing("-", with: "\\-"))"))
         }
         for noun in Invocation.grammar.nouns {
             #expect(help.contains("\(noun.summary)\n") && help.contains("  \(noun.verbs.joined(separator: " "))\n"))

@@ -33,7 +33,7 @@ struct BridgeCommand: Command {
             .list("topic", "PATTERN,…", \.topics, "Bus events on these topics", variable: false, Read.text),
             .list("scope", "PATTERN,…", \.scopes, "SEMP events of these scopes", variable: false, Read.text),
             .value(
-                "direction", "both|send|receive", \.direction, "Send to the other cluster, or receive from it",
+                "direction", "WAY", \.direction, "Only send to the other cluster, or only receive from it",
                 default: "both",
                 variable: false, Read.choice(Direction.allCases.map { ($0.rawValue, $0) })),
             .toggle("all", \.isFromStart, "On the first start, also forward stored events", variable: false),
