@@ -127,7 +127,7 @@ def test_events_have_a_trace_parents_and_a_payload(swarm):
     ada("signal_reward", scope=scope, parents=[proposal], value=0.5, trace="t1")
     ada("signal_penalize", scope=scope, pattern="regex", value=0.25, trace="t1")
     assert [(event["type"], event["trace_id"], event["agent_id"], event["payload"], event["signals"])
-            for event in ada.node.get(f"/api/events/scope/{scope}").json()] == [
+            for event in reversed(ada.node.get(f"/api/events/scope/{scope}").json())] == [
         ("proposal", "t1", ada.name, {"why": "fast", "pattern": "regex"}, ["regex"]),
         ("reward", "t1", ada.name, {"value": 0.5}, ["regex"]),
         ("penalty", "t1", ada.name, {"pattern": "regex", "value": 0.25}, ["regex"])]
