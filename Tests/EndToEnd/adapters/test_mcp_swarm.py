@@ -301,6 +301,7 @@ def test_agents_take_turns_without_tokens(swarm, lab):
 def test_errors_name_tools_and_no_requests(swarm, lab):
     chat, ada, _ = lab
     cy = swarm.agent("cy")
+    assert "Call agent_register to see the chats" in cy.result("overview")["text"]
     assert "agent_register" in cy.error("chat_read", chat=chat)
     assert "agent_find" in ada.error("agent_show", name="nobody")
     assert "chat_join with create" in cy.error("chat_join", chat="nowhere")

@@ -15,16 +15,20 @@ APPROACHES = ["regex", "parser"]
 
 
 def conversation():
-    """Yields the calls of tools, receives their results, and returns the final response."""
+    """Yields the calls of tools, receives their results, and returns the final response.
+
+    Microsoft Agent Framework passes on the structured content of a result, and the others its text.
+    """
     assert "lab" in (yield "chat_join", {"chat": "lab", "create": True})
     approach = re.search("|".join(APPROACHES), (yield "signal_choose", {"scope": "dates", "patterns": APPROACHES}))[0]
     worked = approach == "parser"
-    assert "Recorded" in (yield "signal_report", {"scope": "dates", "pattern": approach, "outcome": int(worked)})
-    while "You have the turn" not in (result := (yield "chat_take_turn", {"chat": "lab"})):
-        assert "Not your turn yet" in result, result
+    assert re.search("reward|penalty", (yield "signal_report", {"scope": "dates", "pattern": approach, "outcome": int(worked)}))
+    while not re.search('You have the turn|"granted": true', result := (yield "chat_take_turn", {"chat": "lab"})):
+        assert re.search('Not your turn yet|"granted": false', result)
     earlier = (yield "chat_read", {"chat": "lab", "last": 20}).count("I tried")
-    assert "Sent" in (yield "chat_say", {"chat": "lab", "content": f"I tried {approach}: {worked}. Reports before mine: {earlier}."})
-    assert "You have passed" in (yield "chat_pass_turn", {"chat": "lab"})
+    report = f"I tried {approach}: {worked}. Reports before mine: {earlier}."
+    assert re.search('Sent|"id"', (yield "chat_say", {"chat": "lab", "content": report}))
+    assert re.search('You have passed|"granted": false', (yield "chat_pass_turn", {"chat": "lab"}))
     return f"I have reported on {approach}."
 
 

@@ -8,7 +8,8 @@ import ServiceKit
 extension MCP.Client {
     static let chatReadingTools = [
         Tool(
-            "chat_read", "Read the messages of a chat that you have not read yet, and mark them as read.",
+            "chat_read",
+            "Read a chat's new messages, and mark them as read. Use `last` for those from before you joined.",
             returning: ChatPage.self
         ) { $0.readChat($1) },
         Tool("chat_mark_read", "Skip a chat's unread messages by marking them as read.", returning: UnreadCount.self) {

@@ -32,8 +32,10 @@ extension MCP.Client {
         Tool("remember", "Store a value that all agents can find.", returning: StoredKey.self) { $0.remember($1) },
         Tool("recall", "Find a stored value by its key, or else by words.", returning: Recalled.self, isReadOnly: true)
         { $0.recall($1) },
-        Tool("read_more", "Continue a text that another tool has shortened.", returning: Excerpt.self, isReadOnly: true)
-        { try $0.readMore($1) },
+        Tool(
+            "read_more", "Continue a shortened text, which comes with a cursor.", returning: Excerpt.self,
+            isReadOnly: true
+        ) { try $0.readMore($1) },
     ]
 
     /// A bad argument is an error of the tool and not of the protocol, so that the model sees it and can correct it.
@@ -117,6 +119,7 @@ extension MCP.Client {
                 list(7).filter { isWanted($0) }.map { chat in
                     (chat["id"]?.plain ?? "") + (chat["topic"]?.string.map { ": \($0)" } ?? "")
                 }, most: 20, more: "call overview with `about`")
+            if answers[7].reason == .agentNotRegistered { lines.append("\nCall agent_register to see the chats.") }
             let signals = list(5).filter { isWanted($0) }.sorted {
                 $0["strength"]?.double ?? 0 > $1["strength"]?.double ?? 0
             }

@@ -2,6 +2,9 @@ import JSON
 import ServiceKit
 
 /// A tool for models. The record of its arguments yields both its input schema and the checks of a call.
+///
+/// Some clients show their model only the text of a result, and others only its structured content. Each must therefore be
+/// complete, and the description must name the next step.
 struct Tool: Sendable {
     let name: String
     /// Its entry in `tools/list`.

@@ -5,7 +5,8 @@ import ServiceKit
 extension MCP.Client {
     static let turnTools = [
         Tool(
-            "chat_take_turn", "Wait until only you may write in a chat. Then call chat_say, and chat_pass_turn.",
+            "chat_take_turn",
+            "Wait for the turn to write in a chat. If it is granted, call chat_say, then chat_pass_turn. If not, call again.",
             returning: TurnStatus.self
         ) { $0.takeTurn($1) },
         Tool("chat_pass_turn", "Give up your turn in a chat, or your place in its queue.", returning: TurnStatus.self) {
