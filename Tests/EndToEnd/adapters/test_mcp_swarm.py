@@ -243,6 +243,20 @@ def test_a_cursor_continues_at_another_node_whatever_is_marked_as_read(swarm, la
     assert bob.at(2).read(chat, cursor=cursor) == ["two", "three"]
 
 
+@pytest.mark.soak
+def test_a_cursor_gets_the_messages_that_a_heal_has_brought(swarm, hosts, make_cluster):
+    cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
+    ada, bob = (Agent(swarm, name, node, {"Hypha-Agent": name}) for name, node in [("ada", cluster[2]), ("bob", cluster[0])])
+    for agent in bob, ada:
+        agent("chat_join", chat="lab", create=True)
+    hosts.cut(2)
+    ada("chat_say", chat="lab", content="older")
+    bob("chat_say", chat="lab", content="newer")
+    cursor = bob("chat_read", chat="lab")["cursor"]
+    hosts.join(2)
+    assert bob.read("lab", cursor=cursor, wait_s=50) == ["older"]
+
+
 @pytest.mark.parametrize("start", ["unread", "cursor", "last"])
 def test_long_messages_are_all_read(lab, start):
     chat, ada, bob = lab

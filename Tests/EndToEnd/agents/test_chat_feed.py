@@ -47,6 +47,18 @@ def test_the_feed_returns_the_older_messages_that_a_heal_has_brought(hosts, make
     assert bob.catch_up(cluster[2]) == [] and bob.is_recovered
 
 
+def test_the_feed_can_start_with_the_unread_messages(make_cluster):
+    node, bob = make_cluster(1).start()[0], Follower()
+    create_chat(node)
+    sent = [say(node, number) for number in range(6)]
+    call(node, "POST", f"/api/chats/lab/messages/{sent[1]}/read", {}, "bob")
+    page = call(node, "GET", "/api/chats/lab/feed?unread=true&max_messages=1", agent="bob")
+    bob.cursor = page["cursor"]
+    assert [page["messages"][0]["id"], *bob.catch_up(node, limit=2)] == sent[2:]
+    assert node.get("/api/chats/lab/feed?unread=true").status_code == 400, "an operator has no read mark"
+    assert node.get("/api/chats/lab/feed?unread=true&last=1", headers={"Hypha-Agent": "bob"}).status_code == 400
+
+
 def test_a_cursor_reaches_into_the_archive_and_outlasts_a_restart(make_cluster):
     cluster = make_cluster(1, durable=True, extra=SMALL_LOG).start()
     node, bob = cluster[0], Follower()
