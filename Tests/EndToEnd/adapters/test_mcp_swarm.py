@@ -162,7 +162,7 @@ def test_every_registration_merges(swarm):
     ada("agent_register", description="Reads dates", capabilities=[])
     ada("chat_join", chat=unique("lab"), create=True)
     ada("take_task", skill="review", wait_s=0)
-    shown = ada("agent_show", name=ada.name)
+    shown = ada("agent_show", agent_id=ada.name)
     manifest = json.loads(shown.pop("manifest")["text"])
     assert shown == {"agent_id": ada.name, "status": "active", "description": "Reads dates",
                      "capabilities": [skill, "review"], "resources": ["gpu"]}
@@ -190,7 +190,7 @@ def test_agents_are_found_by_capability_resource_and_presence(swarm):
     assert find(capability=skill) == find(resource=disk, presence="any") == [ada.name]
     assert find(capability=skill, presence="absent") == [bob.name]
     assert find(capability=skill, presence="any") == [ada.name, bob.name]
-    shown = bob("agent_show", name=ada.name)
+    shown = bob("agent_show", agent_id=ada.name)
     assert shown["shortened"] and json.loads(bob.whole(shown["manifest"]))["description"] == "ü" * 40_000
 
 
@@ -244,17 +244,23 @@ def test_a_cursor_continues_at_another_node_whatever_is_marked_as_read(swarm, la
 
 
 @pytest.mark.soak
-def test_a_cursor_gets_the_messages_that_a_heal_has_brought(swarm, hosts, make_cluster):
+def test_a_cursor_gets_the_messages_that_a_heal_has_brought(hosts, make_cluster):
+    """Over plain HTTP, because the relay runs outside this test's network."""
     cluster = make_cluster(3, hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on).start(40)
-    ada, bob = (Agent(swarm, name, node, {"Hypha-Agent": name}) for name, node in [("ada", cluster[2]), ("bob", cluster[0])])
-    for agent in bob, ada:
-        agent("chat_join", chat="lab", create=True)
+
+    def call(agent: str, tool: str, **arguments) -> dict:
+        params = {"name": tool, "arguments": {"chat": "lab"} | arguments}
+        return mcp(cluster[2 if agent == "ada" else 0], "tools/call", params, {"Hypha-Agent": agent}).json()["result"]["structuredContent"]
+
+    for agent in "bob", "ada":
+        call(agent, "chat_join", create=True)
     hosts.cut(2)
-    ada("chat_say", chat="lab", content="older")
-    bob("chat_say", chat="lab", content="newer")
-    cursor = bob("chat_read", chat="lab")["cursor"]
+    call("ada", "chat_say", content="older")
+    call("bob", "chat_say", content="newer")
+    cursor = call("bob", "chat_read")["cursor"]
     hosts.join(2)
-    assert bob.read("lab", cursor=cursor, wait_s=50) == ["older"]
+    late = poll(lambda: call("bob", "chat_read", cursor=cursor)["messages"], 60, "the partition has healed")
+    assert [message["text"] for message in late] == ["older"]
 
 
 @pytest.mark.parametrize("start", ["unread", "cursor", "last"])
@@ -317,7 +323,7 @@ def test_errors_name_tools_and_no_requests(swarm, lab):
     cy = swarm.agent("cy")
     assert "Call agent_register to see the chats" in cy.result("overview")["text"]
     assert "agent_register" in cy.error("chat_read", chat=chat)
-    assert "agent_find" in ada.error("agent_show", name="nobody")
+    assert "agent_find" in ada.error("agent_show", agent_id="nobody")
     assert "chat_join with create" in cy.error("chat_join", chat="nowhere")
     for tool, arguments in [("chat_read", {}), ("chat_say", {"content": "hi"}), ("chat_take_turn", {})]:
         assert "call chat_join" in cy.error(tool, chat=chat, **arguments)

@@ -81,7 +81,7 @@ private struct FindAgents: ToolArguments {
 
 private struct ShowAgent: ToolArguments {
     var name = ""
-    static let fields: [JSONField<Self>] = [.required("name", \.name, .text, "The agent's name.")]
+    static let fields: [JSONField<Self>] = [.required("agent_id", \.name, .text, "The agent's name.")]
 }
 
 // MARK: - Results

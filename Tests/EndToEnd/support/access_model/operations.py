@@ -454,7 +454,7 @@ def call_tool(tool: dict, client: Client, draw: Inputs):
         if tool["name"] == "send_message" and draw.chance(0.5):
             arguments["to"] = f"chat:{draw.name()}"
         if tool["name"] == "agent_show":
-            arguments["name"] = draw.agent()
+            arguments["agent_id"] = draw.agent()
         if tool["name"] == "finish_task":
             arguments["task_id"] = f"{draw.task()}#{FIRST_TOKEN}"
         client.http(mcp("tools/call", {"name": tool["name"], "arguments": arguments}, draw.pick(None, draw.actor())))
