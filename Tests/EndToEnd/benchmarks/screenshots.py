@@ -72,7 +72,10 @@ def swarm_pictures():
     """The demo alone, once its agents have learnt."""
     with tempfile.TemporaryDirectory() as name, demo(Path(name)) as sample, launch() as browser:
         time.sleep(60)
-        for picture, path, last in [("console-light", "", ".tiles"), ("console-ranking-light", "signals", ".card >> nth=1"),
+        # The demo's own turns are too short for a picture.
+        for agent in "demo-bob", "demo-eve":
+            sample.send("POST", "/api/chats/demo/speaker/request", {"agent_id": agent})
+        for picture, path, last in [("console-light", "", ".tiles"), ("console-ranking-light", "signals?scope=demo.us", ".card >> nth=1"),
                                     ("console-chat-light", "chats/demo", ".split")]:
             with tab(browser) as page:
                 visit(page, f"{sample.url}/#/{path}")

@@ -74,12 +74,11 @@ def expect_both_sides(page):
 def test_without_a_key_it_sees_both_sides_until_a_member_is_removed(page, world):
     a, b, c = world.launch("a b c", durable=False)
     partition_for_long(world, a, b, c)
-    visit(page, f"{a.url}/#/")
-    expect_both_sides(page)
-    assert not admits(c, f"http://{LOOPBACK}:1") and not admits(c, a.url.replace("http", "https"))
-    # No member has announced this address.
-    visit(page, f"http://localhost:{a.http}/#/")
-    expect_views(page, "a alive alive unknown", "b alive alive unknown", "c It runs, but refuses pages from this address. Open its own console.")
+    for url in a.url, f"http://localhost:{a.http}":
+        visit(page, f"{url}/#/")
+        expect_both_sides(page)
+    for stranger in f"http://{LOOPBACK}:1", "http://localhost:1", a.url.replace("http", "https"), f"http://evil.example:{a.http}":
+        assert not admits(c, stranger), stranger
 
     assert admits(a, c.url)
     succeeded(hypha("member", "remove", "c", "--node", a.url))
@@ -99,6 +98,9 @@ def test_over_tls_it_sees_both_sides(browser, world, tmp_path):
         page = stack.enter_context(tab(browser, ignore_https_errors=True))
         page.goto(f"{proxies[0].url}/#{token}")
         expect_both_sides(page)
+        # No member has announced this address.
+        page.goto(f"{nodes[0].url}/#{token}")
+        expect_views(page, "a alive alive unknown", "b alive alive unknown", "c It runs, but refuses pages from this address. Open its own console.")
 
 
 def test_with_a_key_and_without_tls_it_keeps_the_token_from_the_other_side_and_says_so(page, world, tmp_path):

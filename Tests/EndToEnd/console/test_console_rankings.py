@@ -26,12 +26,14 @@ def drawn(chart: Locator, row: int) -> list[float]:
 @pytest.mark.parametrize("viewport, scheme", [(DESKTOP, "light"), (PHONE, "dark")], ids=["desktop", "phone"])
 def test_one_chart_compares_the_patterns_of_a_scope(browser, make_cluster, viewport, scheme):
     node = make_cluster(1).start()[0]
-    report(node, "dates", often=(6, 4), never=(0, 3), mostly=(9, 1))
+    report(node, "dates", often=(6, 4), never=(0, 1), mostly=(9, 1))
     with tab(browser, viewport=viewport, color_scheme=scheme) as page:
         visit(page, f"{node.url}/#/signals")
         chart = region(page, "Ranking of dates")
         expect(chart.get_by_role("rowheader")).to_have_text(["mostly", "often", "never"])
-        expect(chart.get_by_role("row", name="mostly").locator(".number")).to_have_text(["83%", "59–98%", "9", "1"])
+        expect(chart.get_by_role("row", name="mostly").locator(".number")).to_have_text(["83%", "59–98%", "8.8", "1"])
+        expect(chart.get_by_role("row").filter(has=page.locator(".idle"))).to_have_text(re.compile("never"))
+        expect(chart).to_contain_text("Grey patterns have too few recent outcomes")
         for row, one in enumerate(call(node, "GET", "/api/rankings/dates")):
             assert drawn(chart, row) == pytest.approx([one["success_rate_low"], one["success_rate"], one["success_rate_high"]], abs=0.01)
         assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"]

@@ -58,7 +58,7 @@ struct BrowserGate {
         }
         let text = bytes.text(origin).lowercased()
         if Self.isOwn(text, bytes.text(host)) { return .own }
-        guard origins.contains(text) || members.contains(where: { Self.site(of: $0) == text }) else {
+        guard origins.contains(text) || members.contains(where: { Self.isSite(text, ofMember: $0) }) else {
             throw Refusal(
                 .forbidden,
                 "the origin \(text.prefix(128)) may not use this node; start the node with --origin to allow it")
@@ -73,6 +73,13 @@ struct BrowserGate {
         guard parts.count >= 3 else { return url.lowercased() }
         let port = parts[0] == "https:" ? ":443" : ":80"
         return "\(parts[0])//\(parts[2].hasSuffix(port) ? parts[2].dropLast(port.count) : parts[2])"
+    }
+
+    /// Whether an origin is the site of a member's URL. A member at 127.0.0.1 also serves its pages as `localhost`.
+    private static func isSite(_ origin: String, ofMember url: String) -> Bool {
+        let (member, loopback) = (site(of: url), "http://127.0.0.1:")
+        return origin == member
+            || member.hasPrefix(loopback) && origin == "http://localhost:\(member.dropFirst(loopback.count))"
     }
 
     /// Refuses cross-site loads that carry no `Origin`, such as images and frames. Following a link is allowed.

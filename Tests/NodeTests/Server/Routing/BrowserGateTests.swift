@@ -21,7 +21,7 @@ struct BrowserGateTests {
             for _ in 0..<2 {
                 _ = try gate.admit(
                     parser.head, text.span.bytes, isOverLoopback: { overLoopback },
-                    members: ["http://10.0.0.7:5000"])
+                    members: ["http://10.0.0.7:5000", "http://127.0.0.1:5001"])
             }
             return 0
         } catch {
@@ -52,7 +52,8 @@ struct BrowserGateTests {
         arguments: [
             ("http://localhost:5000", 0), ("https://localhost:5000", 0), ("http://10.0.0.7:5000", 0),
             ("https://app.example", 0), ("http://localhost:3000", 403), ("https://evil.example", 403), ("null", 403),
-            ("http://app.example", 403), ("localhost:5000", 403),
+            ("http://app.example", 403), ("localhost:5000", 403), ("http://localhost:5001", 0),
+            ("https://localhost:5001", 403), ("http://localhost:50011", 403),
         ] as [(String, UInt16)])
     func origins(origin: String, expected: UInt16) throws {
         for method in ["GET", "POST", "DELETE", "OPTIONS"] {

@@ -16,7 +16,9 @@ const title = (chat) => line(chat.topic || shortId(chat.id), 100);
 /** A stable hue for an agent's avatar. */
 const hue = (name) => [...name.slice(0, 64)].reduce((hash, character) => (hash * 31 + character.codePointAt(0) * 47) % 360, 7);
 
-const avatar = (name, kind) => h("span.avatar", { "aria-hidden": "true", class: kind, style: { "--hue": hue(name) } }, [...name.slice(0, 2)][0]?.toUpperCase());
+/** The first letter of a name's last word, because the names of a swarm often share their beginning. */
+const initial = (name) => [...(name.match(/[\p{L}\p{N}]+/gu)?.at(-1) ?? name)][0]?.toUpperCase();
+const avatar = (name, kind) => h("span.avatar", { "aria-hidden": "true", class: kind, style: { "--hue": hue(name) } }, initial(name));
 
 function message(one) {
   const text = excerpt(one.content, 10_000, "  ");

@@ -18,10 +18,15 @@ const OVERVIEW = { scopes: 4, patterns: 8 };
 const UNFILTERED = { scopes: 6, patterns: 10, links: 100 };
 /** The most patterns in a chart that is shown alone. */
 const MAX_PATTERNS = 100;
+/** With a lower weight of outcomes, a rate says little. Agents avoid a failing pattern, so its counts fade and its rate nears 50%. */
+const FEW_OUTCOMES = 2.5;
 
 const scopeLink = (scope) => link(["signals"], line(scope, 60), { scope });
 const useRanking = (scope, limit) => useList(api`/api/rankings/${scope}`, { limit, everyMs: 1_000 });
-const interval = ({ success_rate_low: low, success_rate_high: high }) => `${percent(low).slice(0, -1)}–${percent(high)}`;
+const interval = ({ success_rate_low: low, success_rate_high: high }) => `${Math.round(100 * low)}–${Math.round(100 * high)}%`;
+const weight = (sum) => (sum < 9.95 ? String(Number(sum.toFixed(1))) : count(Math.round(sum)));
+const isUncertain = ({ successes, failures }) => successes + failures < FEW_OUTCOMES;
+const uncertainNote = (patterns) => patterns.some(isUncertain) && " Grey patterns have too few recent outcomes to judge.";
 const noRankings = () =>
   empty("No outcome has been reported.", "Agents report whether an approach has worked, and the nodes rank the approaches. Report one:",
     "hypha signal report dates parser success --agent ada");
@@ -39,7 +44,7 @@ function useScopes(most) {
 const patternCells = (one, rank) => [
   h("th.pattern", { scope: "row", title: line(one.pattern, 200) }, line(one.pattern, 60)),
   h("td.plot", {},
-    estimate(one.success_rate, one.success_rate_low, one.success_rate_high, rank === 0 ? "good" : "info"),
+    estimate(one.success_rate, one.success_rate_low, one.success_rate_high, isUncertain(one) ? "idle" : rank === 0 ? "good" : "info"),
     h("span.unseen", {}, interval(one))),
   h("td.number.mean", {}, percent(one.success_rate)),
 ];
@@ -62,12 +67,12 @@ export function rankingCard(scope, limit = MAX_PATTERNS) {
   const row = (one, rank) =>
     h("tr", { key: one.pattern }, patternCells(one, rank),
       h("td.number.muted", {}, interval(one)),
-      [one.successes, one.failures].map((weight) => h("td.number", {}, count(Math.round(weight)))));
+      [one.successes, one.failures].map((sum) => h("td.number", {}, weight(sum))));
   const compare = (all) => [
     staleNote(ranking),
     chart("with-counts", ["Interval", "Successes", "Failures"], h("tbody", {}, all.map(row))),
     h("p.caption", {},
-      "Older outcomes weigh less in the counts.",
+      "Older outcomes weigh less in the counts.", uncertainNote(all),
       ranking.next && [` Only the best ${limit} patterns are shown. `, limit < MAX_PATTERNS && link(["signals"], "Show more", { scope })]),
   ];
   const none = empty("This scope has no outcomes.", "A reward counts as a success of its pattern, and a penalty as a failure.");
@@ -90,16 +95,17 @@ export function rankingCards() {
 /** The overview's card. It names its node, because the sides of a partition count different outcomes. */
 export function whatWorksBest() {
   const [{ chosen, others, ...scopes }, node] = [useScopes(OVERVIEW.scopes), useTopology().data?.name];
-  const group = (scope) => {
-    const { data, error } = useRanking(scope, Math.floor(OVERVIEW.patterns / chosen.length));
-    return h("tbody", { key: scope, "aria-busy": !data && !error && "true" },
+  const rankings = chosen.map((scope) => ({ scope, ...useRanking(scope, Math.floor(OVERVIEW.patterns / chosen.length)) }));
+  const group = ({ scope, data, error }) =>
+    h("tbody", { key: scope, "aria-busy": !data && !error && "true" },
       h("tr", {}, h("th.scope", { scope: "rowgroup", colspan: 3 }, scopeLink(scope))),
       error && h("tr", {}, h("td.scope", { colspan: 3 }, problem(error))),
       data?.map((one, rank) => h("tr", { key: one.pattern }, patternCells(one, rank))));
-  };
   const compare = () => [
-    chart("by-scope", [], chosen.map(group)),
-    node && h("p.caption", {}, `The best patterns of ${others.length ? "the most recent scopes" : "each scope"}, as ${line(node, 60)} sees them.`),
+    chart("by-scope", [], rankings.map(group)),
+    h("p.caption", {},
+      `The best patterns of ${others.length ? "the most recent scopes" : "each scope"}, as ${line(node ?? "this node", 60)} sees them.`,
+      uncertainNote(rankings.flatMap(({ data }) => data ?? []))),
   ];
   return card("What works best", [staleNote(scopes), show(scopes, compare, noRankings())], link(["signals"], "Show all"));
 }
