@@ -76,7 +76,7 @@ struct ChatDraft: EventDraft {
     /// Only the sender and `to` may see it.
     let isPrivate: Bool
     /// The fencing token that the sender received when it was granted the turn to speak, if the message has one.
-    let token: Int?
+    var token: Int?
     var generation = ChatGenerations.unknown, tag: UInt64 = 0
     private let trace: TraceContext?
 

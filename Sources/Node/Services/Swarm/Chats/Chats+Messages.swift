@@ -86,9 +86,9 @@ extension Chats {
 
     func store(_ draft: ChatDraft, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Posted {
         var draft = draft
-        // A retry must have the same content as the original.
-        if let known = draft.original(bytes, tx), let stored = Self.generation(at: known, tx) {
-            (draft.generation, draft.tag) = stored
+        // A retry must have the same content as the original. Its sender may have taken the turn again in between.
+        if let known = draft.original(bytes, tx), let stored = Self.circumstances(at: known, tx) {
+            (draft.generation, draft.tag, draft.token) = stored
         } else if let chat = chat(of: draft) {
             let key = index.key(of: chat)
             (draft.generation, draft.tag) = (
@@ -99,9 +99,14 @@ extension Chats {
         return .with(Reply(status: status), Encoded(stored: json, in: draft.identity))
     }
 
-    private static func generation(at position: Int, _ tx: borrowing Transaction) -> (UInt64, tag: UInt64)? {
+    /// The chat and the turn in which a stored message was sent.
+    private static func circumstances(at position: Int, _ tx: borrowing Transaction) -> (
+        generation: UInt64, tag: UInt64, token: Int?
+    )? {
         tx.events.readHistory(at: position, for: .node) { json in
-            EventView(json).map { (ChatGenerations.read(json, $0), ChatGenerations.key(json, $0).tag) }
+            guard let view = EventView(json), let fields = try? ChatFields(json, isStored: true) else { return nil }
+            let token = fields[.token].flatMap { JSONText.double(json, $0.range) }.flatMap { Int(exactly: $0) }
+            return (ChatGenerations.read(json, view), ChatGenerations.key(json, view).tag, token)
         }
     }
 

@@ -10,7 +10,8 @@ import Tasks
 extension Workflows {
     static let costRoutes: [Route<Self>] = [
         Route(
-            .get, "/api/costs", "List model calls and their costs", about: "The newest executions come first.",
+            .get, "/api/costs", "List model calls and their costs",
+            about: "The newest come first. The calls of an execution stay together, at the time of its start.",
             tag: Spending.tag, needs: [.read(.task)]
         ) { (service: inout Self, query: CostQuery, tx) in try service.costs(query, tx) },
         Route(
@@ -24,6 +25,18 @@ extension Workflows {
     ]
 
     package mutating func costs(_ query: CostQuery, _ tx: borrowing Transaction) throws -> Response<[CallCost]> {
+        let others = try CallsOutsideExecutions(query, tx)
+        var (found, stop) = try callsOfExecutions(query, tx)
+        // Beyond the point where either search has stopped, the other one's results would be incomplete.
+        if let end = others.end, stop?.created ?? end <= end { stop = .init(created: end) }
+        found = (found + others.found).filter { $0.position.created >= stop?.created ?? $0.position.created }
+        found.sort { $0.position.precedes($1.position) }
+        return try query.page.response(of: found, tx.meter, stoppedAt: stop, position: \.position, element: \.call)
+    }
+
+    private mutating func callsOfExecutions(_ query: CostQuery, _ tx: borrowing Transaction) throws -> (
+        found: [(position: CostQuery.Position, call: CallCost)], stop: CostQuery.Position?
+    ) {
         let (last, slice) = (query.page.cursor, tx.meter.slice(steps: Meter.stepsPerPage))
         let family = query.execution.map { index.family(of: $0) }
         tx.meter.charge(steps: 4 * (family?.count ?? 0))
@@ -55,7 +68,7 @@ extension Workflows {
                 stop = .init(created: created)
             }
         }
-        return try query.page.response(of: found, tx.meter, stoppedAt: stop, position: \.position, element: \.call)
+        return (found, stop)
     }
 
     private static let searchedExecutions = 1_000
@@ -108,7 +121,8 @@ extension Workflows {
 // MARK: - Model calls
 
 package struct CostQuery: JSONRecord {
-    /// A call of the execution with this stamp, or without `part` the end of its calls.
+    /// A call of the execution with this stamp, or without `part` the end of its calls. A call outside executions has
+    /// the stamp of its event.
     package struct Position: JSONRecord {
         var created = HybridTimestamp(time: 0, replica: ReplicaID(0))
         var part: String?, number = 0
@@ -122,6 +136,10 @@ package struct CostQuery: JSONRecord {
         init(created: HybridTimestamp, part: String? = nil, number: Int = 0) {
             (self.created, self.part, self.number) = (created, part, number)
         }
+
+        func precedes(_ other: Position) -> Bool {
+            (other.created, part ?? "", number) < (created, other.part ?? "", other.number)
+        }
     }
 
     package var agent: Name?, workflow: Name?, execution: Name?, model: Name?
@@ -133,8 +151,8 @@ package struct CostQuery: JSONRecord {
         .ifSet("workflow", \.workflow, .anyName, "Only calls of this workflow."),
         .ifSet("execution_id", \.execution, .anyName, "Only calls of this execution and of its descendants."),
         .ifSet("model", \.model, .anyName, "Only calls of this model."),
-        .ifSet("start_at", \.fromMs, .time, "Only executions that started at this time or later."),
-        .ifSet("end_at", \.toMs, .time, "Only executions that started at this time or earlier."), .inline(\.page),
+        .ifSet("start_at", \.fromMs, .time, "Only executions and other calls from this time on."),
+        .ifSet("end_at", \.toMs, .time, "Only executions and other calls up to this time."), .inline(\.page),
     ]
 
     package init() {}
@@ -146,27 +164,31 @@ package struct CostQuery: JSONRecord {
     }
 
     func matches(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
-        let atMs = tx.wallMs(of: entry.created)
-        return workflow ?? entry.workflow == entry.workflow && atMs >= fromMs ?? 0 && atMs <= toMs ?? .max
+        workflow ?? entry.workflow == entry.workflow && includes(timeMs: tx.wallMs(of: entry.created))
             && agent.map(entry.mayInvolve) ?? true
     }
+
+    func includes(timeMs: UInt64) -> Bool { timeMs >= fromMs ?? 0 && timeMs <= toMs ?? .max }
 }
 
 package struct CallCost: JSONView {
     let execution: Name, workflow: Name, agent: Name
-    let part: String, number: Int
+    /// The step; for a call outside executions, the id of its event.
+    let part: String
+    let number: Int
     let usage: Usage
     let atMs: UInt64
 
     package static let schemaName: String? = "ModelCall"
     package static let fields: [JSONField<Self>] = [
-        .computed("id", { "\($0.execution):\($0.part)#\($0.number)" }, .text),
-        .computed("execution_id", \.execution, .anyName), .computed("workflow", \.workflow, .anyName),
+        .computed("id", { $0.execution.isEmpty ? $0.part : "\($0.execution):\($0.part)#\($0.number)" }, .text),
+        .computed("execution_id", \.execution, .anyName, "Empty for a call outside executions."),
+        .computed("workflow", \.workflow, .anyName, "Empty for a call outside executions."),
         .computed("agent_id", \.agent, .anyName), .computed("model", \.usage.model, .anyName),
         .inline(computed: { TokenCounts([$0.usage]) }),
         .computed("cost", { $0.usage.cost ?? 0 }, .number, "In dollars."),
         .computed("has_price", { $0.usage.cost != nil }, .bool, "False if the model had no price at the time."),
-        .computed("created_at", \.atMs, .time, "When its attempt ended."),
+        .computed("created_at", \.atMs, .time, "When its attempt ended, or else the call itself."),
     ]
 }
 
