@@ -425,6 +425,7 @@ def chats_and_turns(walk, ada, bob):
     walk("POST", "/api/chats/{id}/messages/{message_id}/read", chat, claim, by=bob)
     walk("GET", "/api/chats", by=bob)
     walk("GET", "/api/chats/{id}", chat, by=bob)
+    walk("GET", "/api/chats/{id}/members", chat, by=bob)
 
     walk("PATCH", "/api/chats/{id}/speaker", chat, body={"moderator": ada, "order": "priority"}, by=ada)
     walk("POST", "/api/chats/{id}/speaker/request", chat, body={"priority": 7}, by=bob)

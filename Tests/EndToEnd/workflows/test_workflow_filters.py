@@ -72,6 +72,30 @@ def test_the_costs_of_an_execution_include_its_descendants(three):
         eventually(lambda: sorted(cost["agent_id"] for cost in items(three[2], path)), sorted(agents), path)
 
 
+def test_the_costs_list_calls_outside_executions_among_the_others(one):
+    def count(model: str, agent: str = "solo", **fields):
+        call(one, "POST", "/api/costs", {"agent_id": agent, "model": model, "prompt_tokens": 7} | fields)
+
+    def models(**query) -> list[str]:
+        return [cost["model"] for cost in items(one, "/api/costs?" + urlencode(query))]
+
+    count("first")
+    run = Run(one, [{"id": "own", "agent_id": "solo"}])
+    task = call(one, "POST", "/api/tasks/claim", {"wait_ms": 10_000}, "solo")[0]
+    count("in a step", task_id=task["id"])
+    call(one, "POST", f"/api/tasks/{task['id']}/complete", {"token": task["token"]}, "solo")
+    run.ended()
+    count("of another", agent="other")
+    count("in a posted task", task_id="posted")
+    count("last")
+    for limit in 1, 2, 100:
+        assert models(agent_id="solo", limit=limit) == ["last", "in a posted task", "in a step", "first"]
+    assert models(model="first", limit=1) == ["first"] and models(execution_id=run.id) == ["in a step"]
+    assert models(agent_id="solo", start_at="2999-01-01T00:00:00Z") == models(agent_id="solo", end_at="2001-01-01T00:00:00Z") == []
+    [newest] = call(one, "GET", "/api/costs?limit=1")
+    assert (newest["agent_id"], newest["execution_id"], newest["total_tokens"]) == ("solo", "", 7)
+
+
 def test_a_range_of_log_lines_includes_both_ends(one):
     for number in range(5):
         call(one, "POST", "/api/logs", {"agent_id": "diarist", "message": str(number)})
