@@ -37,9 +37,13 @@ def test_an_event_with_the_most_unknown_fields_still_replicates(three):
     assert call(three[1], "GET", f"/api/events/{full['id']}") == full
 
 
-def test_a_malformed_header_is_refused(three):
-    refusal = post(three[0], event(), "00-123")
-    assert (refusal.status_code, refusal.json()["field"]) == (400, "traceparent")
+@pytest.mark.parametrize("header", ["00-123", "", f"{TRACE},{TRACE}"])
+def test_a_malformed_header_is_ignored(three, header):
+    call(three[0], "PUT", "/api/agents/ada", {})
+    chat = call(three[0], "POST", "/api/chats", {}, "ada")["id"]
+    for path, body in ("/api/events", event()), (f"/api/chats/{chat}/messages", {"from": "ada", "content": "hi"}):
+        response = post(three[0], body, header, path)
+        assert response.status_code == 201 and "traceparent" not in response.json()
 
 
 @pytest.mark.parametrize("settings", [{}, {"processor": {"topic": "review", "timeout_ms": 10}}], ids=["plain", "reviewed"])

@@ -62,7 +62,7 @@ extension Events {
             statuses: [
                 201: "The event as it was accepted.",
                 409: "The id already exists with different content, or `ack` requires more nodes than exist.",
-            ], input: TraceHeader.layout, output: AnyEvent.self)
+            ], input: RequestLayout<TraceHeader>(pathNames: [], hasBody: false), output: AnyEvent.self)
         operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])
         operation.respond(
@@ -72,11 +72,12 @@ extension Events {
     }
 }
 
-struct TraceHeader: JSONRecord {
-    var trace: TraceContext?
+private struct TraceHeader: JSONRecord {
+    var text = ""
 
-    static let fields: [JSONField<Self>] = [.traceparent(\.trace)]
-    static let layout = RequestLayout<Self>(pathNames: [], hasBody: false)
+    static let fields: [JSONField<Self>] = [
+        .field("traceparent", \.text, .text, "A W3C trace context, which the events keep if it is valid.").inHeader
+    ]
 }
 
 // MARK: - Queries

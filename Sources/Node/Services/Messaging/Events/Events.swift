@@ -15,7 +15,7 @@ package struct Events: Service {
         // Most requests have neither of the route's two headers here, and a loop costs less than lookups by name.
         for (name, value) in parameters.headers {
             if name == "traceparent" {
-                tx.posting.keep(try TraceHeader.layout.read(parameters, body: RawSpan(), .strict).trace)
+                tx.posting.keep(try? TraceContext(json: .string(value)))
                 isTraced = true
             } else {
                 hasLines = isLines(value)

@@ -53,9 +53,15 @@ extension ChatFields {
 
 /// The parts of a request to send a message that are not in its body.
 struct MessageDestination: JSONRecord {
-    var id: Name = "", trace: TraceContext?
+    var id: Name = "", traceparent = ""
 
-    static let fields: [JSONField<Self>] = [.chat(\.id), .traceparent(\.trace)]
+    static let fields: [JSONField<Self>] = [
+        .chat(\.id),
+        .field("traceparent", \.traceparent, .text, "A W3C trace context, which the message keeps if it is valid.")
+            .inHeader,
+    ]
+
+    var trace: TraceContext? { traceparent.isEmpty ? nil : try? TraceContext(json: .string(traceparent)) }
 }
 
 /// A message as a client sent it: validated, not yet accepted.
