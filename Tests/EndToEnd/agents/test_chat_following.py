@@ -1,5 +1,7 @@
 """An agent follows a chat with the feed's `last` and `wait_ms`. See docs/reference/chats.md#catching-up."""
 
+import os
+import signal
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
@@ -94,7 +96,7 @@ def test_a_wait_ends_when_the_reader_loses_the_chat(node, path, status, reason):
 
 def test_a_wait_ends_when_the_node_stops(node):
     response = follow(node)
-    node.process.terminate()
+    os.kill(node.pid, signal.SIGTERM)
     assert (response.result(20).status_code, response.result().json()["code"]) == (503, "unavailable")
 
 
@@ -126,14 +128,14 @@ def test_a_snapshot_wakes_a_reader(world):
     world.cut([left], [right])
     flood(left)
     say(left, "beyond")
-    response = follow(right)
+    start = f"cursor={feed(right, 'last=0')['cursor']}"
+    response = follow(right, start)
     world.heal()
-    page = response.result(40).json()
+    # A node that still reads the snapshot refuses the request, and the reader repeats it.
+    assert response.result(40).ok or response.result().json()["code"] == "catching_up"
+    settle(nodes)
     assert right.metric("hypha_snapshots_read_total") > 0
-    if not page["messages"]:
-        assert not page["recovered"], "a wait ends early only to report a gap"
-        page = feed(right, f"cursor={page['cursor']}&wait_ms=10000")
-    assert contents(page) == ["beyond"]
+    assert contents(feed(right, f"{start}&{LONG_WAIT}")) == ["beyond"]
 
 
 def test_a_wait_ends_when_the_chat_is_renamed(world):

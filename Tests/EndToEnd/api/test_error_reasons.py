@@ -53,6 +53,7 @@ def test_missing_tokens_and_grants_have_reasons(tmp_path):
         assert ada.request("POST", "/api/events", events).json()["cause"] == "[0]: ada lacks the grant `write scope dates`"
 
 
-def test_the_reference_lists_all_reasons(openapi):
+def test_the_reference_lists_all_reasons():
     section = (ROOT / "docs/reference/api.md").read_text().partition("### Reasons")[2].partition("\n## ")[0]
-    assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == openapi["components"]["schemas"]["Error"]["properties"]["reason"]["enum"]
+    declared = re.findall(r'case \w+ = "(\w+)"', (ROOT / "Sources/Node/JSON/ErrorReason.swift").read_text())
+    assert len(declared) > 5 and re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == declared

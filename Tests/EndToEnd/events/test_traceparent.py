@@ -20,7 +20,7 @@ def test_an_event_keeps_the_header_at_every_node(three, new):
     single, listed, line, plain, own = bodies = [new(id=str(uuid.uuid4())) for _ in range(5)]
     own["traceparent"] = "my own"
     stored = post(three[0], single).json()
-    assert post(three[0], [listed, own], path="/api/events?ack=2").ok
+    assert post(three[0], [listed, own], path="/api/events?ack=mem:2").ok
     assert three[0].request("POST", "/api/events", data=json.dumps(line),
                             headers={"traceparent": TRACE, "Content-Type": "application/x-ndjson"}).ok
     three[0].emit(plain)
