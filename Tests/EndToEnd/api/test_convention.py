@@ -38,13 +38,16 @@ def fill(node):
     # The writes of one batch are as close in time as writes can be.
     ok(node, "POST", "/api/batch", {"writes": [{"node": {"type": "t"}} for _ in range(COUNT)]})
     for n in range(COUNT):
-        node.emit({"type": "reward", "scope": "s", "trace_id": "c", "agent_id": "a0", "payload": {"pattern": f"p{n}", "value": 1}})
+        for scope in "s", f"s{n}":
+            node.emit({"type": "reward", "scope": scope, "trace_id": "c", "agent_id": "a0", "payload": {"pattern": f"p{n}", "value": 1}})
         node.emit({"topic": "t", "type": "x", "source": "a0", "data": {}})
         ok(node, "POST", "/api/access/tokens", {"subject": f"s{n}", "roles": ["reader"]})
         ok(node, "PUT", f"/api/access/roles/r{n}", {"grants": ["read topic t"]})
         ok(node, "POST", "/api/bus/messages", message(n, correlation_id="c", priority=n % 2))
         ok(node, "POST", "/api/chats", {"id": f"chat{n}", "chat_type": "group", "created_by": "a0"})
         ok(node, "POST", "/api/chats/chat0/messages", {"from": "a0", "content": n})
+        ok(node, "PUT", f"/api/chats/chat0/members/a{n}", {})
+        ok(node, "POST", "/api/costs", {"agent_id": "a0", "model": "m", "prompt_tokens": 1})
         ok(node, "POST", "/api/tasks", {"created_by": "a0", "description": "d", "skills_required": ["none"]})
         ok(node, "POST", "/api/votes", {"created_by": "a0", "question": "q", "options": ["x", "y"], "closes_in_ms": 3_600_000})
         for agent in {"a0", f"a{n}"}:
@@ -80,7 +83,7 @@ def lists(document: dict) -> list[str]:
 
 
 def identity(item: dict) -> str:
-    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model", "digest", "pattern")
+    keys = ("id", "key", "name", "group", "namespace", "agent_id", "topic", "execution_id", "model", "digest", "pattern", "scope")
     return str(next(item[key] for key in keys if key in item))
 
 

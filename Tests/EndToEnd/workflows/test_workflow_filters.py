@@ -89,7 +89,7 @@ def test_the_costs_list_calls_outside_executions_among_the_others(one):
     count("in a posted task", task_id="posted")
     count("last")
     for limit in 1, 2, 100:
-        assert models(agent_id="solo", limit=limit) == ["last", "in a posted task", "in a step", "first"]
+        assert models(agent_id="solo", limit=limit) == ["first", "in a step", "in a posted task", "last"]
     assert models(model="first", limit=1) == ["first"] and models(execution_id=run.id) == ["in a step"]
     assert models(agent_id="solo", start_at="2999-01-01T00:00:00Z") == models(agent_id="solo", end_at="2001-01-01T00:00:00Z") == []
     [newest] = call(one, "GET", "/api/costs?limit=1")
