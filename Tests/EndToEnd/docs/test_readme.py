@@ -4,9 +4,13 @@ The steps are the directives of test_docs.py. A block that has no steps here run
 """
 
 import re
+import shutil
+import subprocess
 
-from support.cluster import ROOT
+from support.cluster import ROOT, clean_environment
 from support.sandbox import run_page
+
+INSTALL = "python3 -m venv .venv && . .venv/bin/activate && pip install ./Clients/python"
 
 
 class Readme:
@@ -16,7 +20,7 @@ class Readme:
         self.text = (ROOT / "README.md").read_text()
 
     def block(self, first_line: str) -> re.Match:
-        blocks = [block for block in re.finditer(r"^```\w*\n(.*?)\n.*?^```\n", self.text, re.M | re.S) if block[1] == first_line]
+        blocks = [block for block in re.finditer(r"^```\w*(?: title=\S+)?\n(.*?)\n.*?^```\n", self.text, re.M | re.S) if block[1] == first_line]
         assert len(blocks) == 1, f"{len(blocks)} blocks of README.md begin with `{first_line}`; update the steps in this test"
         return blocks[0]
 
@@ -33,7 +37,8 @@ class Readme:
 def test_the_readme_works_as_written(tmp_path):
     readme = Readme()
 
-    # Other tests run these two blocks.
+    # Other tests run these blocks.
+    readme.before(INSTALL, "in Tests/EndToEnd/docs/test_readme.py")
     readme.before("swift test", "in .ci/run")
     readme.before("from hypha_cluster import agent", "in Tests/EndToEnd/programs/desks/readme_agent.py")
 
@@ -41,14 +46,11 @@ def test_the_readme_works_as_written(tmp_path):
     readme.before(start, "background cluster")
     readme.after(start, """run until curl localhost:5002/health | grep -q '"peers_linked":2'; do sleep 0.2; done""")
 
-    # Press `p`, write on both sides, and see that each side has its own three changes.
-    write = "hypha emit --type reward --scope ui --pattern passkeys --value 0.25 --agent bob"
-    readme.before(write, "type cluster p", "run until hypha members | grep -q dead; do sleep 0.2; done")
-    readme.after(write, r"run show | grep -c -E 'passkeys +0\.[23]|away|^bob' | grep -x 3",
-                 r"run show --node localhost:5002 | grep -c -E 'passkeys +0\.[456]|sql|^cy' | grep -x 3")
-
-    # Press `p` again, and repeat the command until it has the README's output.
-    readme.before("show; show --node localhost:5002", "type cluster p", "retry")
+    # The agents start in the background, and the reader asks until they have learned. test_readme_swarm.py injects faults.
+    agents = "export PATH=$PWD/.build/debug:$PATH"
+    readme.after(agents, "run until hypha signal rank dates --json | head -n 1 | grep -q day-first; do sleep 0.5; done",
+                 "run until hypha chat read lab | grep -c -E ' (ada|bob|cy) ' | grep -q ..; do sleep 0.5; done")
+    readme.after("hypha chat read lab --last 5", "run kill $(pgrep -f 'swarm[.]py')")
 
     # Two machines on a LAN. The second one asks for the key of the first, and becomes healthy.
     join = "hypha serve --lan --data ~/hypha --join 10.0.0.5"
@@ -61,3 +63,11 @@ def test_the_readme_works_as_written(tmp_path):
     (tmp_path / "README.md").write_text(readme.text)
     result = run_page(tmp_path / "README.md")
     assert result.returncode == 0, result.stdout[-6_000:]
+
+
+def test_the_sdk_installs_as_written(tmp_path):
+    """The sandbox of the other test has no network."""
+    shutil.copytree(ROOT / "Clients/python", tmp_path / "Clients/python")
+    script = f"{INSTALL} && python -c 'from hypha_cluster import AsyncClient'"
+    result = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=clean_environment(PYTHONPATH=""), capture_output=True, text=True, timeout=600)
+    assert result.returncode == 0, result.stderr
