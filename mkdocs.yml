@@ -49,6 +49,7 @@ nav:
   - Core:
       - Start a cluster:
           - tutorials/first-cluster.md
+          - tutorials/swarm.md
           - explanation/concepts.md
           - guides/install.md
           - guides/cluster.md

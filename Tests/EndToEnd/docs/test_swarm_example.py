@@ -76,6 +76,7 @@ def test_the_swarm_learns_reports_and_switches_after_a_node_has_died(swarm, page
     for advice in ADVICE:
         swarm.wait_for(advice)
 
+    (swarm.folder / "hypha.mjs").write_bytes(swarm.cluster[0].get("/clients/hypha.mjs").content)
     swarm.start("node", "member.mjs", token=swarm.token("dee"))
     swarm.wait_for("I read invoices too")
     swarm.chat.say("london?")
