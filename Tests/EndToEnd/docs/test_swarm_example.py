@@ -45,6 +45,10 @@ class Swarm:
         self.programs.append(Process(command[1], [*settings, *command], self.folder / f"{command[1]}.log").start())
         return self.programs[-1]
 
+    def say(self, text: str):
+        with self.chat.turn(timeout=120):
+            self.chat.say(text)
+
     def messages(self) -> list[str]:
         """The texts of the chat, without the success rates at their ends."""
         if ended := [program for program in self.programs if not program.running]:
@@ -79,7 +83,7 @@ def test_the_swarm_learns_reports_and_switches_after_a_node_has_died(swarm, page
     (swarm.folder / "hypha.mjs").write_bytes(swarm.cluster[0].get("/clients/hypha.mjs").content)
     swarm.start("node", "member.mjs", token=swarm.token("dee"))
     swarm.wait_for("I read invoices too")
-    swarm.chat.say("london?")
+    swarm.say("london?")
     swarm.wait_for("london: day-first")
 
     def dee_is_rewarded(scope: str, pattern: str) -> bool:
@@ -100,7 +104,7 @@ def test_the_swarm_learns_reports_and_switches_after_a_node_has_died(swarm, page
     assert len(messages) < 20, "the agents report findings, and not records"
     poll(lambda: dee_is_rewarded("boston", "day-first"), 60, "the JavaScript member switches too", every=0.3)
 
-    swarm.chat.say("<img src=x> " + "long" * 40)
+    swarm.say("<img src=x> " + "long" * 40)
     rows = [re.compile(re.escape(message.sender + message.content)) for message in swarm.chat.read(last=100)]
     expect(page.get_by_role("listitem")).to_have_count(len(rows))
     for row in rows:
