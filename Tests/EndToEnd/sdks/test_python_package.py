@@ -20,6 +20,7 @@ from support.folders import Folder
 from support.provider import Provider
 
 PACKAGE, TUTORIAL = ROOT / "Clients/python", ROOT / "docs/examples/refund-desk"
+SWARM = ROOT / "docs/examples/swarm"
 
 USAGE = """
 from hypha_cluster import AsyncClient, AsyncTask, Client, Task, agent, call, gather, remote, workflow
@@ -83,12 +84,12 @@ def check(*arguments, cwd) -> subprocess.CompletedProcess:
 
 def test_ruff_and_mypy_pass(tmp_path):
     (tmp_path / "usage.py").write_text(USAGE)
-    for folder in (PACKAGE, TUTORIAL):
+    for folder in (PACKAGE, TUTORIAL, SWARM):
         for command in (["check"], ["format", "--check"]):
             result = check("ruff", *command, "--no-cache", cwd=folder)
             assert result.returncode == 0, result.stdout
     output = check("mypy", "--strict", "--python-version", "3.10", "--python-executable", environments.require("frameworks"),
-                   PACKAGE / "src", TUTORIAL, "usage.py", cwd=tmp_path).stdout
+                   PACKAGE / "src", TUTORIAL, SWARM, "usage.py", cwd=tmp_path).stdout
     wrong = {f"usage.py:{number}" for number, line in enumerate(USAGE.splitlines(), 1) if "# wrong" in line}
     assert set(re.findall(r"^(\S+): error", output, re.M)) == wrong, output
     revealed = [text.replace("builtins.", "") for text in re.findall(r'Revealed type is "(.*)"', output)]
