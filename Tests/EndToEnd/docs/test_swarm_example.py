@@ -3,6 +3,7 @@
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -124,6 +125,7 @@ def test_the_swarm_chooses_the_better_model(swarm):
     for name in ("stand_in.py", "llm.json"):
         (swarm.folder / name).write_text((EXAMPLE / name).read_text().replace("8099", str(port)))
     swarm.start(sys.executable, "stand_in.py")
+    poll(lambda: socket.create_connection(("127.0.0.1", port)).close() is None, 60, "the provider listens")
     token = swarm.token("gateway", "--role", "gateway")
     swarm.start(hypha_binary(), "llm", "--config", "llm.json", "--http", f"127.0.0.1:{free_ports(1)}", token=token)
     poll(lambda: swarm.cluster[0].get("/v1/models/large").ok, 60, "the gateway is connected")
