@@ -359,6 +359,16 @@ def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
     assert json.loads(client.message()[1]) == data
 
 
+def test_a_worker_keeps_the_other_fields_of_its_manifest(node):
+    fields = {"description": "Reviews code", "capabilities": ["review"], "price": 2}
+    assert node.request("PUT", "/api/agents/known.team.one", json=fields).ok
+    wire = Wire(node.nats)
+    wire.exchange(b"SUB agents.prompt.known.team.one agents 1\r\n" + Wire.publication("agents.hb.known.team.one", b"{}"))
+    poll(lambda: node.get("/api/agents/known.team.one").json()["agent_type"] == "nats", 10, "the worker is registered")
+    manifest = node.get("/api/agents/known.team.one").json()
+    assert {name: manifest[name] for name in fields} == fields
+
+
 def test_prompts_and_responses_have_small_blobs_as_attachments_and_large_ones_as_paths(node):
     text, small, large = upload(node, b'"Look."') | {"encoding": "json"}, upload(node, b"scan"), upload(node, bytes(800_000))
     parts, wire = [{"blob": large}, {"blob": small}], Wire(node.nats)

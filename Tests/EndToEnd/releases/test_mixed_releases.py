@@ -32,6 +32,22 @@ def test_sessions_and_subjects_reach_the_other_release(make_cluster):
         assert receiver.message()[1] == b"hello"
 
 
+def test_the_previous_release_reads_events_and_messages_with_a_trace_context(make_cluster):
+    old, new = cluster = make_cluster(2)
+    old.command[0] = releases.previous_binary()
+    cluster.start()
+    trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+    call(new, "PUT", "/api/agents/ada", {})
+    call(new, "POST", "/api/chats", {"id": "lab"}, "ada")
+    sent = [("/api/events", outcome("dates", "iso"), "/api/events/scope/dates"),
+            ("/api/events", {"topic": "news", "type": "note", "source": "ada"}, "/api/events/topic/news"),
+            ("/api/chats/lab/messages", {"from": "ada", "content": "hi"}, "/api/chats/lab/messages")]
+    for path, body, listed in sent:
+        assert new.post(path, body, headers={"traceparent": trace}).ok
+        settle([old, new])
+        assert [one["traceparent"] for one in call(old, "GET", listed)] == [trace]
+
+
 def test_the_previous_release_gets_no_import(make_cluster, tmp_path):
     """0.3.0 would import credits and unfinished work."""
     cluster = make_cluster(1, profile="lan")
