@@ -30,10 +30,8 @@ package struct APIReference: Sendable {
 
     /// The parts that have operations, with their groups.
     var parts: [(part: ReferencePart, tags: [Tag])] {
-        var tags: [Tag] = []
-        for operation in operations where !tags.contains(where: { $0.name == operation.tag.name }) {
-            tags.append(operation.tag)
-        }
-        return ReferencePart.all.map { (part: $0, tags: $0.tags(among: tags)) }.filter { !$0.tags.isEmpty }
+        var seen: Set<String> = []
+        let firsts = operations.filter { seen.insert($0.tag.name).inserted }
+        return ReferencePart.all.map { (part: $0, tags: $0.tags(of: firsts)) }.filter { !$0.tags.isEmpty }
     }
 }

@@ -2,10 +2,9 @@
 struct ReferencePart {
     let title: String, about: String
     /// The names of its tags, in the order in which they appear.
-    let tagNames: [String]
-
-    /// The part for the tags that no other part names, such as those of a service that is being tried out.
-    private static let others = ReferencePart(title: "Others", about: "Routes of further services.", tagNames: [])
+    var tagNames: [String] = []
+    /// It also has the tags that no part names, if their routes are below one of these paths. They are ordered by name.
+    var prefixes: [String] = []
 
     /// The core comes first, and the routes that emulate other products come last.
     static let all = [
@@ -24,18 +23,19 @@ struct ReferencePart {
         ReferencePart(
             title: "Operations", about: "Nodes, tokens, and how long data is kept.",
             tagNames: ["Cluster and node", "Access", "Retention"]),
-        others,
+        ReferencePart(title: "Others", about: "Routes of further services.", prefixes: ["/api/"]),
         ReferencePart(
             title: "Compatibility", about: "For clients that were written for other protocols and products.",
-            tagNames: [
-                "Other protocols", "CloudEvents", "Registry", "Aethermind", "Soorma: events", "Soorma: registry",
-                "Soorma: memory", "Soorma: plans", "Soorma: tracker", "Soorma: identity",
-            ]),
+            tagNames: ["Other protocols"], prefixes: ["/compat/", "/v1/"]),
     ]
 
-    /// Selects this part's tags, in its order.
-    func tags(among tags: [Tag]) -> [Tag] {
-        guard title == Self.others.title else { return tagNames.compactMap { name in tags.first { $0.name == name } } }
-        return tags.filter { tag in !Self.all.contains { $0.tagNames.contains(tag.name) } }
+    /// This part's tags, in its order. `operations` has one operation of each tag.
+    func tags(of operations: [Operation]) -> [Tag] {
+        let named = tagNames.compactMap { name in operations.first { $0.tag.name == name }?.tag }
+        let unnamed = operations.filter { operation in
+            prefixes.contains { operation.template.hasPrefix($0) }
+                && !Self.all.contains { $0.tagNames.contains(operation.tag.name) }
+        }
+        return named + unnamed.map(\.tag).sorted { $0.name < $1.name }
     }
 }
