@@ -88,7 +88,7 @@ def test_both_speakers_of_a_partition_finish_their_turns_after_the_heal(cluster)
     have_turns, has_healed = threading.Barrier(3), threading.Event()
 
     def speak(chat):
-        with chat.turn() as turn:
+        with chat.turn(timeout=PATIENCE_S) as turn:
             have_turns.wait(PATIENCE_S)
             has_healed.wait(PATIENCE_S)
             return turn.token, chat.say("after the heal").token
@@ -104,11 +104,26 @@ def test_both_speakers_of_a_partition_finish_their_turns_after_the_heal(cluster)
     eventually(lambda: sorted(it.sender for it in chats[0].read(last=9)) == ["ada", "cy"], "each has spoken once")
 
 
+def test_a_request_that_both_sides_have_received_gets_one_turn(cluster):
+    ada, bob = meet(cluster, fails_over=False, ada=0, bob=2)
+    cluster.partition([cluster.nodes[2]])
+    with bob.turn(timeout=PATIENCE_S):
+        # A later turn has a higher token than bob's, so it outlasts the heal.
+        with ada.turn(timeout=PATIENCE_S):
+            pass
+        ada.take_turn(timeout=PATIENCE_S)
+        cluster.nodes[2].client("ada").request("POST", "/api/chats/lab/speaker/request", {}, idempotent=True)
+        cluster.heal()
+        eventually(lambda: (it := ada.speaker()).current_speaker == "ada" and it.queue == ["ada"], "ada speaks and waits")
+        ada.pass_turn()
+        assert ada.speaker().current_speaker is None
+
+
 def test_a_turn_and_a_wait_for_it_outlast_their_node(cluster):
     ada, bob = meet(cluster, ada=0, bob=0)
 
     def answer():
-        with bob.turn():
+        with bob.turn(timeout=PATIENCE_S):
             bob.say("second")
 
     with ThreadPoolExecutor() as pool:
@@ -180,7 +195,7 @@ def test_a_swarm_keeps_talking_through_a_partition_a_heal_and_a_crash(cluster):
 
     def talk(name: str):
         for number in itertools.takewhile(lambda _: not is_over.wait(0.05), itertools.count()):
-            with chats[name].turn():
+            with chats[name].turn(timeout=PATIENCE_S):
                 chats[name].say(f"{name} {number}")
             said[name] += 1
 

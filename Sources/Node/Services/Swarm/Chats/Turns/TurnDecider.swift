@@ -323,6 +323,9 @@ struct TurnDecider: Sendable {
             node: cluster.me, agent: granted.agent, token: token, lease: granted.lease, state: how, seen: seen)
         ended.ending = Ending(after: granted, lacksMajority: lacksMajority)
         write(ended, into: &effects)
+        // The holder is also in the queue if both sides of a partition have received its request. Another turn would
+        // block the chat, because the agent does not expect it.
+        if state.position(of: granted.agent) != nil { dequeue(granted.agent, into: &effects) }
         publish("speaker_\(how.rawValue)", granted.agent, by: by, grant: granted, reason: reason, into: &effects)
     }
 
