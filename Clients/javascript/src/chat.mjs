@@ -4,10 +4,6 @@ import { hasReason, hasStatus, refuseUnknownOptions } from "./errors.mjs";
 import { newId } from "./platform.mjs";
 import { segment } from "./transport.mjs";
 import { Turn } from "./turn.mjs";
-import { sleep } from "./waiting.mjs";
-
-/** How often to try joining a chat that another node has just created, with pauses of 100 ms. */
-const JOIN_ATTEMPTS = 100;
 
 /**
  * An agent's handle for one chat (docs/reference/chats.md).
@@ -35,8 +31,8 @@ export class Chat {
   }
 
   /**
-   * Makes the client's agent a member. Of several agents that create the chat at once, one succeeds, and the others join as
-   * soon as their nodes know it.
+   * Makes the client's agent a member. Of several agents that create the chat at once, one succeeds, and the others join.
+   * A node reports `chat_exists` only once it has the chat.
    * @param {Chat} chat
    * @param {API.ChatOptions} options
    */
@@ -51,19 +47,16 @@ export class Chat {
     const { transport } = chat.#routes;
     const settings = { id: chat.id, topic, join: open ? "open" : "invite", participants: members };
     await chat.#agents.ensureRegistered();
-    for (let attempt = 1; ; attempt++) {
-      try {
-        return await chat.add(transport.agent);
-      } catch (error) {
-        if (!create || !hasReason(error, "chat_not_found")) throw error;
-      }
-      try {
-        await transport.post("/api/chats", settings);
-        return;
-      } catch (error) {
-        if (!hasReason(error, "chat_exists") || attempt === JOIN_ATTEMPTS) throw error;
-      }
-      await sleep(100);
+    try {
+      return await chat.add(transport.agent);
+    } catch (error) {
+      if (!create || !hasReason(error, "chat_not_found")) throw error;
+    }
+    try {
+      await transport.post("/api/chats", settings);
+    } catch (error) {
+      if (!hasReason(error, "chat_exists")) throw error;
+      await chat.add(transport.agent);
     }
   }
 

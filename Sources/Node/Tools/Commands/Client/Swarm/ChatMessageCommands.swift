@@ -67,8 +67,8 @@ struct ChatReadCommand: AsyncCommand {
     static let page = HelpPage(
         name: "chat read", summary: "Print a chat's messages, the oldest first.",
         detail: """
-            At the end, it prints `cursor: CURSOR` to standard error. Pass that to --cursor, at any node, to get the
-            messages that you have not had, including those that a healed partition has brought.
+            With --json or --cursor, it ends by printing `cursor: CURSOR` to standard error. Pass that to --cursor, at any
+            node, to get the messages that you have not had, including those that a healed partition has brought.
             """,
         examples: [("chat read plans --agent ada", "all messages"), ("chat read plans --last 20", "the newest twenty")])
     static var operands: [Operand<Self>] { [chatOperand(\.chat)] }
@@ -84,7 +84,7 @@ struct ChatReadCommand: AsyncCommand {
             page = try await chat.read(from: .after(cursor: page.cursor))
             options.print(page)
         }
-        printCursor(page.cursor)
+        if options.json || feed.cursor != nil { printCursor(page.cursor) }
     }
 }
 
