@@ -31,6 +31,11 @@ def test_an_event_keeps_the_header_at_every_node(three, new):
             assert (retry.status_code, retry.json()) == (200, stored)
 
 
+def test_a_request_for_a_reply_keeps_the_header(three):
+    unanswered = post(three[0], bus(topic()), path="/api/request?timeout_ms=1").json()
+    assert call(three[0], "GET", f"/api/events/{unanswered['id']}")["traceparent"] == TRACE
+
+
 def test_an_event_with_the_most_unknown_fields_still_replicates(three):
     full = post(three[0], bus(topic(), **{f"field{number}": 1 for number in range(256)})).json()
     settle(list(three))

@@ -30,9 +30,11 @@ package struct Replies: Service {
     private var wake: Instant?
 
     private struct Options: JSONRecord {
-        var timeoutMs = 30_000
+        var timeoutMs = 30_000, traceparent = ""
         static let fields: [JSONField<Self>] = [
-            .field("timeout_ms", \.timeoutMs, timeouts, "How long to wait, in milliseconds.")
+            .field("timeout_ms", \.timeoutMs, timeouts, "How long to wait, in milliseconds."),
+            .field("traceparent", \.traceparent, .text, "A W3C trace context, which the event keeps if it is valid.")
+                .inHeader,
         ]
     }
 
@@ -120,6 +122,8 @@ package struct Replies: Service {
                 if try Self.isTopicUsed(request, by: event, tx) { throw error }
             }
         }
+        tx.posting.keep(try? TraceContext(json: .string(options.traceparent)))
+        defer { tx.posting.keep(nil) }
         // Publish the request. Status 200 means that an event with this id already existed, so the client is retrying
         // and the reply may have arrived already. Look for it before waiting.
         if try tx.posting.post(event.encoded().span.bytes).status == 200 {
