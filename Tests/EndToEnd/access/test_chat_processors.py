@@ -90,6 +90,17 @@ def test_an_outsider_cannot_make_itself_a_reviewer(cluster, callers):
         board.reply(request, "reviewer", REDACTED)
 
 
+def test_a_member_cannot_be_removed_while_it_would_still_read_as_the_processor(cluster, callers):
+    chat = f"/api/chats/{Board(cluster, callers, agent_id='cy').id}"
+
+    def remove():
+        return cluster[0].request("DELETE", f"{chat}/members/cy", headers=callers["ada"])
+
+    assert (refused := remove()).status_code == 409 and "processor" in refused.text
+    assert cluster[0].request("PATCH", chat, json={"processor": None}, headers=callers["ada"]).ok
+    assert remove().ok
+
+
 def events_so_far(socket) -> str:
     socket.send(json.dumps({"type": "ping"}))
     return "".join(iter(lambda: "" if '"pong"' in (text := socket.recv(timeout=20)) else text, ""))

@@ -214,6 +214,11 @@ extension Chats {
             throw .forbidden(
                 "\(agent.shown) is the owner and cannot be removed; it may leave, or make another member the owner")
         }
+        guard isSelf || index[chat].processor?.agent != agent else {
+            throw .conflict(
+                "\(agent.shown) is the processor of chat \(id.shown), and would still receive its messages; change or "
+                    + "remove the processor first")
+        }
         let stamp = try take(
             agent, outOf: chat, isSelf ? .left : .removed, by: isSelf ? nil : tx.caller.participant, &tx)
         return .noContent(stamp: stamp)
