@@ -1,7 +1,12 @@
 """Signals, agents, chats and votes through the Python SDK, on three healthy nodes with a key."""
 
 import asyncio
+import contextlib
 import itertools
+import socket
+import ssl
+import subprocess
+import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -60,6 +65,29 @@ def test_a_score_is_a_success_with_its_probability(cluster, lab):
         ada.choose(lab, "half")
 
 
+def test_a_bad_pattern_is_refused_instead_of_changing_other_signals(cluster, lab):
+    ada = cluster.agent("ada")
+    report = lambda scope, pattern, **options: ada.report(scope, pattern, False, **options)  # noqa: E731
+    for send in (report, ada.propose, ada.reward, ada.penalize):
+        for pattern in ["", 3, *([None] if send in (report, ada.propose) else [])]:
+            with pytest.raises(ValueError, match="pattern: expected"):
+                send(lab, pattern)
+        with pytest.raises(ValueError, match="payload: .*pattern"):
+            send(lab, "fast", payload={"pattern": "slow"})
+    for field in ("pattern", "action", "value"):
+        with pytest.raises(ValueError, match=f"payload: .*{field}"):
+            ada.reward(lab, payload={field: "slow"})
+    assert ada.signals(lab) == []
+
+
+def test_an_outcome_may_be_any_scalar_that_converts_to_a_float(cluster, lab):
+    class Scalar:
+        def __float__(self) -> float:
+            return 1.0
+
+    assert cluster.agent("ada").report(lab, "fast", Scalar()).type == "reward"
+
+
 def test_a_subscriber_receives_proposals_and_the_rewards_that_refer_to_them(cluster, lab):
     ada, bob = cluster.agent("ada"), cluster.agent("bob", at=1)
     with bob.follow_signals(lab) as events, bob.watch_signals(lab) as changes:
@@ -107,6 +135,14 @@ def test_a_registered_agent_is_connected_until_it_closes_or_retires(cluster):
         types = (event.type for event in news if event.data["agent_id"] == "dee")
         assert list(itertools.islice(types, 3)) == ["AgentIntroduced", "AgentStatusUpdated", "AgentRetired"]
     assert "dee" not in [found.agent_id for found in dee.agents()]
+
+
+def test_joining_a_chat_connects_a_known_agent_like_a_new_one(cluster, lab):
+    for _ in range(2):
+        with cluster.agent("gus") as gus:
+            gus.chat(lab, create=True)
+            assert sessions(cluster, "gus") == 1
+        eventually(lambda: sessions(cluster, "gus") == 0, "the closed client has disconnected")
 
 
 def test_a_worker_keeps_the_fields_that_it_does_not_declare(cluster):
@@ -223,6 +259,38 @@ def test_errors_advise_calls_of_the_sdk(cluster, lab):
         assert refused.value.reason == reason and advice in str(refused.value) and "/api/" not in str(refused.value), refused.value
 
 
+def test_errors_without_a_reason_advise_calls_of_the_sdk_too(cluster, lab):
+    chat = cluster.agent("ada").chat(lab, create=True)
+    with pytest.raises(errors.UnknownBlob, match=r"client\.upload\(\)"):
+        chat.say({"$blob": "sha256:" + "0" * 64})
+    with pytest.raises(errors.Conflict, match=r"grant_turn\(name\)"):
+        chat.grant_turn()
+    with chat.turn(), pytest.raises(errors.Conflict, match=r"end_turn\(\)"):
+        chat.grant_turn()
+
+
+def test_an_untrusted_authority_is_explained_and_not_retried(tmp_path):
+    pem, handshakes = tmp_path / "server.pem", []
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node -keyout - -out -"
+    pem.write_bytes(subprocess.run(command.split(), capture_output=True, check=True).stdout)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pem)
+
+    def serve(listener: socket.socket):
+        with contextlib.suppress(OSError):
+            while connection := listener.accept()[0]:
+                handshakes.append(connection)
+                with contextlib.suppress(OSError):
+                    tls.wrap_socket(connection, server_side=True).close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, args=[listener], daemon=True).start()
+        with Client(f"https://127.0.0.1:{listener.getsockname()[1]}", retry_timeout=3) as client:
+            with pytest.raises(errors.ClusterUnreachable, match="SSL_CERT_FILE.*hypha env"):
+                client.rank("dates")
+    assert len(handshakes) == 1
+
+
 # Turns
 
 
@@ -283,6 +351,87 @@ def test_a_revoked_turn_is_taken_again_unless_it_is_strict_or_has_run_out(cluste
         time.sleep(1.1)
         chat.say("late")
     assert contents(chat.read()) == ["again"]
+
+
+def test_the_blocks_of_one_agent_queue_across_tasks_threads_and_clients(cluster, lab):
+    shared, token = cluster.agent("counter").chat(lab, create=True), cluster.token("counter")
+
+    def count(chat):
+        with chat.turn():
+            number = len(chat.read(last=20))
+            time.sleep(0.1)
+            chat.say(number)
+
+    async def count_in_tasks():
+        async def count():
+            async with (chat := await me.chat(lab)).turn():
+                await chat.say(len(await chat.read()))
+
+        async with AsyncClient(cluster.urls[1], token=token) as me:
+            await asyncio.gather(count(), count())
+            # Tasks that start in a block share its turn, one after the other.
+            async with (await me.chat(lab)).turn():
+                await asyncio.gather(count(), count())
+
+    @agent
+    def counter(_: None, task: Task) -> None:
+        count(task.client.chat(lab))
+
+    with serving(counter, client=cluster.client), ThreadPoolExecutor(6) as pool:
+        work = [pool.submit(cluster.client.execute, counter, None, timeout=60) for _ in range(3)]
+        work += [pool.submit(count, shared), pool.submit(count, shared), pool.submit(asyncio.run, count_in_tasks())]
+        for it in work:
+            it.result(90)
+    eventually(lambda: len(shared.read(last=20)) == 9, "all messages have arrived")
+    assert contents(shared.read(last=20)) == list(range(9))
+
+
+def test_a_block_keeps_its_turn_when_others_of_its_agent_nest_time_out_or_are_cancelled(cluster, lab):
+    chat, other, token = cluster.agent("ada").chat(lab, create=True), cluster.agent("ada").chat(lab), cluster.token("ada")
+
+    async def give_up():
+        async def speak(timeout=None):
+            async with chat.turn(timeout=timeout):
+                await chat.say("out of turn")
+
+        async with AsyncClient(cluster.urls, token=token) as ada:
+            chat = await ada.chat(lab)
+            cancelled = asyncio.create_task(speak())
+            with pytest.raises(TimeoutError, match="another block"):
+                await speak(timeout=0.2)
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+
+    with chat.turn() as turn, ThreadPoolExecutor() as pool:
+        with other.turn(timeout=30):
+            other.say("nested")
+        pool.submit(asyncio.run, give_up()).result(60)
+        assert chat.say("outer").token == turn.token
+    with other.turn(timeout=30):
+        assert contents(other.read()) == ["nested", "outer"]
+    assert chat.speaker().current_speaker is None
+
+
+def test_no_turn_is_taken_again_outside_a_block_or_after_its_last_message(cluster, lab):
+    chat = cluster.agent("ada").chat(lab, create=True)
+
+    def assert_has_ended():
+        eventually(lambda: chat.speaker().current_speaker is None, "the turn is over")
+        with pytest.raises(errors.Conflict, match="max_messages") as refused:
+            chat.say("refused")
+        assert refused.value.reason == "turn_ended"
+
+    chat.set_rules(max_messages=1)
+    for end in (chat.end_turn, lambda: chat.say("last")):
+        chat.take_turn()
+        end()
+        assert_has_ended()
+        chat.say("free")
+        assert chat.speaker().current_speaker is None
+    with chat.turn():
+        chat.say("only")
+        assert_has_ended()
+    assert contents(chat.read()) == ["free", "last", "free", "only"]
 
 
 def test_a_moderator_grants_turns_by_priority(cluster, lab):

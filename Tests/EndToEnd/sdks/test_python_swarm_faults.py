@@ -9,7 +9,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from hypha_cluster import agent
+from hypha_cluster import Client, agent, errors
 from hypha_cluster.testing import eventually, serving
 
 from support.cluster import clean_environment
@@ -150,10 +150,20 @@ def test_connections_move_with_the_requests_to_the_other_side_of_a_partition(clu
         assert ada.propose("dates", "iso").id == next(events).id
 
 
+def test_the_timeout_of_a_turn_also_ends_its_retries(cluster):
+    [ada] = meet(cluster, fails_over=False, ada=2)
+    ada.set_rules(strict=True)
+    with ThreadPoolExecutor() as pool, Client(cluster.urls[2], token=cluster.token("ada"), retry_timeout=2 * PATIENCE_S) as patient:
+        chat = patient.chat("lab")
+        cluster.partition([cluster.nodes[2]])
+        with pytest.raises(errors.NoMajority):
+            pool.submit(chat.take_turn, timeout=1).result(PATIENCE_S)
+
+
 def test_the_turn_of_a_killed_agent_moves_on(cluster):
     [ada] = meet(cluster, ada=0)
     token = cluster.token("bob")
-    # Bob is registered, so only the request for the turn can open his connection.
+    # Bob is registered, so no registration opens his connection.
     cluster.client.request("PUT", "/api/agents/bob", {}, params={"ack": "mem:3"})
     script = "import hypha_cluster; hypha_cluster.Client().chat('lab').take_turn(); input()"
     environment = clean_environment(HYPHA_NODES=cluster.urls[1], HYPHA_TOKEN=token)

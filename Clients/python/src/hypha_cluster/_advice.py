@@ -12,7 +12,10 @@ _ADVICE = {
     "not_a_member": "join with chat(id), or let a member call chat.add(name)",
     "chat_closed": "its owner or an admin can add the agent with chat.add(name)",
     "turn_required": "speak inside `with chat.turn()`",
-    "turn_ended": "take another turn with chat.turn(); chat.set_rules(slot=...) allows longer ones",
+    "turn_ended": (
+        "take another turn with chat.turn(); a turn ends when it is passed or revoked, or reaches a limit of "
+        "chat.set_rules(slot=..., max_messages=...)"
+    ),
     "grant_missing": (
         "ask an operator for a token with this grant; under `hypha run`, declare it in the file's settings, as in "
         "`# hypha: scopes=NAME chats=NAME` or `# hypha: can=GRANT`"
@@ -21,9 +24,19 @@ _ADVICE = {
     "upgrade_unfinished": "an operator has to run `hypha upgrade finish`",
 }
 
+#: For errors without a `reason`, the node's advice and its replacement.
+_REWORDINGS = {
+    "Upload it with POST /api/blobs": "Upload it with client.upload()",
+    "name one with agent_id": "name one with chat.grant_turn(name)",
+    "revoke it with POST /api/chats/{id}/speaker/revoke": "end it with chat.end_turn()",
+}
+
 
 def error_message(error: Mapping[str, Any]) -> str:
     """The message for the body of an error response."""
     if (remedy := _ADVICE.get(str(error.get("reason")))) and "cause" in error:
         return f"{error['cause']}; {remedy}"
-    return str(error.get("message", error))
+    message = str(error.get("message", error))
+    for advice, replacement in _REWORDINGS.items():
+        message = message.replace(advice, replacement)
+    return message

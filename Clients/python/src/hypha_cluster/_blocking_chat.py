@@ -10,6 +10,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from ._chat import AsyncChat
 from ._loop import block
 from ._streams import AsyncStream, Stream
+from ._turn_block import TurnBlock, inside_callers_blocks
 from ._values import Duration
 from .models import ChatMessage, Speaker
 
@@ -20,7 +21,7 @@ T = TypeVar("T")
 def _blocking(method: Callable[Concatenate[AsyncChat, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Chat, P], T]:
     @functools.wraps(method)
     def wrapper(self: Chat, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return block(method(self._async, *args, **kwargs))
+        return block(inside_callers_blocks(method(self._async, *args, **kwargs)))
 
     return wrapper
 
@@ -51,15 +52,15 @@ class Chat:
 
     @contextlib.contextmanager
     def turn(self, *, timeout: Duration | None = None, priority: int | None = None) -> Iterator[Speaker]:
-        """Takes the turn for a `with` block. It is passed when the block ends, fails or is interrupted."""
-        turn = self._async.turn(timeout=timeout, priority=priority)
-        speaker = block(turn.__aenter__())
-        try:
-            yield speaker
-        except BaseException as error:
-            block(turn.__aexit__(type(error), error, error.__traceback__))
-            raise
-        block(turn.__aexit__(None, None, None))
+        """Takes the turn for a `with` block. See `AsyncChat.turn`."""
+        turn = self._async._turn
+        with TurnBlock.open() as turn_block:
+            try:
+                yield block(turn.enter(turn_block, timeout, priority))
+                block(turn.finish(turn_block))
+            except BaseException:
+                block(turn.abort(turn_block))
+                raise
 
     say = _blocking(AsyncChat.say)
     read = _blocking(AsyncChat.read)

@@ -41,9 +41,8 @@ class AsyncChat:
     async def say(self, content: Any, *, to: str | None = None, private: bool = False) -> ChatMessage:
         """Sends a text or any other value. With `private`, only the addressee `to` can read it, and it needs no turn.
 
-        If the cluster has revoked the agent's turn, as it may after a failover or a partition, this waits for another
-        one. It raises `Conflict` if that turn was strict or its slot has run out, and outside a turn if another agent
-        has the turn.
+        Raises `Conflict` if another agent has the turn, or if the agent's turn is over. But inside a `turn` block, it
+        takes a revoked turn again, unless that was strict or had reached its `slot` or its `max_messages`.
         """
         message = {"id": random_id(), "from": await self._client._name(), "content": content}
         response = await self._turn.send(message | present(to=to, is_private=private))
@@ -104,14 +103,18 @@ class AsyncChat:
     def turn(
         self, *, timeout: Duration | None = None, priority: int | None = None
     ) -> contextlib.AbstractAsyncContextManager[Speaker]:
-        """Takes the turn for an `async with` block. It is passed when the block ends, fails or is cancelled."""
+        """Takes the turn for an `async with` block. It is passed when the block ends, fails or is cancelled.
+
+        The blocks of one agent and chat in a process run one after another, and `timeout` includes that wait. A block
+        that starts inside another shares its turn.
+        """
         return self._turn.held(timeout, priority)
 
     async def take_turn(self, *, timeout: Duration | None = None, priority: int | None = None) -> Speaker:
         """Waits until the agent has the turn. After the timeout, it leaves the queue and raises `TimeoutError`.
 
-        The client then holds a connection, so the turn moves on if its process dies. `priority`, from 0 to 10, matters
-        if the chat's `order` is `priority`.
+        The timeout also ends retries, with their error, such as `NoMajority`. The client holds a connection, so the turn
+        moves on if its process dies. `priority`, from 0 to 10, matters if the chat's `order` is `priority`.
         """
         return await self._turn.take(timeout, priority)
 

@@ -25,6 +25,7 @@ class ChatClient(AgentClient):
     ) -> AsyncChat:
         """Joins a chat, unless the agent is a member, and returns it. It registers the agent if necessary.
 
+        Like `register`, it makes the client hold a connection.
         Raises `NotFound` for an unknown chat, and `Forbidden` if the agent needs an invitation.
 
         Args:
@@ -41,7 +42,7 @@ class ChatClient(AgentClient):
         chat = AsyncChat(self, id)
         if not join:
             return chat
-        name = await self._registered_name()
+        name = await self._present_name()
         try:
             await chat.add(name)
         except NotFound:
@@ -53,7 +54,7 @@ class ChatClient(AgentClient):
 
     async def private_chat(self, other: str) -> AsyncChat:
         """Returns the chat of this agent and another, which nobody else can join. Each pair has one."""
-        request = {"chat_type": "private", "created_by": await self._registered_name(), "participants": [other]}
+        request = {"chat_type": "private", "created_by": await self._present_name(), "participants": [other]}
         return AsyncChat(self, (await self._transport.json("POST", "/api/chats", request))["id"])
 
     async def chats(self) -> AsyncIterator[ChatInfo]:
@@ -61,13 +62,14 @@ class ChatClient(AgentClient):
         async for chat in self._transport.pages("/api/chats", agent_id=await self._name()):
             yield ChatInfo.model_validate(chat)
 
-    async def _registered_name(self) -> str:
-        """A registration of a known agent would end its status `offline`, so only an unknown one is registered."""
+    async def _present_name(self) -> str:
+        """A registration of a known agent would end its status `offline`, so that one only connects."""
         name = await self._name()
         try:
             await self.show_agent(name)
         except NotFound:
             await self.register()
+        await self._stay_present()
         return name
 
     async def _create_or_join(self, chat: AsyncChat, name: str, settings: dict[str, Any]) -> None:

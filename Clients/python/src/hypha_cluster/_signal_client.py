@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -29,6 +30,33 @@ class EventOptions(TypedDict, total=False):
     parents: Iterable[SignalEvent | str] | None
     #: Your own fields.
     payload: Mapping[str, Any] | None
+
+
+def _pattern(pattern: object) -> str:
+    """A node would treat an empty pattern as a missing one, and change the strongest signals of the scope."""
+    if not isinstance(pattern, str) or not pattern:
+        raise ValueError(f"pattern: expected a string that is not empty, found {pattern!r}")
+    return pattern
+
+
+def _feedback(pattern: str | None, value: float) -> dict[str, Any]:
+    return present(pattern=None if pattern is None else _pattern(pattern), value=value)
+
+
+def _score(outcome: Any) -> float:
+    """Also accepts the scalars of libraries such as NumPy."""
+    with contextlib.suppress(TypeError, ValueError):
+        if not isinstance(outcome, str | bytes) and 0 <= (score := float(outcome)) <= 1:
+            return score
+    raise ValueError(f"outcome: expected True, False or a score from 0 to 1, found {outcome!r}")
+
+
+def _payload(own: Mapping[str, Any], fields: dict[str, Any]) -> dict[str, Any]:
+    # A node uses an `action` in place of a missing pattern.
+    reserved = fields.keys() if "pattern" in fields else {*fields, "pattern", "action"}
+    if clashes := sorted(reserved & own.keys()):
+        raise ValueError(f"payload: the field {clashes[0]!r} is reserved; rename it, or use the method's arguments")
+    return {**own, **fields}
 
 
 class _SignalWatch(AsyncStream[Signal]):
@@ -70,13 +98,13 @@ class SignalClient(BaseClient):
             agent_id=await self._source(),
             trace_id=trace or (_tracing.trace_id(traceparent) if traceparent else id),
             parent_ids=[it if isinstance(it, str) else it.id for it in names("parents", parents or ())] or None,
-            payload={**(payload or {}), **fields},
+            payload=_payload(payload or {}, fields),
         )
         return SignalEvent.model_validate(await self._transport.json("POST", "/api/events", event))
 
     async def propose(self, scope: str, pattern: str, **options: Unpack[EventOptions]) -> SignalEvent:
         """Creates a signal with a strength of 0.3, unless it exists. The options are `trace`, `parents` and `payload`."""
-        return await self._signal_event("proposal", scope, {"pattern": pattern}, **options)
+        return await self._signal_event("proposal", scope, {"pattern": _pattern(pattern)}, **options)
 
     async def reward(
         self, scope: str, pattern: str | None = None, value: float = 1, **options: Unpack[EventOptions]
@@ -86,24 +114,22 @@ class SignalClient(BaseClient):
         Without a `pattern`, it applies to the patterns of its `parents`. Without either, it strengthens the strongest
         signals of the scope, and counts for none.
         """
-        return await self._signal_event("reward", scope, present(pattern=pattern, value=value), **options)
+        return await self._signal_event("reward", scope, _feedback(pattern, value), **options)
 
     async def penalize(
         self, scope: str, pattern: str | None = None, value: float = 1, **options: Unpack[EventOptions]
     ) -> SignalEvent:
         """Weakens a signal, and counts one failure. See `reward`."""
-        return await self._signal_event("penalty", scope, present(pattern=pattern, value=value), **options)
+        return await self._signal_event("penalty", scope, _feedback(pattern, value), **options)
 
     async def report(self, scope: str, pattern: str, outcome: bool | float, **options: Unpack[EventOptions]) -> SignalEvent:
         """Records whether a pattern has worked, so that `choose` learns from it. The options are those of `propose`.
 
         `outcome` is True, False, or a score from 0 to 1, which counts as a success with that probability.
         """
-        if outcome is None or isinstance(outcome, str) or not 0 <= outcome <= 1:
-            raise ValueError(f"outcome: expected True, False or a score from 0 to 1, found {outcome!r}")
         # The module's own generator may be seeded, and would then draw the same numbers in all agents.
-        type = "reward" if random.SystemRandom().random() < outcome else "penalty"
-        return await self._signal_event(type, scope, {"pattern": pattern, "value": _REPORT_VALUE}, **options)
+        type = "reward" if random.SystemRandom().random() < _score(outcome) else "penalty"
+        return await self._signal_event(type, scope, {"pattern": _pattern(pattern), "value": _REPORT_VALUE}, **options)
 
     async def choose(self, scope: str, patterns: Iterable[str]) -> str:
         """Returns one of the patterns, such as a dict's keys. It favours those that succeed, and also tries the others."""

@@ -9,6 +9,7 @@ import functools
 import itertools
 import json
 import logging
+import math
 import random
 import re
 import ssl
@@ -62,6 +63,8 @@ _COMMAND_TIMEOUT = 3.0
 _MOVE_INTERVAL = 1.0
 #: The beginning of a node's reply to a numbered command.
 _REPLY = re.compile(rb'{"type":"\w+","ref":\d')
+#: OpenSSL's errors for a certificate from an unknown authority.
+_UNTRUSTED = re.compile("unable to get local issuer certificate|self.signed certificate")
 #: Half of a node's limit for the Hypha-Clock header.
 _MAX_CLOCK_BYTES = 4096
 #: With these codes, a node has not executed the request.
@@ -88,8 +91,11 @@ def unreachable(server: str, error: httpx.RequestError) -> ClusterUnreachable:
 
 def _cannot_reach(server: str, error: BaseException) -> str:
     text = f"cannot reach {server}: {str(error) or 'timeout'}"
-    if "unable to get local issuer certificate" in text:
-        text += "; run `hypha login` (after an eviction, with --fingerprint), and restart with `hypha env`'s variables"
+    if _UNTRUSTED.search(text):
+        text += (
+            "; the cluster's authority is not trusted: run `hypha login` (after an eviction, with --fingerprint), and "
+            "restart with SSL_CERT_FILE as `hypha env` sets it"
+        )
     return text
 
 
@@ -257,16 +263,22 @@ class Transport:
     ) -> T:
         """Tries one node after another, and pauses when all have failed in turn.
 
-        A request that is not idempotent is repeated only if no node can have executed it.
+        A request that is not idempotent is repeated only if no node can have executed it. No retry cures an
+        untrusted authority, so a request with a deadline ends once all nodes have shown one.
         """
         deadline = time.monotonic() + (self.retry_timeout if retry_timeout is None else retry_timeout)
         failures, pause, maybe_executed = 0, 0.05, False
+        untrusted: set[str] = set()
         while True:
             node = self.nodes.current
             try:
                 return await attempt(node)
             except ClusterUnreachable as error:
                 maybe_executed = error.maybe_executed = maybe_executed or error.maybe_executed
+                if _UNTRUSTED.search(str(error)):
+                    untrusted.add(node)
+                if untrusted.issuperset(self.nodes.urls) and deadline < math.inf:
+                    raise
                 failure: Exception = error
             except APIError as error:
                 if isinstance(error, BlobLost):
@@ -287,7 +299,7 @@ class Transport:
                 if pause < 1 <= pause * 2:
                     logger.warning("%s; retrying", failure)
                 wanted = failure.retry_after if is_healthy and isinstance(failure, APIError) else None
-                await asyncio.sleep(min(wanted or 0, max(0, deadline - time.monotonic())) + pause * random.uniform(0.5, 1))
+                await asyncio.sleep(min((wanted or 0) + pause * random.uniform(0.5, 1), deadline - time.monotonic()))
                 pause = min(pause * 2, 1.6)
 
     async def send(
