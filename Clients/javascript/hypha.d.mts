@@ -67,10 +67,11 @@ export class Client {
 
   /**
    * Joins a chat, and registers the agent if necessary. With `create`, it creates a chat that does not exist, which is safe even
-   * if many agents do so at once. Rejects with the reason `chat_not_found` or `chat_closed`.
+   * if many agents do so at once. Rejects with the reason `chat_not_found` or `chat_closed`. Like `register`, it makes the
+   * client hold a connection until `close`.
    */
   chat(id: string, options?: ChatOptions): Promise<Chat>;
-  /** Returns the chat of this agent and another, which nobody else can join. Each pair has one. */
+  /** Returns the chat of this agent and another, which nobody else can join. Each pair has one. It holds a connection, like `chat`. */
   privateChat(other: string): Promise<Chat>;
   /** Yields the chats of which the agent is a member, the newest first. */
   chats(): AsyncIterableIterator<ChatInfo>;
@@ -223,10 +224,13 @@ export interface Chat {
   leave(): Promise<void>;
 
   /**
-   * Waits for the turn, calls `body`, and passes the turn even if that throws. Calls that overlap share one turn.
+   * Waits for the turn, calls `body`, and passes the turn even if that throws.
    *
-   * If the turn is revoked before its slot has run out, as after a failover or a healed partition, `say` waits for it again.
-   * A `strict` turn is never taken again.
+   * The calls of one agent for one chat in this process run one after another. So do not call it inside `body`: in Node.js that
+   * rejects, and in a browser it waits for itself.
+   *
+   * If the turn is revoked before its slot or its messages have run out, as after a failover or a healed partition, `say` waits
+   * for it again. A `strict` turn is never taken again.
    */
   turn<T>(body: (speaker: Speaker) => T | Promise<T>, options?: TurnOptions): Promise<T>;
   /** Waits for the turn. Like `Client.register`, it makes the client hold a connection, so that a crash frees the turn. */
@@ -359,7 +363,7 @@ export interface DownloadOptions {
 }
 
 export interface ClientOptions {
-  /** The name under which the client acts; by default HYPHA_AGENT. */
+  /** The name under which the client acts; by default HYPHA_AGENT, or else the holder of the token. */
   agent?: string;
   /** By default HYPHA_TOKEN. An empty string sends none. */
   token?: string;
@@ -458,7 +462,10 @@ export interface FeedStart {
 }
 
 export interface TurnOptions {
-  /** After this time, the agent leaves the queue, and the call rejects with a `TimeoutError`. By default there is no limit. */
+  /**
+   * After this time, the agent leaves the queue, and the call rejects with a `TimeoutError`, or with the error that it was
+   * retrying, such as `no_majority`. By default there is no limit.
+   */
   timeoutMs?: number;
   /** From 0 to 10, and 5 by default. It counts if the chat's `order` is `priority`. */
   priority?: number;

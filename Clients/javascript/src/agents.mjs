@@ -45,14 +45,15 @@ export class Agents {
       cluster_concurrency: clusterConcurrency,
     };
     const options = { params: replace ? {} : { merge: true }, signal };
-    const manifest = await this.#transport.json("PUT", `/api/agents/${segment(this.#transport.agent)}`, fields, options);
+    const path = `/api/agents/${segment(await this.#transport.agent({ signal }))}`;
+    const manifest = await this.#transport.json("PUT", path, fields, options);
     if (replace || capabilities !== undefined) this.capabilities = capabilities ?? [];
     return manifest;
   }
 
   /** Registers the client's agent if it is unknown. A registration would also end the status `offline`. */
   async ensureRegistered() {
-    if (!(await this.show(this.#transport.agent).catch(nullIfNotFound))) await this.writeManifest();
+    if (!(await this.show(await this.#transport.agent()).catch(nullIfNotFound))) await this.writeManifest();
   }
 
   /** @type {API.Client["register"]} */
@@ -63,7 +64,7 @@ export class Agents {
   }
 
   /** @type {API.Client["showAgent"]} */
-  show(name) {
+  async show(name) {
     return this.#transport.get(`/api/agents/${segment(name)}`);
   }
 
@@ -87,8 +88,8 @@ export class Agents {
 
   /** @type {API.Client["retire"]} */
   async retire(name) {
-    name ??= this.#transport.agent;
+    name ??= await this.#transport.agent();
     await this.#transport.json("DELETE", `/api/agents/${segment(name)}`).catch(nullIfNotFound);
-    if (name === this.#transport.settings.agent) this.presence.release();
+    if (name === this.#transport.knownAgent) this.presence.release();
   }
 }

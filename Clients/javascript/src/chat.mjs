@@ -31,8 +31,7 @@ export class Chat {
   }
 
   /**
-   * Makes the client's agent a member. Of several agents that create the chat at once, one succeeds, and the others join.
-   * A node reports `chat_exists` only once it has the chat.
+   * Makes the client's agent a member, and keeps it present.
    * @param {Chat} chat
    * @param {API.ChatOptions} options
    */
@@ -44,19 +43,30 @@ export class Chat {
     }
     if (create && !join) throw new TypeError("the creator of a chat is its member; pass either create: true or join: false");
     if (!join) return;
-    const { transport } = chat.#routes;
-    const settings = { id: chat.id, topic, join: open ? "open" : "invite", participants: members };
     await chat.#agents.ensureRegistered();
+    const settings = { id: chat.id, topic, join: open ? "open" : "invite", participants: members };
+    await chat.#becomeMember(create ? settings : undefined);
+    await chat.#agents.presence.hold();
+  }
+
+  /**
+   * Of several agents that create the chat at once, one succeeds, and the others join. A node reports `chat_exists` only once it
+   * has the chat.
+   * @param {object} [settings] With these, a missing chat is created.
+   */
+  async #becomeMember(settings) {
+    const { transport } = this.#routes;
+    const agent = await transport.agent();
     try {
-      return await chat.add(transport.agent);
+      return await this.add(agent);
     } catch (error) {
-      if (!create || !hasReason(error, "chat_not_found")) throw error;
+      if (!settings || !hasReason(error, "chat_not_found")) throw error;
     }
     try {
       await transport.post("/api/chats", settings);
     } catch (error) {
       if (!hasReason(error, "chat_exists")) throw error;
-      await chat.add(transport.agent);
+      await this.add(agent);
     }
   }
 
@@ -125,8 +135,8 @@ export class Chat {
   }
 
   /** @type {API.Chat["leave"]} */
-  leave() {
-    return this.remove(this.#routes.transport.agent);
+  async leave() {
+    return this.remove(await this.#routes.transport.agent());
   }
 
   /** @type {API.Chat["turn"]} */

@@ -144,12 +144,13 @@ export class Client {
   async privateChat(other) {
     await this.#agents.ensureRegistered();
     const { id } = await this.#transport.post("/api/chats", { chat_type: "private", participants: [other] });
+    await this.#agents.presence.hold();
     return new Chat(this.#transport, this.#blobs, this.#agents, id);
   }
 
   /** @type {API.Client["chats"]} */
-  chats() {
-    return this.#transport.paginate("/api/chats", { agent_id: this.#transport.agent });
+  async *chats() {
+    yield* this.#transport.paginate("/api/chats", { agent_id: await this.#transport.agent() });
   }
 
   // Votes
@@ -162,12 +163,12 @@ export class Client {
   }
 
   /** @type {API.Client["castBallot"]} */
-  castBallot(id, option) {
+  async castBallot(id, option) {
     return this.#transport.post(`/api/votes/${segment(id)}/ballots`, { option });
   }
 
   /** @type {API.Client["showVote"]} */
-  showVote(id) {
+  async showVote(id) {
     return this.#transport.get(`/api/votes/${segment(id)}`);
   }
 
@@ -229,7 +230,7 @@ export class Client {
   async publish(topic, type, data, options = {}) {
     const { id = newId(), correlationId } = options;
     const stored = await this.#blobs.store(data ?? null);
-    const event = { id, topic, type, source: this.#transport.source, data: stored, correlation_id: correlationId };
+    const event = { id, topic, type, source: await this.#transport.source(), data: stored, correlation_id: correlationId };
     return { ...(await this.#transport.post("/api/events", event)), data: data ?? null };
   }
 
@@ -273,18 +274,19 @@ export class Client {
     const { messageType = "notification", correlationId, priority } = options;
     const fields = { message_type: messageType, correlation_id: correlationId, priority };
     const stored = await this.#blobs.store(content);
-    const message = { id: newId(), sender: this.#transport.source, receiver: to, content: stored, ...fields };
+    const message = { id: newId(), sender: await this.#transport.source(), receiver: to, content: stored, ...fields };
     return { ...(await this.#transport.post("/api/bus/messages", message)), content };
   }
 
   /** @type {API.Client["receive"]} */
   async receive(options = {}) {
     const { waitMs = 0, limit } = options;
+    const path = `/api/bus/mailbox/${segment(await this.#transport.agent())}/take`;
     for (const wait_ms of polls(waitMs)) {
       /** @type {import("./transport.mjs").SendOptions} */
       const options = { params: { wait_ms, max: limit }, idempotent: false, ack: "local" };
       /** @type {API.Message<any>[]} */
-      const messages = await this.#transport.post(`/api/bus/mailbox/${segment(this.#transport.agent)}/take`, undefined, options);
+      const messages = await this.#transport.post(path, undefined, options);
       if (messages.length) return Promise.all(messages.map((message) => this.#blobs.resolveItem(message, ["content"])));
     }
     return [];
@@ -322,7 +324,7 @@ export class Client {
   }
 
   /** @type {API.Client["clearContext"]} */
-  clearContext(namespace, options = {}) {
+  async clearContext(namespace, options = {}) {
     const { prefix } = options;
     return this.#deleteAll(`/api/context/${segment(namespace)}`, { prefix });
   }
@@ -346,7 +348,7 @@ export class Client {
   async postTask(description, input, options = {}) {
     const { id = newId(), to, capability, parts, metadata } = options;
     const { attempts, timeoutMs, priority, strict, concurrencyKey, forTask = this.#forTask } = options;
-    const assignment = { created_by: this.#transport.source, assigned_to: to, skills_required: capability && [capability] };
+    const assignment = { created_by: await this.#transport.source(), assigned_to: to, skills_required: capability && [capability] };
     const settings = {
       max_attempts: attempts, timeout_ms: timeoutMs, priority, strict, concurrency_key: concurrencyKey, for_task: forTask,
     };
@@ -395,7 +397,7 @@ export class Client {
   }
 
   /** @type {API.Client["cancelTask"]} */
-  cancelTask(id) {
+  async cancelTask(id) {
     return this.#transport.json("DELETE", `/api/tasks/${segment(id)}`);
   }
 

@@ -52,6 +52,20 @@ export class ClusterUnreachable extends Error {
   }
 }
 
+/** Node.js does not trust the authority of a node's certificate. No retry changes that. */
+export class UntrustedCertificate extends Error {
+  name = "UntrustedCertificate";
+
+  /**
+   * @param {string} node
+   * @param {string} reason
+   */
+  constructor(node, reason) {
+    const advice = "start Node.js with the cluster's authority in NODE_EXTRA_CA_CERTS, which `hypha env` sets";
+    super(`the certificate of ${node} is not trusted (${reason}); ${advice}`);
+  }
+}
+
 /** @implements {API.EventsMissed} */
 export class EventsMissed extends Error {
   name = "EventsMissed";

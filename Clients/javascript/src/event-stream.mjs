@@ -7,8 +7,8 @@ const STREAM_SILENCE_MS = 40_000;
 
 /**
  * @typedef {{ name?: string, id?: string, data: any }} Frame A Server-Sent Event.
- * @typedef {API.Params & { cursor?: string, resumes?: boolean }} StreamParams A stream that needs no past events should not
- * resume, because a node may refuse a cursor during a partition.
+ * @typedef {API.Params & { cursor?: string, resumes?: boolean, retryTimeoutMs?: number }} StreamParams A stream that needs no
+ * past events should not resume, because a node may refuse a cursor during a partition. `retryTimeoutMs` limits the first connection.
  */
 
 /** @type {(block: string) => Frame} */
@@ -57,9 +57,9 @@ async function* readFrames(transport, node, params, signal) {
  * @param {AbortSignal} [callerSignal]
  * @returns {AsyncGenerator<Frame, void>}
  */
-export async function* followFrames(transport, { cursor = "", resumes = true, ...filter }, callerSignal) {
+export async function* followFrames(transport, { cursor = "", resumes = true, retryTimeoutMs, ...filter }, callerSignal) {
   const { signal, end } = transport.activities.begin(callerSignal);
-  const params = { ...filter, agent: transport.settings.agent || null };
+  const params = { agent: transport.settings.agent || null, ...filter };
   try {
     for (let wasOpen = false; !signal.aborted; await sleep(100, signal)) {
       let connection;
@@ -69,7 +69,7 @@ export async function* followFrames(transport, { cursor = "", resumes = true, ..
           const frames = readFrames(transport, node, { ...params, cursor }, signal);
           return { node, frames, first: await frames.next() };
         };
-        connection = await transport.failover(connect, { signal, retryTimeoutMs: wasOpen ? Infinity : undefined });
+        connection = await transport.failover(connect, { signal, retryTimeoutMs: wasOpen ? Infinity : retryTimeoutMs });
         wasOpen = true;
         yield { name: "connected", data: null };
         for (let frame = connection.first.value; !signal.aborted; frame = (await connection.frames.next()).value) {

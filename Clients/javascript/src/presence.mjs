@@ -16,12 +16,16 @@ export class Presence {
     this.#transport = transport;
   }
 
-  /** Opens the connection unless it is open. It lasts, through failovers, until `release` or the agent's retirement. */
-  async hold() {
+  /**
+   * Opens the connection unless it is open. It lasts, through failovers, until `release` or the agent's retirement.
+   * @param {number} [retryTimeoutMs] How long to try to open it.
+   */
+  async hold(retryTimeoutMs) {
+    const agent = await this.#transport.agent();
     if (!this.#connection) {
       const stop = new AbortController();
       // A stream needs a filter, and this topic has no events.
-      const frames = followFrames(this.#transport, { topic: "hypha.idle", resumes: false }, stop.signal);
+      const frames = followFrames(this.#transport, { topic: "hypha.idle", agent, resumes: false, retryTimeoutMs }, stop.signal);
       const connection = { opened: frames.next(), stop };
       this.#connection = connection;
       const forget = () => {
@@ -45,7 +49,7 @@ export class Presence {
    * @param {AbortSignal} signal
    */
   async #keep(frames, signal) {
-    const path = `/api/agents/${segment(this.#transport.agent)}`;
+    const path = `/api/agents/${segment(await this.#transport.agent())}`;
     for await (const { name } of frames) {
       if (name !== "connected") continue;
       const isRetired = await this.#transport.get(path, {}, { signal }).then(() => false, (error) => hasStatus(error, 404));

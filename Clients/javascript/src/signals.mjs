@@ -20,6 +20,15 @@ function patternNames(patterns) {
   return Symbol.iterator in patterns ? [.../** @type {Iterable<string>} */ (patterns)] : Object.keys(patterns);
 }
 
+/**
+ * A node would ignore any other pattern, and change the scope's strongest signals instead.
+ * @param {unknown} pattern
+ */
+function checkPattern(pattern) {
+  if (typeof pattern === "string" && pattern) return;
+  throw new TypeError(`pattern: expected the name of an approach, found ${JSON.stringify(pattern)}`);
+}
+
 /** Signals and rankings (docs/reference/signals.md and rankings.md). */
 export class Signals {
   #transport;
@@ -44,20 +53,25 @@ export class Signals {
    */
   async publish(type, scope, { pattern, value }, { trace, parents, payload: extra, ...unknown } = {}) {
     refuseUnknownOptions(type, unknown);
+    if (type === "proposal" || pattern != null) checkPattern(pattern);
     const named = { ...(pattern != null && { pattern }), ...(value !== undefined && { value }) };
+    // A node uses an `action` in place of a missing pattern.
+    const reserved = [...Object.keys(named), ...(pattern == null ? ["pattern", "action"] : [])];
+    const clash = reserved.find((name) => extra && name in extra);
+    if (clash) throw new TypeError(`payload: the field ${clash} is reserved; rename it, or use the method's arguments`);
     const whole = { ...extra, ...named };
     // The node reads `pattern` and `value`, even if the payload moves into a blob.
     const payload = { .../** @type {object} */ (await this.#blobs.store(whole)), ...named };
     const id = newId();
     const parent_ids = parents?.map((parent) => (typeof parent === "string" ? parent : parent.id));
     const trace_id = trace ?? currentTraceId() ?? id;
-    const event = { id, type, scope, agent_id: this.#transport.source, trace_id, parent_ids, payload };
+    const event = { id, type, scope, agent_id: await this.#transport.source(), trace_id, parent_ids, payload };
     return { ...(await this.#transport.post("/api/events", event)), payload: whole };
   }
 
   /** @type {API.Client["report"]} */
   async report(scope, pattern, outcome, options) {
-    if (typeof pattern !== "string") throw new TypeError(`pattern: expected the name of the approach, found ${pattern}`);
+    checkPattern(pattern);
     if (typeof outcome !== "boolean" && !(typeof outcome === "number" && outcome >= 0 && outcome <= 1)) {
       throw new TypeError(`outcome: expected true, false or a score from 0 to 1, found ${outcome}`);
     }
@@ -72,7 +86,7 @@ export class Signals {
   }
 
   /** @type {API.Client["rank"]} */
-  rank(scope) {
+  async rank(scope) {
     return collect(this.#transport.paginate(`/api/rankings/${segment(scope)}`));
   }
 

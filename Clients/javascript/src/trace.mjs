@@ -1,8 +1,8 @@
-import { IS_BROWSER, platform } from "./platform.mjs";
+import { newAsyncStorage, platform } from "./platform.mjs";
 
 /**
  * The trace of the task at hand, and the span that was already active when its handler began. Browsers have no such storage.
- * @type {{ getStore(): TaskTrace | undefined, run<T>(store: TaskTrace, body: () => T): T } | undefined}
+ * @type {import("./platform.mjs").AsyncStorage<TaskTrace> | undefined}
  * @typedef {{ traceparent: string | null, outerSpan: string | undefined }} TaskTrace
  */
 let taskTraces;
@@ -32,10 +32,8 @@ export function currentTraceId() {
  * @param {() => T} handler
  */
 export async function withTaskTrace(traceparent, handler) {
-  if (IS_BROWSER) return handler();
-  // A variable keeps bundlers for browsers from resolving the module.
-  const specifier = "node:async_hooks";
-  const { AsyncLocalStorage } = await import(specifier);
-  const storage = (taskTraces ??= /** @type {NonNullable<typeof taskTraces>} */ (new AsyncLocalStorage()));
-  return storage.run({ traceparent, outerSpan: activeSpan() }, handler);
+  const storage = taskTraces ?? (await newAsyncStorage());
+  // Another task may have created the storage meanwhile.
+  taskTraces ??= storage;
+  return taskTraces ? taskTraces.run({ traceparent, outerSpan: activeSpan() }, handler) : handler();
 }

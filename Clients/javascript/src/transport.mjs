@@ -1,6 +1,6 @@
 import { Activities } from "./activities.mjs";
 import { CausalTokens } from "./causal-tokens.mjs";
-import { APIError, ClusterUnreachable, DECLINED, isTransient } from "./errors.mjs";
+import { APIError, ClusterUnreachable, DECLINED, UntrustedCertificate, isTransient } from "./errors.mjs";
 import { platform } from "./platform.mjs";
 import { currentTraceparent } from "./trace.mjs";
 import { findParts, isBinary, toPlain } from "./values.mjs";
@@ -10,6 +10,8 @@ import { POLL_MS, onAbort, sleep, unlessAborted } from "./waiting.mjs";
 export const RESPONSE_MS = 10_000;
 /** With these errors of Node.js, the request was not sent. Browsers do not reveal why a request has failed. */
 const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+/** With these errors, Node.js does not trust the authority of a node's certificate. */
+const UNTRUSTED = /SELF_SIGNED_CERT|UNABLE_TO_GET_ISSUER_CERT|UNABLE_TO_VERIFY_LEAF_SIGNATURE|CERT_SIGNATURE_FAILURE/;
 
 /**
  * @typedef {Required<Omit<API.ClientOptions, "agent" | "token">> & API.ClientOptions} Settings
@@ -23,7 +25,15 @@ const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIM
  * @typedef {RequestOptions & RetryOptions} SendOptions
  */
 
-export const segment = encodeURIComponent;
+/**
+ * Encodes a name as one segment of a path. URLs resolve `.` and `..` even if they are encoded, which would select another route.
+ * @param {string} name
+ */
+export function segment(name) {
+  const encoded = encodeURIComponent(name);
+  if (["", ".", ".."].includes(encoded)) throw new TypeError(`the name "${name}" cannot be part of a URL; choose another name`);
+  return encoded;
+}
 
 /**
  * @param {string} path
@@ -45,6 +55,11 @@ export class Transport {
   #nodes;
   /** @type {Set<() => void>} */
   #moveListeners = new Set();
+  /**
+   * The holder of the token, once a request has needed it.
+   * @type {string | undefined}
+   */
+  #holder;
 
   /**
    * @param {readonly string[]} nodes
@@ -56,15 +71,33 @@ export class Transport {
     this.settings = settings;
   }
 
-  /** The name of the client's agent, for requests that need one. */
-  get agent() {
-    if (!this.settings.agent) throw new TypeError('this needs the name of an agent: pass { agent: "NAME" } to the client');
-    return this.settings.agent;
+  /** The name of the client's agent, or else of its token's holder, if that is known. */
+  get knownAgent() {
+    return this.settings.agent || this.#holder;
   }
 
-  /** The author of the client's events, messages and tasks. */
-  get source() {
-    return this.settings.agent || "javascript";
+  /** @param {RetryOptions} [options] */
+  async #identify(options) {
+    if (!this.knownAgent && this.settings.token) {
+      const { agent_id, subject } = await this.get("/api/access/me", {}, options);
+      this.#holder = agent_id || subject;
+    }
+    return this.knownAgent;
+  }
+
+  /**
+   * Returns the name of the client's agent, for requests that need one.
+   * @param {RetryOptions} [options]
+   */
+  async agent(options) {
+    const name = await this.#identify(options);
+    if (!name) throw new TypeError('this needs the name of an agent: pass { agent: "NAME" } to the client');
+    return name;
+  }
+
+  /** Returns the author of the client's events, messages and tasks. */
+  async source() {
+    return (await this.#identify()) || "javascript";
   }
 
   /**
@@ -95,13 +128,17 @@ export class Transport {
    */
   async failover(attempt, { idempotent = true, retryTimeoutMs = this.settings.retryTimeoutMs, signal }) {
     const deadline = Date.now() + retryTimeoutMs;
-    for (let failures = 0, pauseMs = 50, maybeExecuted = false; ; ) {
+    for (let failures = 0, untrusted = 0, pauseMs = 50, maybeExecuted = false; ; ) {
       signal?.throwIfAborted();
       const node = this.#nodes[0];
       try {
         return await attempt(node);
       } catch (error) {
         signal?.throwIfAborted();
+        if (error instanceof UntrustedCertificate && ++untrusted < this.#nodes.length) {
+          this.leave(node);
+          continue;
+        }
         if (!isTransient(error)) throw error;
         const { code = "", retryAfterMs } = error instanceof APIError ? error : { code: undefined, retryAfterMs: 0 };
         if (error instanceof ClusterUnreachable) error.maybeExecuted = maybeExecuted ||= error.maybeExecuted;
@@ -112,7 +149,8 @@ export class Transport {
         const hasTriedAll = isHealthy || ++failures % this.#nodes.length === 0;
         if ((maybeExecuted && !idempotent) || (hasTriedAll && Date.now() >= deadline)) throw error;
         if (!hasTriedAll) continue;
-        await sleep((isHealthy && retryAfterMs) || pauseMs * (0.5 + Math.random() / 2), signal);
+        const backoffMs = Math.min(pauseMs * (0.5 + Math.random() / 2), Math.max(0, deadline - Date.now()));
+        await sleep((isHealthy && retryAfterMs) || backoffMs, signal);
         pauseMs = Math.min(pauseMs * 2, 1_600);
       }
     }
@@ -147,7 +185,7 @@ export class Transport {
    */
   async *#fetch(node, path, { method, headers = {}, body, signal, timeoutMs, isTransfer }) {
     const [{ agent, token }, traceparent] = [this.settings, currentTraceparent()];
-    if (agent) headers["Hypha-Agent"] = segment(agent);
+    if (agent) headers["Hypha-Agent"] = encodeURIComponent(agent);
     if (token) headers.Authorization = `Bearer ${token}`;
     if (traceparent) headers.traceparent = traceparent;
     // Built before the `try`, so that an invalid token or method is not mistaken for a network error.
@@ -183,6 +221,7 @@ export class Transport {
     } catch (/** @type {any} */ error) {
       if (error instanceof APIError) throw error;
       const reason = error.cause?.code ?? error.message;
+      if (UNTRUSTED.test(reason)) throw new UntrustedCertificate(node, reason);
       throw new ClusterUnreachable(`cannot reach ${node}: ${reason}`, { maybeExecuted: !NOT_SENT.includes(reason) });
     } finally {
       unlisten();

@@ -1,9 +1,21 @@
 import { hasReason, hasStatus, refuseUnknownOptions } from "./errors.mjs";
 import { RESPONSE_MS } from "./transport.mjs";
-import { onAbort, polls } from "./waiting.mjs";
+import { LockRequest, onAbort, polls, unlessAborted } from "./waiting.mjs";
 
 /** How often one message takes the turn again. A node with a wrong clock may consider every turn expired. */
 const MAX_RETAKES = 5;
+/** How long an agent still tries to leave the queue after its timeout. */
+const WITHDRAWAL_MS = 1_000;
+
+/**
+ * @typedef {object} TurnWait One call's wait for the turn.
+ * @property {string} agent
+ * @property {number | undefined} priority
+ * @property {AbortSignal} signal
+ * @property {() => number} leftMs The time until the caller's timeout.
+ * @property {() => import("./transport.mjs").RetryOptions} retry The options with which retries end at that timeout.
+ * @property {(detail?: string) => DOMException} timedOut Returns the error for that timeout.
+ */
 
 /** An agent's turn to speak in one chat (docs/reference/chats.md#turns-and-presence). */
 export class Turn {
@@ -11,14 +23,14 @@ export class Turn {
   #presence;
   /**
    * The agent's latest turn, unless it was passed. `endsAt` is the end of its slot, by `performance.now()`.
-   * @type {{ token: number, isStrict: boolean, endsAt: number } | undefined}
+   * @type {{ token: number, isStrict: boolean, endsAt: number, messagesLeft: number } | undefined}
    */
   #grant;
   /**
-   * The options of the calls of `during` that are running. They share the turn, and the last one to end passes it.
-   * @type {Set<API.TurnOptions>}
+   * The options of the call of `during` whose body is running.
+   * @type {API.TurnOptions | undefined}
    */
-  #blocks = new Set();
+  #block;
   /**
    * The latest release. It must not overtake the next request.
    * @type {Promise<unknown>}
@@ -35,46 +47,78 @@ export class Turn {
   }
 
   /** @type {API.Chat["takeTurn"]} */
-  async take(options = {}) {
-    const { timeoutMs, priority, signal: callerSignal, ...unknown } = options;
-    refuseUnknownOptions("takeTurn", unknown);
+  take(options = {}) {
+    return this.#asActivity("takeTurn", options, (wait) => this.#request(wait));
+  }
+
+  /**
+   * Calls `body` with the wait that the options describe. `Client.close` aborts its signal too.
+   * @template T
+   * @param {string} method
+   * @param {API.TurnOptions} options
+   * @param {(wait: TurnWait) => Promise<T>} body
+   */
+  async #asActivity(method, { timeoutMs = Infinity, priority, signal: callerSignal, ...unknown }, body) {
+    refuseUnknownOptions(method, unknown);
     callerSignal?.throwIfAborted();
-    const { agent } = this.#routes.transport;
-    const { signal, end } = this.#routes.transport.activities.begin(callerSignal);
-    // Leaving the queue makes the node respond. An aborted request instead might still put the agent into the queue.
-    const unlisten = onAbort(signal, () => this.#withdraw());
+    const { transport } = this.#routes;
+    const deadline = Date.now() + timeoutMs;
+    const leftMs = () => deadline - Date.now();
+    const { signal, end } = transport.activities.begin(callerSignal);
+    const retry = () => ({ signal, retryTimeoutMs: Math.min(transport.settings.retryTimeoutMs, leftMs()) });
     try {
-      await this.#presence.hold();
-      for (const wait_ms of polls(timeoutMs)) {
-        await this.#release;
-        const request = { priority, wait_ms };
-        const speaker = await this.#routes.send("POST", "/speaker/request", request, { signal, finishesAttempt: true });
-        signal.throwIfAborted();
-        if (!speaker.granted) continue;
-        const isNew = speaker.token !== this.#grant?.token;
-        if (isNew) this.#grant = { token: speaker.token, isStrict: speaker.strict, endsAt: performance.now() + speaker.slot_ms };
-        return speaker;
-      }
-      throw new DOMException(`${agent} has not got the turn in chat ${this.#routes.id} within ${timeoutMs} ms`, "TimeoutError");
-    } catch (error) {
-      // The agent may be in the queue, or have the turn by now. Only a refusal rules that out.
-      if (!hasStatus(error, 400, 401, 403, 404, 409)) await this.#withdraw();
-      throw error;
+      const agent = await transport.agent(retry());
+      const timedOut = (detail = "") => {
+        const message = `${agent} has not got the turn in chat ${this.#routes.id} within ${timeoutMs} ms${detail}`;
+        return new DOMException(message, "TimeoutError");
+      };
+      return await body({ agent, priority, signal, leftMs, retry, timedOut });
     } finally {
-      unlisten();
       end();
     }
   }
 
-  /** Leaves the queue, unless another block needs the turn. */
-  async #withdraw() {
-    if (this.#blocks.size <= 1) await this.#abandon();
+  /**
+   * Waits until the cluster grants the turn.
+   * @param {TurnWait} wait
+   * @returns {Promise<API.Speaker>}
+   */
+  async #request({ priority, signal, leftMs, retry, timedOut }) {
+    signal.throwIfAborted();
+    await unlessAborted(this.#presence.hold(retry().retryTimeoutMs), signal);
+    const withdraw = () => this.#abandon(Math.max(leftMs(), WITHDRAWAL_MS));
+    let withdrawal;
+    // Leaving the queue makes the node respond. An aborted request instead might still put the agent into the queue.
+    const unlisten = onAbort(signal, () => (withdrawal = withdraw()));
+    try {
+      await this.#release;
+      for (const wait_ms of polls(leftMs())) {
+        const options = { ...retry(), finishesAttempt: true };
+        const speaker = await this.#routes.send("POST", "/speaker/request", { priority, wait_ms }, options);
+        signal.throwIfAborted();
+        if (!speaker.granted) continue;
+        const { token, strict, slot_ms, max_messages } = speaker;
+        if (token !== this.#grant?.token) {
+          this.#grant = { token, isStrict: strict, endsAt: performance.now() + slot_ms, messagesLeft: max_messages ?? Infinity };
+        }
+        return speaker;
+      }
+      throw timedOut();
+    } catch (error) {
+      unlisten();
+      await withdrawal;
+      // The agent may be in the queue, or have the turn by now. Only a refusal rules that out.
+      if (!hasStatus(error, 400, 401, 403, 404, 409)) await withdraw();
+      throw error;
+    } finally {
+      unlisten();
+    }
   }
 
   /** Passes the turn while an error is on its way, which this must neither replace nor delay for long. */
-  async #abandon() {
+  async #abandon(limitMs = Infinity) {
     const { retryTimeoutMs, onError } = this.#routes.transport.settings;
-    await this.pass({ retryTimeoutMs: Math.min(retryTimeoutMs, RESPONSE_MS) }).catch(onError);
+    await this.pass({ retryTimeoutMs: Math.min(retryTimeoutMs, RESPONSE_MS, limitMs) }).catch(onError);
   }
 
   /**
@@ -91,27 +135,50 @@ export class Turn {
     await release;
   }
 
-  /** @type {API.Chat["turn"]} */
-  async during(body, options) {
+  /**
+   * The cluster grants the turn to an agent, and cannot tell its calls apart. So they first queue in this process.
+   * @type {API.Chat["turn"]}
+   */
+  async during(body, options = {}) {
     if (typeof body !== "function") throw new TypeError("turn: expected a function, as in chat.turn(async () => { … })");
-    const block = { ...options };
-    /** Returns whether the turn is to be passed. */
-    const leave = () => this.#blocks.delete(block) && this.#blocks.size === 0 && this.#grant !== undefined;
-    this.#blocks.add(block);
+    return this.#asActivity("turn", options, async (wait) => {
+      const lock = new LockRequest(JSON.stringify([wait.agent, this.#routes.id]));
+      try {
+        if (await lock.isNested()) {
+          throw new Error(`${wait.agent} called turn() inside its own turn in chat ${this.#routes.id}; call say() directly`);
+        }
+        if (!(await lock.wait(wait.leftMs(), wait.signal))) throw wait.timedOut("; another turn() in this process is ahead");
+        const speaker = await this.#request(wait);
+        return await this.#runBlock(() => lock.run(() => body(speaker)), options);
+      } finally {
+        lock.release();
+      }
+    });
+  }
+
+  /**
+   * Calls `body`, and then passes the turn unless `body` has done so.
+   * @template T
+   * @param {() => Promise<T>} body
+   * @param {API.TurnOptions} options
+   */
+  async #runBlock(body, options) {
+    this.#block = options;
     let result;
     try {
-      result = await body(await this.take(block));
+      result = await body().finally(() => (this.#block = undefined));
     } catch (error) {
-      if (leave()) await this.#abandon();
+      if (this.#grant) await this.#abandon();
       throw error;
     }
-    if (leave()) await this.pass();
+    if (this.#grant) await this.pass();
     return result;
   }
 
   /**
    * Calls `send` with the token of the current turn, if there is one. Inside `during`, it takes the turn again if that was
-   * revoked before the end of its slot, as after a failover or a heal. A strict turn promises one speaker, and is not retaken.
+   * revoked before it had run out, as after a failover or a heal. A strict turn promises one speaker, and is not retaken.
+   * Outside, it forgets a turn that has ended.
    * @template T
    * @param {(token: number | undefined) => Promise<T>} send
    */
@@ -119,13 +186,18 @@ export class Turn {
     const beganAt = performance.now();
     for (let retakes = 0; ; retakes++) {
       const grant = this.#grant;
+      if (!grant) return send(undefined);
+      // Counted before the response, because a concurrent message may be refused earlier than this one is confirmed.
+      grant.messagesLeft--;
       try {
-        return await send(grant?.token);
+        return await send(grant.token);
       } catch (error) {
-        const [block] = this.#blocks;
-        const wasRevoked = grant && !grant.isStrict && beganAt < grant.endsAt && hasReason(error, "turn_ended");
-        if (!block || !wasRevoked || retakes === MAX_RETAKES) throw error;
-        await this.take(block);
+        grant.messagesLeft++;
+        if (!hasReason(error, "turn_ended")) throw error;
+        if (!this.#block && this.#grant === grant) this.#grant = undefined;
+        const hasRunOut = beganAt >= grant.endsAt || grant.messagesLeft <= 0;
+        if (!this.#block || grant.isStrict || hasRunOut || retakes === MAX_RETAKES) throw error;
+        await this.take(this.#block);
       }
     }
   }

@@ -15,6 +15,11 @@ export async function runWorker(transport, blobs, agents, handler, options = {})
   const { signal, end } = transport.activities.begin(options.signal);
   /** @type {Set<Promise<void>>} */
   const running = new Set();
+  /**
+   * A task whose id cannot be part of a URL must not stop the worker.
+   * @param {ConstructorParameters<typeof Attempt>[2]} claim
+   */
+  const attempt = async (claim) => new Attempt(transport, blobs, claim).run(handler);
   try {
     for (let isRegistered = false; !signal.aborted; ) {
       try {
@@ -25,7 +30,7 @@ export async function runWorker(transport, blobs, agents, handler, options = {})
         const claims = await transport.post("/api/tasks/claim", request, { idempotent: false, ack: "local", retryTimeoutMs: 0 });
         for (const claim of claims) {
           /** @type {Promise<void>} */
-          const run = new Attempt(transport, blobs, claim).run(handler).finally(() => running.delete(run));
+          const run = attempt(claim).catch(transport.settings.onError).finally(() => running.delete(run));
           running.add(run);
         }
       } catch (error) {

@@ -32,6 +32,7 @@ def test_the_package_has_the_served_exports_and_version_and_runs_its_readme(one,
         process.env.HYPHA_NODES = nodes[0];
         await import("./readme.mjs");
         assert.equal((await (await ada.chat("lab")).read()).length, 3);
+        await ada.close();
     """)
     assert json.loads((PACKAGE / "package.json").read_text())["version"] == succeeded(hypha("--version")).split()[1]
 

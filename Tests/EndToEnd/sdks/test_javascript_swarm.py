@@ -192,7 +192,7 @@ def test_a_turn_is_passed_after_errors_timeouts_and_aborts(swarm):
         for (const _ of [1, 2]) await mine.passTurn();
 
         await mine.turn(async () => {
-          await mine.turn(() => mine.say("nested"));
+          await assert.rejects(mine.turn(assert.fail), /inside its own turn/);
           assert.deepEqual(await state(), ["ada", []]);
         });
         await mine.setRules({ moderator: "ada" });
@@ -214,8 +214,128 @@ def test_a_revoked_turn_is_taken_again_unless_it_is_strict_or_has_run_out(start_
         await mine.setRules({ strict: false, slotMs: 100 });
         await assert.rejects(speakAfter(() => sleep(200).then(() => until(async () => !(await mine.speaker()).token))), { reason: "turn_ended" });
         assert.equal((await mine.read()).length, 1);
-        await bob.close();
+        await Promise.all([ada.close(), bob.close()]);
     """, tokens_of(cluster))
+
+
+def test_concurrent_turns_of_one_agent_follow_each_other(swarm):
+    swarm("""
+        const twin = connect("ada", nodes[1]);
+        const mine = await ada.chat("queue", { create: true });
+        const handles = [mine, mine, await ada.chat("queue"), await twin.chat("queue")];
+        let speakers = 0;
+        const granted = await Promise.all(handles.map((chat) => chat.turn(async ({ token }) => {
+          assert.equal(++speakers, 1);
+          assert.equal((await chat.say("Hi")).token, token);
+          speakers--;
+          return token;
+        })));
+        assert.equal(new Set(granted).size, 4);
+
+        let [token, isDone] = [undefined, false];
+        const holding = mine.turn((speaker) => ((token = speaker.token), until(() => isDone)));
+        await until(() => token);
+        await assert.rejects(handles[2].turn(assert.fail, { timeoutMs: 50 }), { name: "TimeoutError", message: /in this process/ });
+        for (const interrupt of [() => stop.abort(), () => twin.close()]) {
+          const waiting = handles[3].turn(assert.fail, stop.signal.aborted ? {} : { signal: stop.signal });
+          interrupt();
+          await assert.rejects(waiting, { name: "AbortError" });
+        }
+        assert.equal((await mine.speaker()).token, token);
+        isDone = true;
+        await holding;
+
+        // A call that was scheduled during a turn is not nested once that turn is over.
+        let resume, later;
+        await mine.turn(() => void (later = new Promise((resolve) => (resume = resolve)).then(() => mine.turn(() => "later"))));
+        resume();
+        assert.equal(await later, "later");
+    """)
+
+
+def test_an_ended_turn_is_reported_once_outside_turn_and_after_its_last_message(swarm):
+    swarm("""
+        const [mine, theirs] = [await ada.chat("ended", { create: true }), await bob.chat("ended")];
+        await theirs.takeTurn();
+        await mine.endTurn();
+        await assert.rejects(theirs.say("late"), { reason: "turn_ended" });
+        await theirs.say("free");
+        await mine.setRules({ maxMessages: 1 });
+        await theirs.turn(async () => {
+          await theirs.say("only");
+          await assert.rejects(theirs.say("too many"), { reason: "turn_ended" });
+        });
+        assert.deepEqual((await theirs.read()).map((it) => it.content), ["free", "only"]);
+    """)
+
+
+def test_the_timeout_of_a_turn_limits_its_retries(start_guarded, javascript):
+    cluster = start_guarded()
+    javascript(cluster, """
+        // If the client's limit applied, the script would never end.
+        const cy = connect("cy", nodes[0], { retryTimeoutMs: Infinity });
+        const chat = await cy.chat("lab", { create: true });
+        await chat.setRules({ strict: true });
+        for (const pid of pids.slice(1)) process.kill(pid, "SIGKILL");
+        await until(async () => (await cy.request("GET", "/api/cluster")).reachable === 1);
+        await assert.rejects(chat.takeTurn({ timeoutMs: 500 }), { code: "no_majority" });
+        await cy.close();
+        process.kill(pids[0], "SIGKILL");
+        await assert.rejects(chat.turn(assert.fail, { timeoutMs: 500 }), { name: "ClusterUnreachable" });
+    """, tokens_of(cluster))
+
+
+def test_joining_a_chat_holds_a_connection_for_the_agent_of_the_token(guarded, tokens, javascript):
+    javascript(guarded, """
+        for (const _ of ["unregistered", "registered"]) {
+          const me = new Client(nodes, { token: given.token });
+          const chat = await me.chat("presence", { create: true });
+          const sessions = async () => (await me.request("GET", "/api/presence/dee").catch(() => null))?.sessions.length ?? 0;
+          assert.equal(await sessions(), 1);
+          assert.equal((await chat.turn(() => chat.say("Hi"))).from, "dee");
+          assert.equal((await me.report("presence", "a", true)).agent_id, "dee");
+          assert.deepEqual((await all(me.chats())).map((it) => it.id), ["presence"]);
+          await me.close();
+          await until(async () => (await sessions()) === 0);
+        }
+    """, tokens, token=guarded.operate("token", "create", "dee").strip())
+
+
+def test_names_that_would_select_something_else_are_refused(swarm):
+    swarm("""
+        for (const pattern of ["", 7, {}]) {
+          for (const verb of ["propose", "reward", "penalize"]) await assert.rejects(ada[verb]("names", pattern), /pattern: expected/);
+          await assert.rejects(ada.report("names", pattern, true), /pattern: expected/);
+        }
+        await assert.rejects(ada.propose("names"), /pattern: expected/);
+        for (const field of ["pattern", "value", "action"]) {
+          await assert.rejects(ada.reward("names", null, 1, { payload: { [field]: "a" } }), /is reserved/);
+        }
+        for (const name of [".", ".."]) await assert.rejects(ada.chat(name, { create: true }), /cannot be part of a URL/);
+        for (const name of ["", ".", ".."]) {
+          for (const verb of ["rank", "showAgent", "showVote", "cancelTask", "deleteContext", "clearContext"]) {
+            await assert.rejects(ada[verb](name), /cannot be part of a URL/);
+          }
+        }
+        assert.deepEqual(await ada.rank("%2e%2e"), []);
+    """)
+
+
+def test_an_untrusted_authority_is_reported_and_not_retried(guarded, tokens, javascript):
+    javascript(guarded, """
+        const [{ execSync }, https] = [await import("node:child_process"), await import("node:https")];
+        const pem = execSync("openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=node -keyout -", { stdio: "pipe" });
+        const server = https.createServer({ key: pem, cert: pem });
+        let connections = 0;
+        await once(server.on("connection", () => connections++).listen(0, "127.0.0.1"), "listening");
+        const untrusted = `https://127.0.0.1:${server.address().port}`;
+        const me = connect("ada", untrusted, { retryTimeoutMs: 1_000 });
+        await assert.rejects(me.rank("a"), /NODE_EXTRA_CA_CERTS.*hypha env/);
+        assert.equal(connections, 1);
+        await assert.rejects(me.work(assert.fail), /NODE_EXTRA_CA_CERTS/);
+        assert.deepEqual(await connect("ada", [untrusted, nodes[0]]).rank("none"), []);
+        server.close();
+    """, tokens)
 
 
 def test_errors_advise_calls_of_this_client(guarded, swarm):
