@@ -368,10 +368,7 @@ def test_the_blocks_of_one_agent_queue_across_tasks_threads_and_clients(cluster,
                 await chat.say(len(await chat.read()))
 
         async with AsyncClient(cluster.urls[1], token=token) as me:
-            await asyncio.gather(count(), count())
-            # Tasks that start in a block share its turn, one after the other.
-            async with (await me.chat(lab)).turn():
-                await asyncio.gather(count(), count())
+            await asyncio.gather(count(), count(), count(), count())
 
     @agent
     def counter(_: None, task: Task) -> None:
@@ -403,12 +400,12 @@ def test_a_block_keeps_its_turn_when_others_of_its_agent_nest_time_out_or_are_ca
             await asyncio.wait([cancelled])
 
     with chat.turn() as turn, ThreadPoolExecutor() as pool:
-        with other.turn(timeout=30):
+        with pytest.raises(RuntimeError, match="already runs in a turn"), other.turn(timeout=30):
             other.say("nested")
         pool.submit(asyncio.run, give_up()).result(60)
         assert chat.say("outer").token == turn.token
     with other.turn(timeout=30):
-        assert contents(other.read()) == ["nested", "outer"]
+        assert contents(other.read()) == ["outer"]
     assert chat.speaker().current_speaker is None
 
 

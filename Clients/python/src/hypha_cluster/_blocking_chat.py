@@ -56,7 +56,7 @@ class Chat:
         turn = self._async._turn
         with TurnBlock.open() as turn_block:
             try:
-                yield block(turn.enter(turn_block, timeout, priority))
+                yield block(inside_callers_blocks(turn.enter(turn_block, timeout, priority)))
                 block(turn.finish(turn_block))
             except BaseException:
                 block(turn.abort(turn_block))

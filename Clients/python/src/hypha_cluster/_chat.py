@@ -106,7 +106,7 @@ class AsyncChat:
         """Takes the turn for an `async with` block. It is passed when the block ends, fails or is cancelled.
 
         The blocks of one agent and chat in a process run one after another, and `timeout` includes that wait. A block
-        that starts inside another shares its turn.
+        that starts inside another raises `RuntimeError`, because it would wait for itself.
         """
         return self._turn.held(timeout, priority)
 

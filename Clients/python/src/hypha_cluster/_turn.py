@@ -134,6 +134,11 @@ class Turn:
     async def enter(self, block: TurnBlock, timeout: Duration | None, priority: int | None) -> Speaker:
         """Waits for the agent's earlier blocks, and then for the turn. If it fails, call `abort`."""
         deadline, name = _deadline(timeout), await self._client._name()
+        if TurnBlock.around_caller(name, self._chat):
+            raise RuntimeError(
+                f"this code already runs in a turn of {name} in chat {self._address.id}, and would wait for itself; "
+                "call say() without another turn(), or start it after the outer block"
+            )
         with self._client._waiting():
             if not await block.wait(name, self._chat, _time_until(deadline)):
                 raise await self._timeout(f"another block of {name} in this process has it or waits for it")
@@ -161,9 +166,13 @@ class Turn:
                 raise
             if self.grant is grant:
                 self.grant = None
-            if holder is self or not retakes or not grant.may_be_taken_again(began):
+            if isinstance(holder, Turn) or not retakes or not grant.may_be_taken_again(began):
                 raise
-        # A block of its own passes the new turn if the caller's block ends in the meantime.
+        if not holder.has_ended:
+            await self._take(holder, _deadline(grant.timeout), grant.timeout, grant.priority)
+        if not holder.has_ended:
+            return await self.send(message, retakes - 1)
+        # The message has outlived its block, which can no longer pass the turn.
         async with self.held(grant.timeout, grant.priority):
             return await self.send(message, retakes - 1)
 
