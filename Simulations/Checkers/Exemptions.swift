@@ -329,10 +329,11 @@ extension Cluster {
     var hasSkippedABackdatedWeek: Bool { jumped.ms + UInt64(Plan.farClockErrorMs) >= 7 * 86_400_000 }
 
     /// Whether a write may have reached nodes after they had compacted the history around its timestamp. Compaction
-    /// waits for all members, so this requires a timestamp from a wrong clock, or a write that was kept only on a copy of a disk or lost through damage.
+    /// waits for all members, so this requires a timestamp from a wrong clock, a write that was kept only on a copy of
+    /// a disk or lost through damage, or a member of which a node could not know.
     var hadLateWrites: Bool {
         let copies = statistics[.clones] + statistics[.staleDisks] + statistics[.restoredDisks]
-        return hadWrongClocks || copies > 0 || hadHoles
+        return hadWrongClocks || copies > 0 || hadHoles || operatorState.hasHiddenMember
     }
 
     /// Whether a node may have compacted the history of signals past a time: by its clock, with a margin for the clocks
@@ -369,6 +370,14 @@ extension Cluster {
             }
         }
         return found
+    }
+
+    /// Records whether a node that has just removed a member can no longer learn of another one.
+    func noteRemoval(at node: Node) {
+        let known = discoverableMachines(from: node)
+        if running.contains(where: { $0.isMember && !known.contains($0.index) }) {
+            operatorState.hasHiddenMember = true
+        }
     }
 
     /// Whether an entry may arrive after a node was right to give it up: from a removed or unknown member, or from a

@@ -21,6 +21,8 @@ struct OperatorState {
     var removed: Set<ReplicaID> = []
     /// The member of each such request that was not refused. A removal takes effect before its response arrives.
     var unrefusedRemovals: [ReplicaID] = []
+    /// Whether a removal has left a node without any member that knew of some other member.
+    var hasHiddenMember = false
     /// The time of the last request to remove a member, and whether it was refused.
     var lastRemoval = (at: UInt64(0), wasRefused: false)
     /// The time of the last request to give up a replaced disk.
@@ -171,7 +173,10 @@ extension Cluster {
             "/api/cluster/members/\(member.replica.description)", query: ["force": force ? "true" : nil])
         send(request, by: node.operatorCredential, to: node) { [unowned self] response in
             operatorState.lastRemoval.wasRefused = response.status == 409
-            if response.isSuccess { statistics.add(.removals) }
+            if response.isSuccess {
+                statistics.add(.removals)
+                noteRemoval(at: node)
+            }
             if response.status == 409, let place = operatorState.unrefusedRemovals.firstIndex(of: member.replica) {
                 operatorState.unrefusedRemovals.remove(at: place)
             }
