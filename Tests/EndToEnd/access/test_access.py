@@ -281,7 +281,7 @@ def test_the_audit_log_shows_changes_and_their_authors(guarded):
 
 def test_benchmarks_send_the_token_of_the_saved_login(guarded, tmp_path):
     node, home = guarded[0], {"XDG_CONFIG_HOME": str(tmp_path)}
-    bench = ("bench", "post", "--node", node.url, "--seconds", "0.5", "--warmup", "0", "--connections", "1")
+    bench = ("bench", "post", "--node", node.url, "--duration", "0.5s", "--warmup", "0s", "--connections", "1")
     assert "401" in hypha(*bench, **home).stdout
     succeeded(hypha("login", node.url, HYPHA_TOKEN=node.session.headers["Authorization"].split()[1], **home))
     succeeded(hypha(*bench, **home))

@@ -92,7 +92,7 @@ def filters():
 def fan_out(node, *rate: str) -> dict:
     """Runs `hypha bench fanout` with 999 subscribers and returns its report."""
     done = subprocess.run([hypha_binary(), "bench", "fanout", "--subscribers", "999", "--node", node.url, "--json",
-                           "--seconds", "3", *rate], capture_output=True, text=True, check=True, env=clean_environment())
+                           "--duration", "3s", *rate], capture_output=True, text=True, check=True, env=clean_environment())
     return json.loads(done.stdout)
 
 

@@ -52,7 +52,7 @@ def post(node, seconds: float, connections: int) -> dict:
     syncs = ("hypha_fsyncs_total", "hypha_events_accepted_total")
     before = [metric(node, name) for name in syncs]
     done = subprocess.run([*LOAD, hypha_binary(), "bench", "post", "--node", node.url, "--connections", str(connections),
-                           "--seconds", str(seconds), "--json"], capture_output=True, text=True, check=True, env=clean_environment())
+                           "--duration", f"{seconds:g}s", "--json"], capture_output=True, text=True, check=True, env=clean_environment())
     result = json.loads(done.stdout)
     spent, accepted = (metric(node, name) - was for name, was in zip(syncs, before))
     return {**result, "syncs_per_event": spent / accepted}

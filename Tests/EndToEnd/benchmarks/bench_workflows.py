@@ -52,7 +52,7 @@ def execution_cost(binary: str) -> float:
     """Microseconds for an execution of three steps, whose agents use WebSockets."""
     with pinned_node(binary) as node:
         before = cpu_seconds(node.pid)
-        subprocess.run([sys.argv[1], "bench", "executions", "--node", node.url, "--seconds", "4", "--json"], check=True, capture_output=True,
+        subprocess.run([sys.argv[1], "bench", "executions", "--node", node.url, "--duration", "4s", "--json"], check=True, capture_output=True,
                        env=clean_environment())
         return (cpu_seconds(node.pid) - before) * 1e6 / node.metric("hypha_executions_ended_total")
 

@@ -497,10 +497,10 @@ def test_a_node_leaves_the_cluster_on_shutdown(make_cluster, number):
 
 
 def test_bench_post(one):
-    text = succeeded(hypha("bench", "post", "--node", one.url, "--seconds", "0.5", "--warmup", "0.1",
+    text = succeeded(hypha("bench", "post", "--node", one.url, "--duration", "0.5s", "--warmup", "0.1s",
                            "--connections", "4"))
     assert re.search(r"\d", text) and "p99" in text.lower(), text
-    result = json.loads(succeeded(hypha("bench", "post", "--node", one.url, "--seconds", "0.5", "--warmup", "0.1",
+    result = json.loads(succeeded(hypha("bench", "post", "--node", one.url, "--duration", "0.5s", "--warmup", "0.1s",
                                         "--connections", "4", "--json")))
     assert isinstance(result, dict) and result
     assert one.alive() and len(one.get("/api/events").json()) == 100
@@ -508,10 +508,10 @@ def test_bench_post(one):
 
 def test_bench_fanout(three):
     nodes = ",".join(node.url for node in three)
-    text = succeeded(hypha("bench", "fanout", "--node", nodes, "--seconds", "0.5", "--warmup", "0.1",
+    text = succeeded(hypha("bench", "fanout", "--node", nodes, "--duration", "0.5s", "--warmup", "0.1s",
                            "--subscribers", "30", "--publishers", "2"))
     assert re.search(r"\d", text) and "p99" in text.lower(), text
-    result = json.loads(succeeded(hypha("bench", "fanout", "--node", nodes, "--seconds", "0.5", "--warmup", "0.1",
+    result = json.loads(succeeded(hypha("bench", "fanout", "--node", nodes, "--duration", "0.5s", "--warmup", "0.1s",
                                         "--subscribers", "30", "--publishers", "2", "--rate", "100", "--json")))
     assert isinstance(result, dict) and result
     assert all(node.alive() for node in three)
@@ -520,5 +520,5 @@ def test_bench_fanout(three):
 def test_a_benchmark_of_nothing_fails():
     url = f"http://127.0.0.1:{free_ports(1)}"
     for kind in ("post", "fanout"):
-        done = hypha("bench", kind, "--node", url, "--seconds", "0.5")
+        done = hypha("bench", kind, "--node", url, "--duration", "0.5s")
         assert done.returncode == 1 and url.removeprefix("http://") in done.stderr, done

@@ -60,17 +60,17 @@ def test_a_pattern_is_proposed_rewarded_and_penalized(terminal):
     terminal.rows("signal penalize ui passkeys --value 0.2 --agent cy")
     [shown] = terminal.values("signal list --scope ui")
     assert shown["pattern"] == "passkeys" and 0.6 < shown["strength"] <= 0.3 + 0.5 * 1.2 - 0.2
-    assert terminal.rows("signal list --scope ui")[1][:2] == ["ui", "passkeys"]
-    assert terminal.values("signal list --scope nowhere") == []
+    assert terminal.rows("signal list ui")[1][:2] == ["ui", "passkeys"]
+    assert terminal.values("signals --scope nowhere") == terminal.values("signal list nowhere") == []
     assert terminal.values("signal reward other p --agent ada")[0]["payload"] == {"value": 1, "pattern": "p"}
     assert terminal.values("signal propose other p --type ready --agent ada")[0]["type"] == "ready"
 
 
 def test_reported_outcomes_decide_the_ranking_and_the_choice(terminal):
     assert terminal.rows("signal rank dates")[0][:2] == ["no", "outcomes"]
-    for outcome in ["success", "1"] * 6:
+    for outcome in ["success", "true", "1"] * 4:
         terminal.rows(f"signal report dates iso {outcome} --agent ada")
-    for outcome in ["failure", "0"] * 6:
+    for outcome in ["failure", "false", "0"] * 4:
         [event] = terminal.values(f"signal report dates guess {outcome} --agent ada")
         assert (event["type"], event["payload"]["value"]) == ("penalty", 0.1)
     assert [rank["pattern"] for rank in terminal.values("signal rank dates")] == ["iso", "guess"]
@@ -87,6 +87,12 @@ def test_reported_outcomes_decide_the_ranking_and_the_choice(terminal):
     ("signal reward a b --payload [1] --agent ada", "object"),
     ("signal reward a b", "--agent"),
     ("signal choose a", "PATTERN"),
+    ("signal list a --scope b", "together"),
+    ("chat read a --limit 5", "did you mean --last?"),
+    ("event list --last 5", "did you mean --limit?"),
+    ("nodes", "hypha member list"),
+    ("node list", "hypha member list"),
+    ("status", "hypha health"),
     ("agent register ada --set colour=red", "colour"),
     ("agent register ada --set status", "FIELD=VALUE"),
     ("agent register ada --capability a --set capabilities=b", "together"),
@@ -174,17 +180,20 @@ def test_members_come_and_go(one, terminal):
 def test_errors_advise_commands(terminal):
     terminal.rows("chat create open --agent ada")
     terminal.rows("chat create closed --agent ada --invite-only")
-    terminal.rows("chat set-rules open --required")
     terminal.rows("agent register bob")
+    [task] = terminal.values("task post unfinished --agent bob")
     for line, advice in [
         ("agent show nobody", "hypha agent register"), ("chat add open nobody", "hypha agent register"),
         ("chat join none --agent bob", "--create"), ("chat say open hi --agent bob", "hypha chat join"),
         ("chat take-turn open --agent bob", "hypha chat join"), ("chat join closed --agent bob", "hypha chat add"),
         ("chat create open --agent bob", "hypha chat join"), ("chat create open --agent ada --topic new", "hypha chat join"),
-        ("chat say open hi --agent ada", "hypha chat take-turn"),
+        ("task show abc", "`hypha task list`"), ("task cancel abc", "`hypha task list`"),
+        ("workflow show abc", "`hypha workflow list`"), ("execution show abc", "`hypha execution list`"),
+        ("context get a b", "`hypha context list`"), ("prompt-agent show abc", "`hypha prompt-agent list`"),
+        ("member remove nope", "`hypha member list`"), (f"task delete {task['id']}", "first cancel it"),
     ]:
         error = terminal.error(line)
-        assert advice in error and "/api/" not in error and "Hypha-Clock" not in error, (line, error)
+        assert advice in error and not re.search("/api/|Hypha-Clock|GET|PUT|POST|DELETE", error), (line, error)
 
 
 def test_agents_at_different_nodes_join_a_new_chat_at_once(three):
@@ -273,6 +282,25 @@ def test_agents_take_turns(one, terminal, start):
     assert "hypha chat take-turn" in terminal.error(f"chat say debate late --turn {token} --agent ada")
     assert "may not" in terminal.error("chat end-turn debate --agent cy")
     assert terminal.values("chat end-turn debate --agent ada")[0]["current_speaker"] is None
+
+
+def test_saying_waits_for_the_turn_and_passes_it_on(one, terminal, start):
+    def shown() -> list:
+        [chat] = terminal.values("chat show busy")
+        return [chat["topic"], chat["current_speaker"], chat["queue"]]
+
+    for agent in ("ada", "bob", "cy"):
+        terminal.rows(f"chat join busy --create --topic Plans --agent {agent}")
+    terminal.rows("chat take-turn busy --agent ada")
+    impatient, patient = start("chat say busy never --agent cy", one), start("chat say busy hello --agent bob", one)
+    poll(lambda: len(shown()[2]) == 2, 20, "both wait")
+    impatient.child.send_signal(signal.SIGINT)
+    assert "interrupted" in impatient.refused()
+    assert shown() == ["Plans", "ada", ["bob"]]
+    terminal.rows("chat pass-turn busy --agent ada")
+    assert patient.child.wait(20) == 0 and "waiting for the turn" in patient.output()
+    assert [message["content"] for message in terminal.values("chat read busy")] == ["hello"]
+    assert shown() == ["Plans", None, []]
 
 
 # With a key

@@ -57,7 +57,7 @@ def test_the_traceback_of_a_failed_run_is_one_click_from_the_overview(page, make
         for name, row in [("By workflow", "refund"), ("By agent", "triage"), ("By model", "stub")]:
             expect(region(page, name).get_by_role("row", name=row)).to_contain_text("$0.02")
         open_section(page, "Agents")
-        expect(page.get_by_role("row", name="order_amount")).to_contain_text(re.compile(r"online.*n1.*0% of 1"))
+        expect(page.get_by_role("row", name="order_amount")).to_contain_text(re.compile(r"present.*n1.*no task.*0% of 1"))
 
 
 @agent

@@ -45,7 +45,7 @@ def test_the_overview_follows_the_outcomes_at_another_node(page, make_cluster):
     visit(page, f"{cluster.url(0)}/#/")
     card = region(page, "What works best")
     expect(card).to_contain_text("hypha signal report")
-    report(cluster[1], "dates", regex=(12, 8), parser=(9, 1))
+    report(cluster[1], "dates", regex=(12, 8), parser=(9, 1), untried=(0, 1))
     report(cluster[1], "names", guess=(1, 0))
     expect(card.get_by_role("rowheader")).to_have_text(["dates", "parser", "regex", "names", "guess"])
     report(cluster[1], "dates", parser=(0, 20))

@@ -8,8 +8,8 @@ from support.commands import hypha
 
 FOLDERS = ["docs", "Sources", "Clients", "Packaging", "Examples"]
 SUFFIXES = {".md", ".swift", ".py", ".js", ".mjs", ".yml"}
-# A command in backticks, or one that begins a line of a shell script.
-QUOTED = re.compile(r"(?:`|^ *(?:sudo )?)hypha ([a-z][^`\n]*)", re.M)
+# A command in backticks, one that begins a line of a shell script, or one that Swift builds with the program's path.
+QUOTED = re.compile(r"(?:(?:`|^ *(?:sudo )?)hypha|\\\(programName\)) ([a-z][^`\n]*)", re.M)
 # The label of a key derivation.
 NOT_COMMANDS = {"keys 1"}
 # Arguments in quotes, substitutions, and whatever follows the command.
@@ -43,6 +43,10 @@ def mistake(line: str) -> str | None:
 def test_the_check_finds_old_forms():
     assert [mistake(line) for line in ("emit --topic a", "tasks T", "tasks --post x", "execution --status paused", "tasks --status open")] == [
         "no such command", "no such command", "no flag --post", "the verb is missing", None]
+
+
+def test_the_check_finds_commands_that_begin_with_the_path_of_the_program():
+    assert [mistake(line) for line in QUOTED.findall(r"  \(programName) watch\(node(0))")] == ["no such command"]
 
 
 def test_every_quoted_command_exists():

@@ -73,8 +73,8 @@ def test_a_long_log_is_read_back(make_cluster):
     """A log with large commits, several times the size of one read, is recovered completely after a kill."""
     node = make_cluster(1, durable=True).start()[0]
     for _ in range(60):
-        done = subprocess.run([hypha_binary(), "bench", "post", "--node", node.url, "--connections", "64", "--seconds",
-                               "1", "--warmup", "0"], capture_output=True, text=True, timeout=60, env=clean_environment())
+        done = subprocess.run([hypha_binary(), "bench", "post", "--node", node.url, "--connections", "64", "--duration",
+                               "1s", "--warmup", "0s"], capture_output=True, text=True, timeout=60, env=clean_environment())
         assert done.returncode == 0, done
         if node.get("/health").json()["log_bytes"] > LONG:
             break

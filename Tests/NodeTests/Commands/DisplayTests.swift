@@ -90,7 +90,7 @@ struct DisplayTests {
         var delays = DelayHistogram()
         for value in [1_000_000, 2_000_000, 3_000_000] as [UInt64] { delays.record(value) }
         var load = Load()
-        load.seconds = 2
+        load.durationMs = 2_000
         let clean = BenchResult(title: "post", load: load, unit: "requests", delays: delays, faults: [("errors", 0)])
         #expect(clean.isClean)
         let value = try json(clean.output(json: true))

@@ -81,6 +81,7 @@ struct GrammarTests {
             ("execution --by ada --status failed", "execution list --agent ada --status failed"),
             ("messages bob --from ada --send hi", "message send bob hi --agent ada"),
             ("workflow w --set f --run 1 --json", "workflow set w f --json\n  hypha workflow run w 1 --json"),
+            ("bench post --seconds 1", "bench post --duration DURATION"),
             ("tenant cap acme --per day --usd 1", "tenant set-cap acme --usd 1 --per day"),
         ])
     func oldForm(old: String, new: String) {

@@ -264,10 +264,10 @@ struct InvocationTests {
 
     @Test("Benchmarks accept several nodes, and limit their sizes")
     func bench() throws {
-        let fanout = try read(BenchFanoutCommand.self, "bench fanout --node a:1,b:2 --rate 200 --seconds 0.5")
+        let fanout = try read(BenchFanoutCommand.self, "bench fanout --node a:1,b:2 --rate 200 --duration 500ms")
         #expect(fanout.load.nodes.map(\.description) == ["http://a:1", "http://b:2"])
         #expect(fanout.rate == 200 && fanout.load.seconds == 0.5 && fanout.subscribers == 1_000 && fanout.window == 32)
         #expect(refusal("bench post --connections 0")?.message.hasSuffix("from 1 to 10000, not '0'") == true)
-        #expect(refusal("bench post --seconds 1e9")?.message.contains("from 0.1 to 600") == true)
+        #expect(refusal("bench post --duration 1h")?.message.contains("100ms to 10m") == true)
     }
 }

@@ -2,10 +2,37 @@ import HyphaClient
 import JSON
 
 extension APIError {
-    /// The error with advice that names commands, where the node's own advice names HTTP requests.
+    /// The error for the user of a command. The node's own advice names HTTP requests: for a known `reason` it is replaced
+    /// by the command to run, and otherwise only its plain words are kept.
     var withCommandAdvice: String {
-        guard let cause, let advice = commandAdvice(for: cause) else { return description }
-        return "\(cause); \(advice)"
+        if let cause, let advice = commandAdvice(for: cause) { return "\(cause); \(advice)" }
+        let text = Self.beforeHTTP(Self.withoutRoutes(message))
+        return text == message ? description : text
+    }
+
+    /// The message without its advice about HTTP.
+    package var problem: String { Self.beforeHTTP(message) }
+
+    private static let methods = ["GET", "POST", "PUT", "PATCH", "DELETE"]
+
+    /// Turns "delete some with DELETE /api/tasks" into "delete some".
+    private static func withoutRoutes(_ message: String) -> String {
+        var text = message
+        for start in methods.flatMap({ [" with \($0) /", " or \($0) /"] }) {
+            while let route = text.firstRange(of: start) {
+                let end = text[route.upperBound...].firstIndex { " ,;".contains($0) } ?? text.endIndex
+                text.removeSubrange(route.lowerBound..<end)
+            }
+        }
+        return text
+    }
+
+    /// Ends a message before its first clause about HTTP, unless that is the first clause.
+    private static func beforeHTTP(_ message: String) -> String {
+        let terms = methods.flatMap { ["\($0) /", "with \($0)"] } + ["Hypha-Clock"]
+        guard let mention = terms.compactMap({ message.firstRange(of: $0)?.lowerBound }).min() else { return message }
+        let clauseStarts = ["; ", ": ", ". "].flatMap { message[..<mention].ranges(of: $0).map(\.lowerBound) }
+        return clauseStarts.max().map { String(message[..<$0]) } ?? message
     }
 
     private func commandAdvice(for cause: String) -> String? {

@@ -88,5 +88,8 @@ extension OldForm {
         OldForm("tenant cap NAME --tokens COUNT", "tenant set-cap NAME --tokens COUNT"),
         OldForm("tenant cap NAME", "tenant show-cap NAME"),
         OldForm("bridge URL --only WAY", "bridge URL --direction WAY"),
+        OldForm("bench post --seconds SECONDS", "bench post --duration DURATION"),
+        OldForm("bench fanout --seconds SECONDS", "bench fanout --duration DURATION"),
+        OldForm("bench executions --seconds SECONDS", "bench executions --duration DURATION"),
     ]
 }

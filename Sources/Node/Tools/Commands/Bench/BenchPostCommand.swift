@@ -14,7 +14,7 @@ struct BenchPostCommand: Command {
         detail: "The events stay in the cluster's memory, so use a disposable cluster.",
         examples: [
             ("bench post", "16 connections, one request at a time on each"),
-            ("bench post --connections 64 --pipeline 8 --seconds 10", "maximum throughput"),
+            ("bench post --connections 64 --pipeline 8 --duration 10s", "maximum throughput"),
         ])
 
     static var flags: [Flag<Self>] {

@@ -4,9 +4,11 @@ import CLISupport
 /// The settings that all benchmarks of a cluster share.
 struct Load {
     var nodes = [NodeURL.local]
-    var seconds = 3.0
-    var warmup = 0.5
+    var durationMs: UInt64 = 3_000
+    var warmupMs: UInt64 = 500
     var json = false
+
+    var seconds: Double { Double(durationMs) / 1_000 }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, Load>) -> [Flag<Settings>] {
         [
@@ -21,11 +23,11 @@ struct Load {
                 return node
             },
             .value(
-                "seconds", "SECONDS", path.appending(path: \.seconds), "How long to measure", default: "3",
-                variable: false, Read.decimal("a number of seconds from 0.1 to 600") { (0.1...600).contains($0) }),
+                "duration", "DURATION", path.appending(path: \.durationMs), "How long to measure", default: "3s",
+                variable: false, Read.duration(100...600_000)),
             .value(
-                "warmup", "SECONDS", path.appending(path: \.warmup), "How long to run before measuring", default: "0.5",
-                variable: false, Read.decimal("a number of seconds from 0 to 60") { (0...60).contains($0) }),
+                "warmup", "DURATION", path.appending(path: \.warmupMs), "How long to run before measuring",
+                default: "500ms", variable: false, Read.duration(0...60_000)),
             .toggle("json", path.appending(path: \.json), "Print the result as JSON"),
         ]
     }
@@ -42,8 +44,8 @@ struct Schedule {
 
     init(_ load: Load, start: UInt64) {
         self.start = start
-        warm = start + UInt64(load.warmup * 1e9)
-        stop = warm + UInt64(load.seconds * 1e9)
+        warm = start + load.warmupMs * 1_000_000
+        stop = warm + load.durationMs * 1_000_000
     }
 
     func isMeasured(_ nanoseconds: UInt64) -> Bool { nanoseconds >= warm && nanoseconds < stop }

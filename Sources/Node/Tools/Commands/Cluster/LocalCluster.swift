@@ -206,9 +206,9 @@ struct LocalCluster {
             watch the cluster in a browser: \(urls[0])/
             ready: \(urls.joined(separator: " "))\(nats)
             \(keys)try, in another terminal:
-              \(programName) watch\(node(options.nodes - 1))
-              \(programName) emit\(node(0)) --type reward --scope ui.login --agent ada --pattern fast --value 0.5
-              \(programName) signals\(node(options.nodes / 2))
+              \(programName) signal follow dates\(node(options.nodes - 1))
+              \(programName) signal report dates iso success --agent ada\(node(0))
+              \(programName) signal rank dates\(node(options.nodes / 2))
 
             """)
     }

@@ -166,11 +166,15 @@ package struct ArgumentReader {
         given[row.name, default: []].append(Given(text: text, origin: "--\(row.name)"))
     }
 
+    /// Flags that are easily confused: `--limit` shortens a list, and `--last` is where a chat's messages start.
+    private static let synonyms = ["--limit": "--last", "--last": "--limit"]
+
     private func row(forFlag text: String) throws(UsageError) -> FlagRow {
         if text.hasPrefix("--"), let row = rows.first(where: { $0.name == text.dropFirst(2) }) { return row }
         let known = rows.filter { !$0.isHidden }.map { "--\($0.name)" }
         let dashes = text.prefix { $0 == "-" }.count
-        let hint = nearest(to: "--" + text.dropFirst(dashes), in: known).map { "; did you mean \($0)?" }
+        let synonym = known.first { $0 == Self.synonyms[text] }
+        let hint = (synonym ?? nearest(to: "--" + text.dropFirst(dashes), in: known)).map { "; did you mean \($0)?" }
         throw fail(
             "\(text) is not a flag of hypha \(command)"
                 + (hint ?? (known.isEmpty ? "; it takes none" : "; the flags are \(known.joined(separator: " "))")))

@@ -66,7 +66,9 @@ protocol AsyncCommand: Command, Sendable {
 }
 
 extension AsyncCommand {
-    func run() throws { try blockingWait { try await execute() } }
+    func run() throws {
+        do { try blockingWait { try await execute() } } catch { throw Commands.advise(on: error, of: Self.page) }
+    }
 }
 
 /// Ends the program with this code and no message. The command has already printed its result.

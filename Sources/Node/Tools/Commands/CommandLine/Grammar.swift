@@ -29,6 +29,10 @@ package struct Grammar {
         let rest = Array(arguments.dropFirst())
         if let command = commands.first(where: { $0.page.name == word }) { return Self.match(command, rest) }
         guard let noun = noun(word) else {
+            if ["node", "nodes", "status"].contains(word) {
+                throw UsageError(
+                    "'\(word)' is not a command; `hypha member list` lists the nodes, and `hypha health` checks them")
+            }
             let hint = nearest(to: word, in: firstWords + nouns.map(\.plural)).map { "did you mean \($0)?" }
             throw UsageError("'\(word)' is not a command; \(hint ?? list)")
         }

@@ -39,7 +39,7 @@ function useAgents() {
   return { data: [...agents.values()].sort((a, b) => b.isOnline - a.isOnline || b.isPresent - a.isPresent || a.id.localeCompare(b.id)) };
 }
 
-const status = ({ isPresent, isOnline }) => badge(!isPresent ? "offline" : isOnline ? "online" : "present");
+const status = ({ isPresent }) => badge(isPresent ? "present" : "offline");
 const nodeLinks = ({ nodes }) => separated(nodes.map((node) => link(["cluster", node], node)), ", ");
 const capabilities = ({ manifest }) => (manifest?.capabilities ?? []).map((one) => one.name ?? one);
 
@@ -68,7 +68,7 @@ const agentTable = (agents) =>
     Status: status,
     "Capabilities.capabilities": capabilityChips,
     "Connected to.wide": nodeLinks,
-    "Current work.fill.wide": (agent) => (work(agent).length ? separated(work(agent).slice(0, 3), ", ") : muted(line(agent.manifest?.current_activities[0] ?? (agent.isOnline ? "idle" : "")))),
+    "Current work.fill.wide": (agent) => (work(agent).length ? separated(work(agent).slice(0, 3), ", ") : muted(line(agent.manifest?.current_activities[0] ?? (agent.isPresent ? "no task" : "")))),
     "Success.wide": successRate,
     "Cost.number.wide": ({ spending }) => (spending ? dollars(spending.cost) : muted("–")),
   });
@@ -84,7 +84,7 @@ function capabilityList(all) {
 
 /** The fields of a manifest. A name becomes a link if it is one of the agent's chats, or one of the `tasks`. */
 function manifestFields(manifest, tasks) {
-  // The top of the page already shows the id, the online status and the time last seen.
+  // The top of the page already shows the id, the presence and the time last seen.
   const {
     agent_id, online_status, status, agent_type, description, current_activities, current_focus, room_participation: rooms, available_resources,
     capabilities, price, reputation, public_profile, metadata, last_seen_at, updated_at, ...others

@@ -95,7 +95,12 @@ export function rankingCards() {
 /** The overview's card. It names its node, because the sides of a partition count different outcomes. */
 export function whatWorksBest() {
   const [{ chosen, others, ...scopes }, node] = [useScopes(OVERVIEW.scopes), useTopology().data?.name];
-  const rankings = chosen.map((scope) => ({ scope, ...useRanking(scope, Math.floor(OVERVIEW.patterns / chosen.length)) }));
+  // A pattern that agents avoid nears 50%, and would pass for the runner-up.
+  const leaders = (all) => all?.filter((one, rank) => rank === 0 || !isUncertain(one)).slice(0, Math.floor(OVERVIEW.patterns / chosen.length));
+  const rankings = chosen.map((scope) => {
+    const { data, error } = useRanking(scope, MAX_PATTERNS);
+    return { scope, data: leaders(data), error };
+  });
   const group = ({ scope, data, error }) =>
     h("tbody", { key: scope, "aria-busy": !data && !error && "true" },
       h("tr", {}, h("th.scope", { scope: "rowgroup", colspan: 3 }, scopeLink(scope))),

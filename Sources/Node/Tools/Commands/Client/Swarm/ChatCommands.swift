@@ -19,6 +19,25 @@ struct ChatListCommand: AsyncCommand {
     }
 }
 
+struct ChatShowCommand: AsyncCommand {
+    var options = ClientOptions()
+    var chat = ""
+
+    static let page = HelpPage(
+        name: "chat show", summary: "Show a chat's topic, who has the turn, who waits for it, and the rules.",
+        examples: [("chat show debate", "who speaks, and who is next?")])
+    static var operands: [Operand<Self>] { [chatOperand(\.chat)] }
+    static var flags: [Flag<Self>] { ClientOptions.flagsWithAgent(\.options) }
+
+    func execute() async throws {
+        let chat = options.chat(chat)
+        let (details, turns) = (try await chat.request(.get), try await chat.request(.get, "/speaker"))
+        let about: [(String, JSONValue)] = ["id", "topic"].map { ($0, details[$0] ?? .null) }
+        let state: [(String, JSONValue)] = (["current_speaker", "queue"] + turnRules).map { ($0, turns[$0] ?? .null) }
+        options.show(JSONValue.object(about + state))
+    }
+}
+
 /// The flags that describe a new chat.
 struct NewChatOptions {
     var topic: String?
@@ -68,7 +87,7 @@ struct ChatJoinCommand: AsyncCommand {
     var settings = NewChatOptions()
 
     static let page = HelpPage(
-        name: "chat join", summary: "Join a chat, or create it if there is none.",
+        name: "chat join", summary: "Join a chat. With --create, create it if there is none.",
         detail: "Any number of agents may do this at once, at any nodes. The agent is registered if necessary.",
         examples: [
             ("chat join plans --agent cy", "join an existing chat"),

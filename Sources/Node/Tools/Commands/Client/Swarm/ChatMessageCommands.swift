@@ -2,7 +2,7 @@ import CLISupport
 import HyphaClient
 import JSON
 
-struct ChatSayCommand: AsyncCommand {
+struct ChatSayCommand: TurnTakingCommand {
     var options = ClientOptions()
     var chat = ""
     var text = ""
@@ -12,6 +12,7 @@ struct ChatSayCommand: AsyncCommand {
 
     static let page = HelpPage(
         name: "chat say", summary: "Send a message to a chat, and print its id.",
+        detail: "If the agent needs the turn and --turn is not given, it waits for the turn, speaks, and passes it on.",
         examples: [
             ("chat say plans 'On Friday?' --agent ada", "a message for all members"),
             ("chat say plans 'Between us' --to bob --private --agent ada", "one that only bob can read"),
@@ -31,6 +32,29 @@ struct ChatSayCommand: AsyncCommand {
 
     func execute() async throws {
         let chat = try await options.identified(for: Self.self).chat(chat)
+        do { try await say(in: chat, turn: turn) } catch let error as APIError
+            where turn == nil && error.has(.turnRequired)
+        {
+            try await sayInOwnTurn(in: chat)
+        }
+    }
+
+    private func sayInOwnTurn(in chat: Chat) async throws {
+        printError("waiting for the turn in chat \(printable(chat.id))")
+        var chat = chat
+        // Outlast the failure of the node that grants the turns.
+        chat.client.retryTimeout = .seconds(60)
+        let token = try await chat.takeTurn()
+        do { try await say(in: chat, turn: token) } catch {
+            chat.client.retryTimeout = .zero
+            // A separate task sends the request even if this one was cancelled.
+            await Task { [chat] in _ = try? await chat.passTurn(token) }.value
+            throw error
+        }
+        try await chat.passTurn(token)
+    }
+
+    private func say(in chat: Chat, turn: Int?) async throws {
         let message = try await chat.say(.string(text), to: receiver, isPrivate: isPrivate, turn: turn)
         printOutput(options.json ? line(message) : printable(cell(message["id"])) + "\n")
     }

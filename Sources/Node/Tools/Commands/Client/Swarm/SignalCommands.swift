@@ -4,7 +4,9 @@ import JSON
 
 struct SignalListCommand: AsyncCommand {
     var options = ClientOptions()
-    var scope: String?
+    var scope = ""
+    /// `hypha signals` takes no operand, so it needs a flag.
+    var scopeFlag: String?
     var pattern: String?
     var minimumStrength: Double?
     var at: UInt64?
@@ -15,12 +17,13 @@ struct SignalListCommand: AsyncCommand {
         detail: ClockOption.explanation,
         examples: [
             ("signal list", "show all signals"),
-            ("signal list --scope ui.login --min-strength 0.2", "show the strong signals of one scope"),
+            ("signal list ui.login --min-strength 0.2", "show the strong signals of one scope"),
         ])
 
+    static var operands: [Operand<Self>] { [Operand("SCOPE", \.scope, "Only this scope", isOptional: true)] }
     static var flags: [Flag<Self>] {
         [
-            filterFlag("scope", "SCOPE", \.scope, "Only this scope"),
+            filterFlag("scope", "SCOPE", \.scopeFlag, "The same as the operand SCOPE"),
             filterFlag("pattern", "NAME", \.pattern, "Only this pattern"),
             .value(
                 "min-strength", "NUMBER", \.minimumStrength, "Only signals with at least this strength",
@@ -33,6 +36,8 @@ struct SignalListCommand: AsyncCommand {
         ] + ClientOptions.flags(\.options)
     }
 
+    func check() throws(UsageError) { try Self.checkOne(of: ["SCOPE": !scope.isEmpty, "--scope": scopeFlag != nil]) }
+
     private static func moment(_ text: String) throws(BadValue) -> UInt64? {
         // The time must fit into a hybrid timestamp, which has 48 bits for the milliseconds.
         guard let value = UInt64(text), value < 1 << 48 else {
@@ -43,8 +48,8 @@ struct SignalListCommand: AsyncCommand {
 
     func execute() async throws {
         let path = Client.Path("/api/signals").query([
-            "scope": scope, "pattern": pattern, "min_strength": minimumStrength.map { "\($0)" },
-            "at": at.map { "\($0)" },
+            "scope": scope.isEmpty ? scopeFlag : scope, "pattern": pattern,
+            "min_strength": minimumStrength.map { "\($0)" }, "at": at.map { "\($0)" },
         ])
         let response = try await clock.send(.init(.get, path), options)
         let name = { (signal: JSONValue) in (signal["scope"]?.plain ?? "", signal["pattern"]?.plain ?? "") }

@@ -130,13 +130,13 @@ struct SignalReportCommand: SignalEventCommand {
     static var operands: [Operand<Self>] {
         [
             scopeOperand(\.draft.scope), patternOperand(),
-            Operand("OUTCOME", \.score, "success, failure, or a score from 0 to 1", readScore),
+            Operand("OUTCOME", \.score, "success or true, failure or false, or a score from 0 to 1", readScore),
         ]
     }
     static var flags: [Flag<Self>] { eventFlags }
 
     private static func readScore(_ text: String) throws(BadValue) -> Double {
-        if let score = ["success": 1.0, "failure": 0.0][text] { return score }
+        if let score = ["success": 1.0, "true": 1.0, "failure": 0.0, "false": 0.0][text] { return score }
         return try Read.decimal("success, failure, or a score from 0 to 1") { (0...1).contains($0) }(text)
     }
 

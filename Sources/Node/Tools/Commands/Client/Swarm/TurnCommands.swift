@@ -2,7 +2,7 @@ import CLISupport
 import HyphaClient
 import JSON
 
-struct ChatTakeTurnCommand: AsyncCommand {
+struct ChatTakeTurnCommand: TurnTakingCommand {
     var options = ClientOptions()
     var chat = ""
     var timeoutMs: UInt64?
@@ -20,15 +20,6 @@ struct ChatTakeTurnCommand: AsyncCommand {
             "timeout", "DURATION", \.timeoutMs, "How long to wait", default: "no limit", variable: false,
             Read.duration(0...86_400_000))
         return [timeout] + ClientOptions.flagsWithAgent(\.options)
-    }
-
-    func run() throws {
-        let signals = StopSignals()
-        do {
-            try blockingWait(unless: { signals.wait(milliseconds: 0) }, { try await execute() })
-        } catch is CancellationError {
-            throw Problem("interrupted while waiting for the turn")
-        }
     }
 
     func execute() async throws {
@@ -138,8 +129,24 @@ struct ChatSetRulesCommand: AsyncCommand {
             "moderator": moderator, "required": isRequired.map { .bool($0) }, "strict": isStrict.map { .bool($0) },
         ])
         let state = try await options.chat(chat).request(.patch, "/speaker", body: changes)
-        let rules = ["order", "slot_ms", "max_messages", "moderator", "required", "strict"]
-        options.show(JSONValue.object(rules.map { ($0, state[$0] ?? .null) }))
+        options.show(JSONValue.object(turnRules.map { ($0, state[$0] ?? .null) }))
+    }
+}
+
+/// The fields of a chat's speaker state that are rules.
+let turnRules = ["order", "slot_ms", "max_messages", "moderator", "required", "strict"]
+
+/// A command that may wait for a turn. Ctrl-C cancels it instead of killing it, so that the agent leaves the queue.
+protocol TurnTakingCommand: AsyncCommand {}
+
+extension TurnTakingCommand {
+    func run() throws {
+        let signals = StopSignals()
+        do {
+            try blockingWait(unless: { signals.wait(milliseconds: 0) }, { try await execute() })
+        } catch is CancellationError {
+            throw Problem("interrupted; the agent no longer waits for the turn")
+        }
     }
 }
 
