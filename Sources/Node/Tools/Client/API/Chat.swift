@@ -77,21 +77,17 @@ public struct Chat: Sendable {
 
     /// Like ``join(creating:)``. `settings` has the fields of `POST /api/chats` for a new chat.
     package func join(orCreateWith settings: JSONValue?) async throws {
-        let deadline = ContinuousClock.now + .seconds(10)
-        var backoff = Backoff()
-        while true {
-            do {
-                return try await registering { try await request(.put, "/members/\(client.agentID)", body: [:]) }
-            } catch let error as APIError where error.has(.chatNotFound) {
-                guard let settings else { throw error }
-                do { return try await create(with: settings) } catch let error as APIError
-                    where error.has(.chatExists) && .now < deadline
-                {
-                    // Another agent has created the chat first, and this node may not have received it yet.
-                    try await backoff.wait()
-                }
+        do { try await addSelf() } catch let error as APIError where error.has(.chatNotFound) {
+            guard let settings else { throw error }
+            do { try await create(with: settings) } catch let error as APIError where error.has(.chatExists) {
+                // Another agent was faster. A node reports that only once it has the chat.
+                try await addSelf()
             }
         }
+    }
+
+    private func addSelf() async throws {
+        try await registering { try await request(.put, "/members/\(client.agentID)", body: [:]) }
     }
 
     /// Creates the chat with the agent as its owner, and registers the agent if necessary.
