@@ -302,7 +302,7 @@ def test_the_lists_show_what_agents_do(one):
     assert succeeded(hypha("context", "clear", own, *at, "--prefix", "draft")) == "deleted 2 keys\n"
     succeeded(hypha("context", "delete", own, "goal", *at))
     gone = hypha("context", "get", own, "goal", *at)
-    assert gone.returncode == 1 and "404" in gone.stderr
+    assert gone.returncode == 1 and "no key goal" in gone.stderr
 
     assert listed(one, "groups") == one.get("/api/groups").json()
 

@@ -397,7 +397,7 @@ def test_context_prefixes_concurrency_keys_and_deletion(one, javascript):
         for (const key of ["a/1", "a/2", "b/1", "c"]) await ada.setContext(key, 1, { namespace });
         assert.deepEqual(await keys({ prefix: "a/", order: "desc" }), ["a/2", "a/1"]);
         for (const key of ["c", "c"]) await ada.deleteContext(key, { namespace });
-        for (const key of ["", "."]) await assert.rejects(ada.deleteContext(key, { namespace }), { status: 404 });
+        for (const key of ["", "."]) await assert.rejects(ada.deleteContext(key, { namespace }), TypeError);
         await assert.rejects(ada.clearContext(namespace, { prefix: "" }), { status: 400 });
         assert.deepEqual([await ada.clearContext(namespace, { prefix: "a/" }), await keys()], [2, ["b/1"]]);
         assert.deepEqual([await ada.clearContext(namespace), await keys()], [1, []]);
