@@ -505,7 +505,7 @@ def adapters(walk, bob):
     def call(method, **params):
         return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
 
-    assert len(walk("POST", "/mcp", body=call("tools/list"))["result"]["tools"]) == 10
+    assert len(walk("POST", "/mcp", body=call("tools/list"))["result"]["tools"]) == 30
     walk("DELETE", "/mcp")
     walk("DELETE", "/compat/aethermind/api/logs")
     for name in ("hypha.mjs", "hypha.d.mts"):
