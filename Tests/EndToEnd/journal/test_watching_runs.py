@@ -191,7 +191,7 @@ def test_writes_to_work_that_was_read_from_the_disk_report_their_true_outcome(se
     cluster = secured(flags=["--documents-bytes", "1MiB"])
     operator, bob = cluster.operator, cluster.agent("bob")
     writes = [("executions", "retry", {}, 200), ("executions", "fork", {"from": "pay"}, 201), ("executions", "cancel", {}, 409),
-              ("executions", "resume", {}, 409), ("task", "retry", {}, 200)]
+              ("executions", "resume", {}, 409), ("tasks", "retry", {}, 200)]
     for kind, verb, _, _ in writes:
         work = {"id": kind + verb, "input": "word " * 4_000}
         if kind == "tasks":
