@@ -48,7 +48,7 @@ def example(tmp_path_factory):
         pytest.skip("swift is missing")
     root = tmp_path_factory.mktemp("swift-package")
     repository, package = root / "hypha", root / "example"
-    for folder in ("Sources", "Simulations", "Tests", "Packaging"):
+    for folder in ("Clients", "Sources", "Simulations", "Tests", "Packaging"):
         shutil.copytree(ROOT / folder, repository / folder, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "Package.swift", repository)
     git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com")
