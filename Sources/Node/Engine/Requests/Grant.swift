@@ -42,7 +42,12 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
         case model
         /// Blobs, by digest.
         case blob
+        /// Capabilities, as `CapabilityGrant` spells them. To work for one is to offer it, and to take its tasks.
+        case capability
     }
+
+    /// The cluster version that has added the kind `capability`. Before it, every caller has all capabilities.
+    package static let firstVersionWithCapabilities: UInt8 = 12
 
     /// Whether this is a `not` grant, which overrides other grants.
     package let isDenial: Bool
@@ -207,10 +212,11 @@ package struct Grants: Sendable {
     }
 
     /// The grants that decide which events the caller sees; nil if it sees all. Subscribers with equal results can
-    /// share a delivery channel. Grants of the kinds `memory`, `model` and `blob` affect no event, so they are left out.
+    /// share a delivery channel. Grants of the kinds `memory`, `model`, `blob` and `capability` affect no event, so they
+    /// are left out.
     package var reading: Grants? {
         let isOpen = Grant.Kind.allCases.allSatisfy {
-            $0 == .memory || $0 == .model || $0 == .blob || rules[Self.place(.read, $0)].isOpen
+            $0 == .memory || $0 == .model || $0 == .blob || $0 == .capability || rules[Self.place(.read, $0)].isOpen
         }
         return isOpen ? nil : Grants(all.filter { $0.verb == .read && $0.kind != .memory && $0.kind != .blob })
     }

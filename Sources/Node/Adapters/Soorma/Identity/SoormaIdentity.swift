@@ -109,6 +109,9 @@ package struct SoormaIdentity: Service {
         _ grants: [String], to subject: Name, untilMs: UInt64?, for principal: Name, _ tx: inout Transaction
     ) throws(NodeError) -> String {
         let new = tx.call.attachment as? NewToken
+        // Until the upgrade is finished, the grant cannot be stored, and every new token has all capabilities.
+        let namesCapabilities = tx.cluster.hasVersion(Grant.firstVersionWithCapabilities)
+        let grants = grants.filter { namesCapabilities || $0 != CapabilityGrant.all }
         return try tx.with(Access.self) {
             try $0.issue(
                 new, subject: subject, roles: [], grants: grants, untilMs: untilMs, for: principal,
@@ -130,7 +133,7 @@ package struct SoormaIdentity: Service {
     /// A user is no worker, because a task would show it another caller's request. Nor does it define event types.
     private static func grants(_ tenant: Name, ofUser user: Name) -> [String] {
         grants(tenant, users: Grant.segment(user.text)).filter {
-            !$0.hasSuffix(" task >") && $0 != "write cluster registry"
+            !$0.hasSuffix(" task >") && $0 != "write cluster registry" && $0 != CapabilityGrant.all
         }
     }
 

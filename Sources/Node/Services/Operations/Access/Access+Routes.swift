@@ -234,7 +234,7 @@ extension Access {
         func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
         guard let subject = query.subject else { return Verdict(isAllowed: allows(tx.caller.grants), tokens: []) }
         let tokens = try self.tokens.valid(of: subject, tx).map { token in
-            let rights = try Self.rights(subject, roles: token.roles, more: token.grants, tx.documents)
+            let rights = try Self.rights(subject, roles: token.roles, more: token.effectiveGrants, tx.documents)
             return Verdict.OfToken(id: token.id, isAllowed: allows(rights.grants))
         }
         guard !tokens.isEmpty else { throw NodeError.notFound("\(subject.shown) has no valid token") }
@@ -265,7 +265,7 @@ extension Access {
         guard !Role.standard.contains(where: { $0.name == name }) else {
             throw .conflict("the role \(name) is built in; choose another name")
         }
-        for grant in body.grants { _ = try Grant(grant, me: "somebody") }
+        try Self.checkCanStore(body.grants, tx)
         let isNew = !tx.documents.exists(Role.document(name))
         guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
             throw NodeError(.limitReached, "the limit of \(Self.maximumRoles) roles is reached; remove one")

@@ -23,7 +23,7 @@ extension Access {
         for role in roles where try Role(role, tx.documents) == nil {
             throw .notFound("there is no role \(role.shown); `hypha role list` shows the roles")
         }
-        for grant in grants { _ = try Grant(grant, me: subject.text) }
+        try Self.checkCanStore(grants, tx)
         let now = tx.nowMs
         try tokens.checkCapacity(for: tx.caller.owner, tx)
         let inUse = { [tokensInUse] () -> Set<Name>? in
@@ -43,12 +43,22 @@ extension Access {
         if let key = new.modelKey { changes.append(.set(field: Field.modelDigest, value: key.digest)) }
         if let principal { changes.append(Field.principal.set(principal)) }
         if let audience { changes.append(Field.audience.set(audience)) }
+        if tx.cluster.hasVersion(Grant.firstVersionWithCapabilities) {
+            changes.append(Field.namesCapabilities.set(true))
+        }
         try tx.put(Token.document(Name(new.id)), changes)
         let data: JSONValue = [
             "id": .string(new.id), "subject": .string(subject.text), "roles": roles.json, "grants": .texts(grants),
         ]
         tx.audit("token.created", data)
         return new.text
+    }
+
+    /// Throws 400 for a malformed grant, and 409 for one that a member of the previous release could not read.
+    static func checkCanStore(_ grants: [String], _ tx: borrowing Transaction) throws(NodeError) {
+        for text in grants where try Grant(text, me: "somebody").kind == .capability {
+            try tx.cluster.checkVersion(Grant.firstVersionWithCapabilities, for: "the grant `\(text.shown)`")
+        }
     }
 
     static func knownToken(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Token {

@@ -132,7 +132,8 @@ package struct Access: Service {
             guard token.revokedMs == nil else { throw refusal("was revoked") }
             guard token.untilMs > now else { throw refusal("has expired; ask an operator for a new one") }
             let full = try Self.rights(
-                token.subject, roles: token.roles, more: token.grants, untilMs: token.untilMs, audience: token.audience,
+                token.subject, roles: token.roles, more: token.effectiveGrants, untilMs: token.untilMs,
+                audience: token.audience,
                 tx.documents)
             found = isModelKey ? full.forModelCalls : full
         case .statement(let statement):

@@ -42,6 +42,8 @@ struct Token: JSONView {
         static let superseded = Stored<UInt64>(.access, "superseded", .count)
         static let principal = Stored(.access, "principal", .anyName)
         static let audience = Stored(.access, "audience", .text)
+        /// Set if the token was created when grants for capabilities existed.
+        static let namesCapabilities = Stored<Bool>(.access, "names_capabilities", .bool)
     }
 
     let id, subject: Name
@@ -57,6 +59,7 @@ struct Token: JSONView {
     /// The identity in another service for which the token was issued. Revoking that identity revokes the token.
     let principal: Name?
     let audience: String?
+    private let namesCapabilities: Bool
 
     static let schemaName: String? = "Token"
     static let fields: [JSONField<Self>] = [
@@ -93,7 +96,11 @@ struct Token: JSONView {
         (revokedMs, isSuperseded) = (revoked ?? superseded, revoked == nil && superseded != nil)
         principal = try Field.principal.value(in: fields)
         audience = try Field.audience.value(in: fields)
+        namesCapabilities = try Field.namesCapabilities.value(in: fields) ?? false
     }
+
+    /// Its own grants. A token from before the grants for capabilities keeps all capabilities.
+    var effectiveGrants: [String] { namesCapabilities ? grants : grants + [CapabilityGrant.all] }
 
     var endMs: UInt64 { min(revokedMs ?? .max, untilMs) }
 
@@ -114,7 +121,7 @@ package enum AgentGrants {
     /// Grants for the data that all agents share. The wildcard in `context >` does not match the reserved namespaces
     /// (see `Grants`).
     package static let shared: [String] =
-        ["read cluster status", "read cluster registry", "write cluster registry", "use model >"]
+        ["read cluster status", "read cluster registry", "write cluster registry", "use model >", CapabilityGrant.all]
         + readAndWrite([
             "cluster votes", "scope >", "topic >", "context >", "chat >", "task >", "group >", "agent >", "blob >",
         ])
