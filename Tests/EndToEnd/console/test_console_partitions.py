@@ -1,6 +1,7 @@
-"""The console during a partition that has lasted until the sides have forgotten each other."""
+"""The console while members are silent, also for so long that the sides have forgotten each other."""
 
 import contextlib
+import http.server
 import select
 import socket
 import socketserver
@@ -108,13 +109,41 @@ def test_with_a_key_and_without_tls_it_keeps_the_token_from_the_other_side_and_s
     assert admits(c, a.url)
     partition_for_long(world, a, b, c)
     assert not admits(c, a.url)
-    urls = []
-    page.on("request", lambda request: urls.append(request.url))
+    sent = []
+    page.on("request", lambda request: sent.append(request))
     page.goto(f"{a.url}/#{token}")
     expect(page.get_by_role("status")).to_have_text("This side has lost c, and the page cannot see the other side.")
     expect_views(page, "a alive alive unknown", "b alive alive unknown",
-                 "c It has been away for long, so the page sends it your token only over TLS. Open its own console.")
+                 "c Its peers do not vouch for its address, so the page sends it your token only over TLS. Open its own console.")
     visit(page, f"{a.url}/#/cluster/c")
-    assert not [url for url in urls if url.startswith(c.url)]
+    assert {(it.url, it.headers.get("authorization")) for it in sent if it.url.startswith(c.url)} == {(f"{c.url}/health", None)}
     world.heal()
     expect(page.get_by_role("status")).to_contain_text("3 nodes agree.")
+
+
+def test_a_stranger_at_the_address_of_a_dead_member_gets_no_token(page, world, tmp_path):
+    class Stranger(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            received.append(self.path + str(self.headers))
+            self.send_response(204 if self.command == "OPTIONS" else 404)
+            self.send_header("Access-Control-Allow-Origin", "*")
+            self.send_header("Access-Control-Allow-Headers", "authorization")
+            self.end_headers()
+
+        do_OPTIONS = do_HEAD = do_GET
+
+    received = []
+    (a, b, c), token = launch_with_key(world, tmp_path, [], [], [])
+    c.kill()
+    page.goto(f"{a.url}/#{token}")
+    expect(page.get_by_role("status")).to_have_text("c does not respond.")
+    with http.server.ThreadingHTTPServer((LOOPBACK, c.http), Stranger) as stranger:
+        threading.Thread(target=stranger.serve_forever, daemon=True).start()
+        expect(page.get_by_role("status")).to_have_text("This side has lost c, and the page cannot see the other side.")
+        for view in "cluster/c", "groups", "events":
+            visit(page, f"{a.url}/#/{view}")
+        a.kill()
+        b.kill()
+        expect(page.get_by_role("status")).to_contain_text("No node responds.")
+        stranger.shutdown()
+    assert received and not [request for request in received if token in request]

@@ -26,6 +26,12 @@ let connection = new AbortController();
 
 export const currentNode = () => nodes[0];
 
+/**
+ * Whether the token may go to the address of a member that does not respond. Another program may have taken that address,
+ * and only TLS would reveal it. The viewer has chosen the page's own address.
+ */
+export const isSafeWhileSilent = (url) => !token || url.startsWith("https:") || url === origin;
+
 /** Sets the nodes to which the page may fail over, the preferred ones first. */
 export function learnNodes(urls) {
   nodes = [...new Set([nodes[0], ...urls, origin])];
@@ -34,7 +40,7 @@ export function learnNodes(urls) {
 /** Moves to the next node, unless a concurrent request has already left `node`. */
 export function leave(node) {
   if (nodes[0] !== node || nodes.length === 1) return;
-  nodes.push(nodes.shift());
+  nodes = [...nodes.slice(1), ...[node].filter(isSafeWhileSilent)];
   connection.abort();
   connection = new AbortController();
 }

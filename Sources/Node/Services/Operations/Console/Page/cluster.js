@@ -15,7 +15,7 @@ const [MAX_SPELLED, MAX_IN_RING, MAX_FULL_SIZE] = [3, 6, 12];
 const OBSTACLES = {
   unreachable: "This browser cannot reach it.",
   refused: "It runs, but refuses pages from this address. Open its own console.",
-  untrusted: "It has been away for long, so the page sends it your token only over TLS. Open its own console.",
+  untrusted: "Its peers do not vouch for its address, so the page sends it your token only over TLS. Open its own console.",
 };
 const nodeLink = ({ name }) => link(["cluster", name], line(name, 60));
 

@@ -2,7 +2,7 @@
 //
 // The line is built only from `/api/cluster`, `/api/cluster/views` and the topic `hypha.cluster`, on which no client can publish.
 
-import { api, learnNodes, request, responds, token } from "./api.js";
+import { api, isSafeWhileSilent, learnNodes, request, responds } from "./api.js";
 import { clock, plural } from "./format.js";
 import { use, useList, useResource } from "./store.js";
 
@@ -18,9 +18,6 @@ let roster = { members: [], dueAt: 0 };
 /**
  * The dead members of the roster that are missing from `views`. A node forgets a member after a long absence, and without
  * them one side of a long partition would look like a healthy cluster.
- *
- * Another machine may have taken the address of such a member. Only TLS would reveal that, so a page that has a token does
- * not use a plain HTTP address.
  */
 async function forgottenMembers(views) {
   if (views.members > views.nodes.length) return [];
@@ -29,7 +26,13 @@ async function forgottenMembers(views) {
   }
   return roster.members
     .filter((member) => member.state === "dead" && !views.nodes.some(({ name, replica }) => name === member.name || replica === member.replica))
-    .map(({ name, replica, url, state }) => ({ name, replica, state, ...(token && url?.startsWith("http:") ? { obstacle: "untrusted" } : { url }) }));
+    .map(({ name, replica, url, state }) => ({ name, replica, url, state }));
+}
+
+/** Removes the address of a silent node if the token must not go there, so that no view can use it. */
+async function withSafeAddress({ url, ...node }) {
+  if (node.sees || !url || isSafeWhileSilent(url)) return { ...node, url };
+  return { ...node, obstacle: (await responds(url, DIRECT_MS)) ? "untrusted" : "unreachable" };
 }
 
 /** The views that a node has of its side of a partition. If the page cannot read them, the node gets an `obstacle`. */
@@ -46,7 +49,8 @@ async function askDirectly(node) {
 
 async function fetchTopology() {
   const { data: views } = await request("GET", VIEWS, { timeoutMs: 2_500 });
-  const nodes = views.nodes.filter(({ state }) => !["left", "removed"].includes(state)).concat(await forgottenMembers(views));
+  const members = views.nodes.filter(({ state }) => !["left", "removed"].includes(state)).concat(await forgottenMembers(views));
+  const nodes = await Promise.all(members.map(withSafeAddress));
   const silent = nodes.filter(({ sees, url }) => !sees && url);
   learnNodes([...nodes.filter(({ sees, url }) => sees && url), ...silent].map(({ url }) => url));
   // A node that its peers cannot reach may still respond to this page, and report its side of a partition.
