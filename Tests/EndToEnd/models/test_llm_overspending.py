@@ -1,6 +1,5 @@
 """Budgets against providers that bill the most that a request allows, and ordinary calls under the same rules."""
 
-import contextlib
 import threading
 import unicodedata
 import uuid
@@ -15,8 +14,9 @@ from support.provider import chunk, message, responses
 
 RESPONSES, MESSAGES = "/v1/responses", "/v1/messages"
 ASKED, TOLD = {"input": "Why?", "max_output_tokens": 100}, {"messages": HELLO, "max_tokens": 100}
-MCP = {"tools": [{"type": "mcp", "server_url": "u"}]}
-TOOL_CALL, WORD = {"type": "response.output_item.added", "item": {"type": "mcp_call"}}, {"type": "response.output_text.delta", "delta": "Hi"}
+MCP, SEARCH = {"tools": [{"type": "mcp", "server_url": "u"}]}, {"tools": [{"type": "web_search"}]}
+CLAUDES_SEARCH = {"tools": [{"type": "web_search_20250305", "name": "web_search"}]}
+TOOL_CALL, WORD = {"type": "response.output_item.added", "item": {"type": "web_search_call"}}, {"type": "response.output_text.delta", "delta": "Hi"}
 
 
 def test_no_text_has_more_tokens_than_were_reserved(one, gateways, providers):
@@ -44,26 +44,60 @@ def test_only_a_reservation_counts_every_byte(one, gateways, providers):
     assert 16_000 < charged(one, agent) < 40_000
 
 
-def test_hosted_tools_reserve_a_moderate_amount_and_pass_unchanged(one, gateways, providers):
+def test_hosted_tools_stay_within_a_budget(one, gateways, providers):
+    def research(request):
+        """Makes all the calls that the request allows. The model reads all results so far after each."""
+        body, tools = request.body, request.body.get("tools", [])
+        calls = body.get("max_tool_calls") or min([tool.get("max_uses") or 20 for tool in tools] + [20])
+        size = 15_000 if all(tool["type"].startswith("web_search") for tool in tools) and "mcp_servers" not in body else 100_000
+        billed.append(sum(min(100_000, 20 + size * call) for call in range(min(calls, 10 if request.path == MESSAGES else 20) + 1)))
+        return {"usage": {"input_tokens": billed[-1], "output_tokens": 1}, "content": [], "output": []}
+
+    billed = []
+    gateways([one], providers={"p": {"url": providers(default=research).url, "context_tokens": 100_000}})
+    for path, body in [(RESPONSES, ASKED | SEARCH), (RESPONSES, ASKED | MCP), (RESPONSES, ASKED | SEARCH | {"max_tool_calls": None}),
+                       (MESSAGES, TOLD | CLAUDES_SEARCH), (MESSAGES, TOLD | {"mcp_servers": [{"url": "u"}]})]:
+        billed.clear()
+        agent = agent_with(one, tokens=1_100_000)
+        statuses = [post(one, body, path, f"hypha:{agent}").status_code for _ in range(6)]
+        assert (statuses[0], statuses[-1]) == (200, 429) and sum(billed) <= 1_100_000, (body, statuses, billed)
+
+
+def test_each_reading_after_a_hosted_call_is_reserved(one, gateways, providers):
     provider = providers(default=lambda request: message([]) if request.path == MESSAGES else responses(request.body | {"tools": []}))
-    gateways([one], providers={"p": provider, "strict": {"url": provider.url, "hosted_tool_tokens": 500_000},
+    gateways([one], providers={"p": {"url": provider.url, "context_tokens": 200_000},
+                               "strict": {"url": provider.url, "hosted_tool_tokens": 500_000, "hosted_tool_calls": 1},
                                "chat": {"url": providers().url, "dialects": ["chat"]}},
              models={"m": "p/big", "strict": "strict/big", "translated": "chat/big"})
-    for path, body, tokens in [
-        (RESPONSES, ASKED | MCP, 20_000), (RESPONSES, ASKED | MCP | {"max_tool_calls": 500}, 200_000),
-        (RESPONSES, ASKED | MCP | {"tool_choice": "none"}, 0), (RESPONSES, ASKED | MCP | {"model": "strict"}, 500_000),
-        (MESSAGES, TOLD | {"tools": [{"type": f"web_{kind}_20250910", "max_uses": 2} for kind in ("search", "fetch")]}, 80_000),
-        (MESSAGES, TOLD | {"mcp_servers": [{"url": "u"}]}, 20_000),
-        (MESSAGES, TOLD | {"MCP_Servers": [{"url": "u"}]}, 20_000),
+    five, fetch = {"max_tool_calls": 5}, {"type": "web_fetch_20250910", "max_uses": 2}
+    for path, body, tokens, added in [
+        (RESPONSES, ASKED | SEARCH, 300_000, five), (RESPONSES, ASKED | SEARCH | {"max_tool_calls": 2}, 60_000, {}),
+        (RESPONSES, ASKED | MCP, 1_000_000, five), (RESPONSES, ASKED | MCP | {"tool_choice": "none"}, 0, {}),
+        (RESPONSES, ASKED | SEARCH | {"model": "strict"}, 500_000, {"max_tool_calls": 1}),
+        (RESPONSES, ASKED | MCP | {"max_tool_calls": 0}, 200_000_000, {}),
+        (RESPONSES, ASKED | MCP | {"max_tool_calls": 1, "extra_body": {"max_tool_calls": 3}}, 600_000, {}),
+        (MESSAGES, TOLD | CLAUDES_SEARCH, 300_000, {"tools": [CLAUDES_SEARCH["tools"][0] | {"max_uses": 5}]}),
+        (MESSAGES, TOLD | {"tools": [fetch]}, 400_000, {}),
+        (MESSAGES, TOLD | {"mcp_servers": [{"url": "u"}]}, 2_000_000, {}), (MESSAGES, TOLD | {"MCP_Servers": [{"url": "u"}]}, 2_000_000, {}),
     ]:
-        put(one, f"/api/model-limits/agent/{(agent := agent_with(one, tokens=tokens + 2_000))}", tokens_per_minute=2_000)
+        put(one, f"/api/model-limits/agent/{(agent := agent_with(one, tokens=tokens + 8_000))}", tokens_per_minute=2_000)
         response = post(one, body, path, f"hypha:{agent}")
-        assert response.ok and provider.seen[-1].body == body | {"model": "big"}, response.text
+        assert response.ok and provider.seen[-1].body == body | {"model": "big"} | added, (body, response.text)
+        assert ("Hypha-Max-Tool-Calls" in response.headers) == bool(added)
         if tokens:
             refusal = post(one, body, path, f"hypha:{agent_with(one, tokens=tokens)}")
-            assert refusal.status_code == 429 and "hosted_tool_tokens" in refusal.text
+            assert refusal.status_code == 429 and "max_tool_calls" in refusal.text, body
+        assert post(one, body, path, f"hypha:{uuid.uuid4()}").ok and provider.seen[-1].body == body | {"model": "big"}
     body = ASKED | {"model": "translated", "tools": [{"type": "web_search"}, {"type": "function", "name": "f"}]}
     assert post(one, body, RESPONSES, f"hypha:{agent_with(one, tokens=2_000)}").ok
+
+
+def test_a_budget_refuses_a_hosted_tool_whose_calls_have_no_limit(one, gateways, providers):
+    gateways([one], providers={"p": providers(default={"choices": [{"message": {"content": "Hi"}}]})})
+    body = TOLD | {"tools": [{"type": "browser_search"}]}
+    refusal = post(one, body, key=f"hypha:{agent_with(one, tokens=10**9)}")
+    assert refusal.status_code == 400 and "cannot limit the calls of the hosted tool" in refusal.text
+    assert post(one, body, key=f"hypha:{uuid.uuid4()}").ok
 
 
 def test_a_stream_that_is_stopped_or_breaks_off_pays_for_the_hosted_calls_that_it_began(one, gateways, providers):
@@ -74,33 +108,10 @@ def test_a_stream_that_is_stopped_or_breaks_off_pays_for_the_hosted_calls_that_i
 
     gateways([one], providers={"p": providers(default=respond)})
     for calls, is_stopped in (0, False), (3, False), (0, True), (3, True):
-        with post(one, ASKED | MCP | {"stream": True}, RESPONSES, f"hypha:{(agent := agent_with(one, tokens=10**8))}", stream=True) as response:
+        with post(one, ASKED | SEARCH | {"stream": True}, RESPONSES, f"hypha:{(agent := agent_with(one, tokens=10**8))}", stream=True) as response:
             # The response can begin before the gateway has read all the calls.
             assert response.ok and (any(b'"Hi"' in line for line in response.iter_lines(None)) if is_stopped else events(response))
-        assert 0 < charged(one, agent) - calls * 20_000 < 2_000
-
-
-def test_hosted_calls_use_the_shares_of_all_nodes_and_end_with_the_budget(three, gateways, providers):
-    def respond(request):
-        for _ in range(30):
-            yield from [TOOL_CALL, WORD]
-            if not received.acquire(timeout=20) or request.is_closed(0.1):
-                return
-
-    received, text = threading.Semaphore(0), b""
-    gateways(three, providers={"p": providers(default=respond)})
-    agent = agent_with(three[0], 3, tokens=190_000)
-    with contextlib.suppress(requests.exceptions.ChunkedEncodingError):
-        for piece in post(three[0], ASKED | MCP | {"stream": True}, RESPONSES, f"hypha:{agent}", stream=True).iter_content(None):
-            text += piece
-            if b'"Hi"' in piece:
-                # A stream does not wait for shares. These writes follow its request to the peers, and then their transfers.
-                for node in three:
-                    put(node, f"/api/context/global/{node.name}?ack=mem:3", value=len(text))
-                received.release()
-    received.release()
-    assert text.count(b"mcp_call") == 9 and b"another call of a hosted tool" in text
-    assert charged(three[0], agent) > 190_000 and post(three[0], key=f"hypha:{agent}").status_code == 429
+        assert 0 < charged(one, agent) - sum(range(calls + 1)) * 20_000 < 6_000
 
 
 def test_small_calls_pass_a_large_one_until_only_they_are_in_its_way(one, gateways, providers):

@@ -139,7 +139,9 @@ struct Provider: JSONRecord {
     private(set) var maxOutputTokens = 128_000
     /// The context size of a model for which the provider states none.
     private(set) var contextTokens = 1_050_000
-    /// The input that one call of a hosted tool is assumed to add.
+    /// The limit on the calls of hosted tools for a request under a budget that has none of its own.
+    private(set) var hostedToolCalls = 5
+    /// The most that the result of one hosted search is assumed to have.
     private(set) var hostedToolTokens = 20_000
 
     fileprivate(set) var name: Name = "", key = ""
@@ -164,6 +166,7 @@ struct Provider: JSONRecord {
         .field("priority", \.status.priority, .integer(-1_000...1_000)),
         .field("max_output_tokens", \.maxOutputTokens, .integer(16...10_000_000)),
         .field("context_tokens", \.contextTokens, .integer(16...100_000_000)),
+        .field("hosted_tool_calls", \.hostedToolCalls, .integer(1...HostedToolUse.mostCalls)),
         .field("hosted_tool_tokens", \.hostedToolTokens, .integer(0...100_000_000)),
         .ifSet("length_field", \.declaredLengthField, .choice),
     ]

@@ -34,7 +34,7 @@ package enum GatewayFrame: Sendable {
     /// The heartbeat, with the state of each provider by name.
     case status([Name: ProviderStatus])
     case estimate(Estimate)
-    /// Requests more output for a stream that has outgrown the model's assumed maximum, or input for its hosted tools.
+    /// Requests more output for a stream that has outgrown the model's assumed maximum.
     case extend(tokens: TokenUsage)
     /// The most that a stream has used so far. The node charges it if it loses the gateway.
     case progress(TokenUsage)

@@ -214,17 +214,15 @@ extension Models {
         return true
     }
 
-    /// Reserves more for a stream that has outgrown the model's assumed maximum, or calls a hosted tool.
+    /// Reserves more for a stream that has outgrown the model's assumed maximum.
     private mutating func extend(_ number: UInt64, by tokens: TokenUsage, _ tx: inout Transaction) throws(NodeError) {
-        guard let reservation = attempts[number]?.reservation, let sinceMs = attempts[number]?.queuedMs else { return }
-        let extended = try tx.with(Spending.self) { try $0.extend(reservation, by: tokens, sinceMs: sinceMs, &$1) }
+        guard let reservation = attempts[number]?.reservation else { return }
+        let extended = try tx.with(Spending.self) { try $0.extend(reservation, by: tokens, &$1) }
         guard let extended else {
             throw NodeError(
                 .budgetExceeded,
-                tokens.completionTokens == 0
-                    ? "the budget cannot pay for another call of a hosted tool; limit these calls, or raise the budget"
-                    : "the response has exceeded \(reservation.tokens.completionTokens) tokens, and its budget cannot "
-                        + "pay for more; set a length limit, or raise the budget")
+                "the response has exceeded its \(reservation.tokens.total) reserved tokens, and its budget cannot pay "
+                    + "for more; set a length limit, or raise the budget")
         }
         try record(extended, of: number, &tx)
     }

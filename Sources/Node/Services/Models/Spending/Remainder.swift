@@ -99,8 +99,8 @@ struct Remainder: Sendable {
                 + "reserves the model's context size. Send the input itself, set the provider's context_tokens"
         case .compaction: "a compaction reserves the model's maximum output, so set the provider's max_output_tokens"
         case .tools:
-            "each hosted tool, such as web search or file search, reserves the provider's hosted_tool_tokens. "
-                + "Remove these tools, lower the call's length limit"
+            "each call of a hosted tool reserves the prompt again, with hosted_tool_tokens for each web search, and the "
+                + "model's context size for other tools. Lower max_tool_calls or max_uses, remove these tools"
         }
     }
 }

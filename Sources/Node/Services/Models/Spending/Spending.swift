@@ -76,8 +76,6 @@ package struct Spending: Service {
         fileprivate let allowances: [Allowance]
         fileprivate var charge: Charge
         package fileprivate(set) var tokens: TokenUsage
-        /// The input of hosted tools for which no share was free yet.
-        fileprivate var owedTokens = 0
         package let price: Price?
 
         package var hold: Hold { Hold(charge, in: allowances.map(\.key)) }
@@ -120,10 +118,9 @@ package struct Spending: Service {
     }
 
     /// Reserves a call in all of its budgets, or in none. `LengthCap` chooses the length if the request has no limit.
-    /// `own` is the call's reservation so far, whose refund it cannot wait for.
     package mutating func reserve(
         _ estimate: GatewayFrame.Estimate, at price: Price?, from allowances: [Allowance], _ urgency: Urgency,
-        beside own: Reservation? = nil, _ tx: inout Transaction
+        _ tx: inout Transaction
     ) throws(NodeError) -> Verdict {
         if let stop = allowances.lazy.compactMap(\.stop).first { return .refused(stop) }
         try tx.cluster.checkWritable()
@@ -159,7 +156,6 @@ package struct Spending: Service {
                 let reserved = try Ledger.running(in: allowance.key, at: present, tx)[unit]
                 let settled = shares.spent - min(shares.spent, reserved)
                 left[index] = min(free[index] + reserved, shares.amount - min(shares.amount, settled))
-                left[index] -= min(left[index], own?.charge[unit] ?? 0)
             }
         }
         var length = estimate.outputTokens
@@ -223,30 +219,19 @@ package struct Spending: Service {
         return .reserved(reservation, cap: length < estimate.outputTokens || mayOverrun ? length : nil)
     }
 
-    /// Adds to the reservation of a running call. Returns nil if its budgets cannot pay.
-    ///
-    /// Output must come from this node's free share. Hosted tools are too common for that, and a stream cannot wait. So
-    /// while peers or other calls hold the rest, it may owe as much as it has reserved, until its next extension.
+    /// Adds to the reservation of a running call. Returns nil if this node's free share cannot pay, because a stream cannot
+    /// wait for more.
     package mutating func extend(
-        _ reservation: Reservation, by tokens: TokenUsage, sinceMs: UInt64, _ tx: inout Transaction
+        _ reservation: Reservation, by tokens: TokenUsage, _ tx: inout Transaction
     ) throws(NodeError) -> Reservation? {
         var (estimate, extended) = (GatewayFrame.Estimate(), reservation)
-        estimate.inputTokens = reservation.owedTokens + tokens.promptTokens
-        estimate.outputTokens = tokens.completionTokens
-        let (price, mayOwe) = (reservation.price, tokens.completionTokens == 0)
-        let urgency: Urgency = mayOwe ? .waiting(sinceMs: sinceMs) : .immediate(waiting: 1)
-        switch try reserve(estimate, at: price, from: reservation.allowances, urgency, beside: reservation, &tx) {
-        case .reserved(let added, _):
-            (extended.charge, extended.owedTokens) = (reservation.charge + added.charge, 0)
-            extended.tokens.promptTokens += added.tokens.promptTokens
-            extended.tokens.completionTokens += added.tokens.completionTokens
-        case .awaitingPeers, .awaitingRefunds:
-            let owed = Charge(estimate.tokens(length: 0), price)
-            let units = reservation.allowances.flatMap { $0.budget.limits.map(\.unit) }
-            guard mayOwe, units.allSatisfy({ owed[$0] <= reservation.charge[$0] }) else { return nil }
-            extended.owedTokens = estimate.inputTokens
-        case .refused: return nil
-        }
+        (estimate.inputTokens, estimate.outputTokens) = (tokens.promptTokens, tokens.completionTokens)
+        let verdict = try reserve(
+            estimate, at: reservation.price, from: reservation.allowances, .immediate(waiting: 1), &tx)
+        guard case .reserved(let added, _) = verdict else { return nil }
+        extended.charge = reservation.charge + added.charge
+        extended.tokens.promptTokens += added.tokens.promptTokens
+        extended.tokens.completionTokens += added.tokens.completionTokens
         return extended
     }
 

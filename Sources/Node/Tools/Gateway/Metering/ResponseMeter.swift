@@ -32,7 +32,7 @@ struct ResponseMeter {
 
     var upperOutputTokens: Int { max(usage.completionTokens, output.total.upper) }
     var hasOutput: Bool { output.total.upper > 0 }
-    /// The input that hosted tools are assumed to have added so far.
+    /// The input that hosted tools may have added so far.
     var toolTokens: Int { tools.usedTokens(shownCalls: toolCalls) }
 
     init(_ request: ProviderRequest, began: ContinuousClock.Instant) {

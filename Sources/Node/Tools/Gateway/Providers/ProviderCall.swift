@@ -30,7 +30,7 @@ struct ProviderCall {
         "openai-version", "x-should-retry",
     ]
     /// The headers that a stream has even if it begins with a keep-alive, after which its route may still change.
-    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens"]
+    private static let earlyHeaders: [Name] = ["Hypha-Dropped", "Hypha-Max-Tokens", "Hypha-Max-Tool-Calls"]
 
     private var request: ProviderRequest
     private let gateway: ModelGateway
@@ -39,7 +39,6 @@ struct ProviderCall {
     private var meter: ResponseMeter
     /// The output of all choices that the node has reserved, if a budget covers the call.
     private var reservedOutput = 0
-    private var reservedToolTokens = 0
     /// The stream's usage so far, as the node knows it.
     private var progress = TokenUsage()
     private var translator: ResponseTranslator?
@@ -67,7 +66,7 @@ struct ProviderCall {
     mutating func run(cap: Int?) async -> (frames: [GatewayFrame], ending: GatewayFrame.Ending) {
         var ending = GatewayFrame.Ending()
         reservedOutput = (cap ?? request.estimate.outputTokens) * request.estimate.choices
-        (request.cap, reservedToolTokens) = (cap, request.hostedTools.reservedTokens)
+        request.cap = cap
         do { try await relay() } catch {
             var failure = Self.failure(for: error)
             // An error before the first token is not billed. A timeout or a lost connection may be.
@@ -129,13 +128,8 @@ struct ProviderCall {
             && meter.upperOutputTokens > reservedOutput
     }
 
-    /// Requests input for the hosted calls that a stream has begun, and more output if it has no length limit. The node
-    /// ends the call if its budget cannot pay.
+    /// Requests more output for a stream that has no length limit. The node ends the call if its budget cannot pay.
     private mutating func extendReservation() async {
-        if case let more = meter.toolTokens - reservedToolTokens, more > 0 {
-            reservedToolTokens += more
-            await send([.extend(tokens: TokenUsage(promptTokens: more, completionTokens: 0))])
-        }
         guard hasOutgrownReservation else { return }
         let more = min(meter.upperOutputTokens - reservedOutput + Self.extensionTokens, TokenUsage.range.upperBound)
         reservedOutput += more
@@ -254,6 +248,7 @@ struct ProviderCall {
         head.headers = ["Hypha-Route": "\(request.offer.route)", "Hypha-Gateway": gateway.name]
         head.headers["Hypha-Dropped"] = request.dropped.header
         head.headers["Hypha-Max-Tokens"] = (request.loweredLength ?? request.cap).map { "\($0)" }
+        head.headers["Hypha-Max-Tool-Calls"] = request.hostedTools.addedLimit.map { "\($0)" }
         let relayed = response.headers.filter { name, value in
             Self.relayedHeaders.contains(where: name.hasPrefix) && name.utf8.count + value.utf8.count <= 256
                 && name.utf8.allSatisfy(\.isInIdentifier) && value.utf8.allSatisfy { (32..<127).contains($0) }

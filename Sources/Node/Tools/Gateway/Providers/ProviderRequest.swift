@@ -113,7 +113,11 @@ struct ProviderRequest: Sendable {
             // The server may have gained the endpoint.
             adaptation.quirks.remove(.lacks(preferredTarget))
         }
-        if !isTranslated { hostedTools = HostedToolUse(json, at: target, of: provider) }
+        if !isTranslated {
+            hostedTools = try HostedToolUse(
+                json, at: target, of: provider, ownTokens: max(worstTokens, referredTokens) + estimate.outputTokens,
+                contextTokens: contextTokens, isBudgeted: offer.isBudgeted)
+        }
         if hostedTools.reservedTokens > max(worstTokens, referredTokens) { estimate.basis = .tools }
         if !estimate.needsCap, offer.endpoint == .chat, !isTranslated, json["max_tokens"] ?? .null == .null,
             provider.lengthField == .maxTokens, !provider.needsMaxTokens
@@ -226,6 +230,7 @@ struct ProviderRequest: Sendable {
         var changes = lengthChanges(to: json, cap: cap)
         if let cap, cap != length.limit { fitThinking(of: json, into: cap, in: &changes) }
         setModel(of: json, in: &changes)
+        if !isTranslated { changes.merge(hostedTools.changes) { $1 } }
         changes["previous_response_id"] = tagger?.previous.map { .string($0.original) }
         if isStream, target == .chat || target == .completions, json["stream_options"]?["include_usage"] != true,
             !adaptation.quirks.contains(.refusesStreamOptions)
