@@ -47,14 +47,15 @@ extension NodeCore {
 
     static func route<Input: JSONRecord, Output>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", label: String, needs: [Need],
-        statuses: KeyValuePairs<Int, String> = [:], with change: (inout Operation) -> Void = { _ in },
+        statuses: KeyValuePairs<Int, String> = [:], audit: Audit? = nil,
+        with change: (inout Operation) -> Void = { _ in },
         _ handler: @escaping @Sendable (inout NodeCore, Input, Request, inout Reaction) throws -> Response<Output>
     ) -> Entry {
         let layout = RequestLayout<Input>(method, path)
         var operation = Operation(
             method, path, summary, about: about, tag: Tag("Cluster and node", label: label, readsAgent: false),
             needs: needs, traits: RequestTraits(.status, isList: Output.self is any Sequence.Type, needsState: false),
-            statuses: statuses, input: layout, output: Output.self)
+            statuses: statuses, audit: audit, input: layout, output: Output.self)
         change(&operation)
         let target = Endpoint.Target.node { (core, request, body, reaction) throws(NodeError) in
             let input = try layout.read(request.parameters, body: body, .strict)
@@ -166,7 +167,9 @@ extension NodeCore {
                 Makes this empty node the first voter of a new cluster, which other nodes can then join. Send it once, \
                 to one node. Two clusters never merge.
                 """, label: "cluster", needs: [.manage("members")],
-            statuses: [201: "The cluster is founded.", 401: forOperator, 409: "The node already belongs to a cluster."]
+            statuses: [
+                201: "The cluster is founded.", 401: forOperator, 409: "The node already belongs to a cluster.",
+            ], audit: .byHandler(["cluster.founded"])
         ) { (core, _: NoInput, _, reaction) -> Response<Founded> in
             let id = try core.engine.found(&reaction)
             try core.audit("cluster.founded", id.description, &reaction)
@@ -186,7 +189,7 @@ extension NodeCore {
                 204: "The member is removed.",
                 401: forOperator, 403: "The request is for a tenant.", 404: "There is no such member.",
                 409: "The member is alive, several dead members have this name, or this node reaches no majority.",
-            ]
+            ], audit: .byHandler(["member.removed"])
         ) { (core, member: NamedMember, _, reaction) -> Response<GivenUpDisk> in
             let successor = try core.engine.remove(member: member.name, force: member.isForced, &reaction)
             try core.audit("member.removed", member.name, &reaction)
@@ -251,7 +254,7 @@ extension NodeCore {
                 401: forOperator,
                 404: "There is no such member.",
                 409: noKeys + " `evict` and `revoke` also need a majority, or `force`.",
-            ]
+            ], audit: .byHandler(["key.created", "member.evicted", "authority.replaced"])
         ) {
             $0.attachment = KeyMaterial.self
         } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
@@ -277,7 +280,7 @@ extension NodeCore {
             .delete, "/api/cluster/keys/{id}", "Drop a key",
             about: "An offline member that has no other key must then be given a new one by hand.", label: "keys",
             needs: needs,
-            statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys]
+            statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys], audit: .byHandler(["key.dropped"])
         ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
             try core.engine.checkJoined()
             try core.engine.dropKey(key.id, &reaction)

@@ -40,7 +40,7 @@ extension NodeCore {
             statuses: [
                 200: "The upgrade is `finishing` or `finished`.", 401: forOperator, 403: "The request is for a tenant.",
                 409: "A member is unreachable, or runs an earlier release.",
-            ]
+            ], audit: .byHandler(["cluster.upgraded"])
         ) { (core, _: NoInput, _, reaction) -> Response<UpgradeStatus> in
             if try core.engine.finishUpgrade(&reaction) {
                 let version = core.engine.cluster.version.required

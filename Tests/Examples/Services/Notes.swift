@@ -41,7 +41,7 @@ package struct Notes: Service {
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/api/notes", "Add a note", tag: Tag("Notes"), needs: [.write(.memory, "notes")],
-            statuses: [201: "The note.", 200: "It exists already."]
+            statuses: [201: "The note.", 200: "It exists already."], audit: .exempt(.content)
         ) { try create($1, &$2) }.idempotent(.byID),
         Route(.get, "/api/notes", "List notes", tag: Tag("Notes"), needs: [.read(.memory, "notes")]) {
             try list($1, $2)

@@ -31,7 +31,10 @@ package struct Polls: Service {
     }
 
     package static let routes: [Route<Self>] = [
-        Route(.put, "/api/polls/{poll}/vote", "Vote", tag: tag, needs: [.write(.memory, "polls")]) {
+        Route(
+            .put, "/api/polls/{poll}/vote", "Vote", tag: tag, needs: [.write(.memory, "polls")],
+            audit: .exempt(.content)
+        ) {
             (_, vote: Vote, tx) in
             try tx.set(ballots[tx.agent()], in: vote.poll, to: vote.option)
             return .ok(try tally(vote.poll, tx))

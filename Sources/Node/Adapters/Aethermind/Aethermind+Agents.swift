@@ -24,7 +24,7 @@ extension Aethermind {
             about: "A gateway runs the agent, unless a worker claims tasks under its name.", tag: tag, needs: [],
             statuses: [
                 201: "The agent.", 200: "The existing agent was updated.", 507: "The limit of agents is reached.",
-            ]
+            ], audit: .exempt(.agentState)
         ) { try create($1, $0, &$2) },
         Route(.get, "/api/agents/{id}", "Get an agent", tag: tag, needs: [.read(.agent)], statuses: [404: unknown]) {
             (workflows: inout Workflows, agent: AgentPath, tx) -> Response<RunnableAgent> in
@@ -32,7 +32,7 @@ extension Aethermind {
         },
         Route(
             .delete, "/api/agents/{id}", "Delete a prompt-based agent", tag: tag, needs: [], traits: .end,
-            statuses: [404: unknown, 409: "The agent is not prompt-based."]
+            statuses: [404: unknown, 409: "The agent is not prompt-based."], audit: .unlessOwn("prompt.deleted")
         ) { (workflows: inout Workflows, agent: AgentPath, tx) -> Response<NoContent> in
             let name = try agent.name(to: .act, workflows, tx)
             guard Prompt.exists(name, tx) else {
@@ -43,7 +43,8 @@ extension Aethermind {
         },
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent, by its name or id", tag: tag,
-            needs: [.start(Workflows.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started
+            needs: [.start(Workflows.unnamed)], traits: Workflows.writesThenWaits, statuses: Workflows.started,
+            audit: .exempt(.work)
         ) { (workflows: inout Workflows, request: AgentRun, tx) -> Response<ExecutionView> in
             try workflows.run(request.run, metadata: request.context, &tx)
         },

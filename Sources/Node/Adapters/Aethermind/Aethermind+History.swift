@@ -45,7 +45,7 @@ extension Aethermind {
         },
         Route(
             .delete, "/api/logs", "Hide the existing log lines", about: "They remain under `/api/logs`.", tag: tag,
-            needs: [.all(.write, .task, ">"), .all(.manage, .task, ">")]
+            needs: [.all(.write, .task, ">"), .all(.manage, .task, ">")], audit: .always("logs.cleared")
         ) { (_, _: NoInput, tx) -> Response<NoContent> in
             let now = tx.cluster.uniqueStamp()
             return .noContent(stamp: try tx.set(logsClearedAt, in: "logs", to: now))

@@ -30,7 +30,7 @@ extension Aethermind {
 
     package static let commands: [Command<Self>] = [
         // The server sends this command for each client of the adapter's WebSocket.
-        Command("channels", reply: .acknowledgement("channels"), needs: watching) {
+        Command("channels", reply: .acknowledgement("channels"), needs: watching, audit: .exempt(.connection)) {
             (service: inout Self, _: NoInput, tx) -> Response<NoContent> in
             guard let session = tx.call.session else { return .noContent() }
             service.watchers[session] = .channels(["*"])
@@ -48,7 +48,9 @@ extension Aethermind {
     private static func changingChannels(
         _ type: StaticString, reply: StaticString, _ change: @escaping @Sendable (Set<String>, [String]) -> Set<String>
     ) -> Command<Self> {
-        Command(type, withField: "channels", reply: .acknowledgement(reply), needs: watching) {
+        Command(
+            type, withField: "channels", reply: .acknowledgement(reply), needs: watching, audit: .exempt(.connection)
+        ) {
             (service: inout Self, request: Channels, tx) -> Response<NoContent> in
             guard let session = tx.call.session, case .channels(let old)? = service.watchers[session] else {
                 throw NodeError.invalid(field: "channels", "available only on \(prefix)/ws")

@@ -11,7 +11,8 @@ extension Aethermind {
             try workflows.definitions(page.page, tx, as: Listed.init)
         },
         Route(
-            .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.define()], statuses: Workflows.defined
+            .post, "/api/workflows", "Create a workflow", tag: tag, needs: [.define()], statuses: Workflows.defined,
+            audit: .byHandler(["workflow.set"])
         ) {
             (workflows: inout Workflows, given: LinkedWorkflow, tx) in
             var new = given
@@ -22,7 +23,8 @@ extension Aethermind {
         },
         Route(
             .post, "/api/workflows/{name}/estimate", "Estimate the cost of an execution", tag: tag,
-            needs: [.read(.task, "{name}")], traits: .read, statuses: [404: "There is no such workflow."]
+            needs: [.read(.task, "{name}")], traits: .read, statuses: [404: "There is no such workflow."],
+            audit: .exempt(.readOnly)
         ) { (workflows: inout Workflows, request: EstimateRequest, tx) in
             .ok(try CostEstimate(request.name, &workflows, tx))
         },

@@ -67,7 +67,7 @@ package struct CloudEvents: Service {
             statuses: [
                 204: "The events are published. `Location` names a single one.",
                 409: "Another event has this source and id.",
-            ],
+            ], audit: .exempt(.delegated),
             input: input, output: NoContent.self)
         operation.accept(Structured.self)
         operation.body?.mediaType = CloudEvent.structuredType

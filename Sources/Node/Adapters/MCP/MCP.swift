@@ -36,7 +36,9 @@ package struct MCP: Service {
                 tag: tag, input: NoInput.self), headers: headers
         ) { call, _ in begin(call) },
         ExchangeRoute(
-            Operation(.delete, "/mcp", "End a session; nodes store none", tag: tag, output: NoContent.self)
+            Operation(
+                .delete, "/mcp", "End a session; nodes store none", tag: tag, audit: .exempt(.readOnly),
+                output: NoContent.self)
         ) { _, _ in Exchange(nil, .end(nil, status: 204)) },
     ]
 

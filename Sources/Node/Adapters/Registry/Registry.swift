@@ -20,7 +20,8 @@ package struct Registry: Service {
             .post, "/compat/registry/agents", "Register an agent",
             about: "If the agent exists, the fields in the body are replaced and the others are kept.", tag: tag,
             needs: [],
-            statuses: [200: "Registered again.", 201: "Registered.", 403: Agents.otherAgent, 507: Agents.full]
+            statuses: [200: "Registered again.", 201: "Registered.", 403: Agents.otherAgent, 507: Agents.full],
+            audit: .exempt(.agentState)
         ) { try register($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .get, "/compat/registry/agents", "Find agents by type, status and capability",
@@ -36,15 +37,19 @@ package struct Registry: Service {
         },
         Route(
             .delete, agent, "Retire an agent", about: "The same as `DELETE /api/agents/{agent_id}`.", tag: tag,
-            needs: owner, statuses: [403: Agents.otherAgent, 404: Agents.unknown]
+            needs: owner, statuses: [403: Agents.otherAgent, 404: Agents.unknown], audit: .unlessOwn("agent.retired")
         ) { (_, path: AgentPath, tx) -> Response<NoContent> in
             .noContent(stamp: try tx.with(Agents.self) { try $0.retire(path.agent, by: $1.caller, &$1) })
         },
         Route(
             .post, agent + "/heartbeat", "Send a heartbeat",
-            about: "The same as `POST /api/agents/{agent_id}/heartbeat`.", tag: tag, needs: owner, statuses: changed
+            about: "The same as `POST /api/agents/{agent_id}/heartbeat`.", tag: tag, needs: owner, statuses: changed,
+            audit: .exempt(.agentState)
         ) { (_, path: AgentPath, tx) in try respond(&tx) { try $0.heartbeat(of: path.agent, by: $1.caller, &$1) } },
-        Route(.post, agent + "/status", "Set an agent's status", tag: tag, needs: owner, statuses: changed) {
+        Route(
+            .post, agent + "/status", "Set an agent's status", tag: tag, needs: owner, statuses: changed,
+            audit: .exempt(.agentState)
+        ) {
             try setStatus($1, &$2)
         },
         Route(

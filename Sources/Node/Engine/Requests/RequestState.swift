@@ -14,6 +14,8 @@ package struct RequestState: Sendable {
     var blobs: [BlobDigest] = []
     /// The text of the trace context that new events keep (`EventWriter.keep`).
     var traceparent: [UInt8]?
+    /// Set during `Transaction.observingWrites`.
+    var observedWrites: ObservedWrites?
     /// When the request has arrived, if it has then waited for blobs. Earlier searches for them do not count.
     package var heldSince: Instant?
 

@@ -99,7 +99,7 @@ package enum ServerRoute: Sendable {
             statuses: [
                 201: "The ticket.", 401: "The request has no token.",
                 409: "The cluster has no key to sign the ticket with.",
-            ],
+            ], audit: .exempt(.connection),
             input: TicketQuery.self, output: Ticket.self)
         var consoleFile = Operation(
             .get, "/console/{file}", "Get a module or the style sheet of the web console", tag: reference,

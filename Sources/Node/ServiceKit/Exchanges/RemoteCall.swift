@@ -72,7 +72,7 @@ extension RemoteCall {
     ) -> Operation {
         var operation = Operation(
             .post, path, summary, about: about, tag: tag, needs: [],
-            statuses: [200: "The response, or an event stream that ends with it."],
+            statuses: [200: "The response, or an event stream that ends with it."], audit: .exempt(.delegated),
             input: RequestLayout<Input>(.post, path),
             output: Result.self)
         operation.accept(Envelope.self)

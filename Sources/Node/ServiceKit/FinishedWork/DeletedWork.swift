@@ -19,6 +19,11 @@ package struct DeletedWork: JSONView {
 }
 
 extension Transaction {
+    /// The rule of `ObservedWrites` for a task or execution, whose owner is its poster or starter.
+    package func needsAudit(toDelete document: String) -> Bool {
+        caller.isAuditedAsOperator || Owner(documents.owner(of: document)) != caller.owner
+    }
+
     /// Deletes finished work for a client. The deletion takes effect right after the document's last write, so it
     /// spares new work with the same id that this node does not know yet.
     package mutating func deleteFinished(_ document: String) throws(NodeError) {

@@ -56,7 +56,9 @@ extension APIReference {
             ("operationId", .string(endpoint.operationID)), ("tags", .array([.string(endpoint.tag.name)])),
             ("summary", .string(endpoint.summary)),
         ]
-        if !endpoint.about.isEmpty { members.append(("description", .string(endpoint.about))) }
+        let paragraphs = [endpoint.about, endpoint.audit?.explanation ?? ""].filter { !$0.isEmpty }
+        if !paragraphs.isEmpty { members.append(("description", .string(paragraphs.joined(separator: "\n\n")))) }
+        if let audit = endpoint.audit { members.append(("x-audit-events", .texts(audit.eventTypes))) }
         let common = endpoint.commonParameters.map { Self.reference("parameters", $0) }
         // OpenAPI 3.1, section 4.8.12.1: `Content-Type` cannot be a parameter.
         let parameters = endpoint.parameters.filter { $0.name != "Content-Type" }.map(parameter) + common

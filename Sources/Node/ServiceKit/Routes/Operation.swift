@@ -122,6 +122,8 @@ package struct Operation: Sendable {
     package let about: String
     package let needs: [Need]
     package let traits: RequestTraits
+    /// Nil only for a `GET`.
+    package let audit: Audit?
     package var parameters: [Parameter]
     package var body: Body?
     /// The JSON body of the example in the API reference. By default it is generated from the required fields.
@@ -152,12 +154,18 @@ package struct Operation: Sendable {
     ///   are writes. A `DELETE` also works at the memory limit.
     /// - Parameter statuses: Descriptions by status code. Successes have `Output` as their body, and errors
     ///   `NodeError`. If no success is listed, the route has 200, or 204 if `Output` is `NoContent`.
+    /// - Parameter audit: Required for all methods but `GET`. No node starts if a route lacks it.
     package init<Input, Output: JSONRepresentable>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
-        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], input: RequestLayout<Input>,
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: Audit? = nil,
+        input: RequestLayout<Input>,
         output: Output.Type
     ) {
         (self.method, self.path, self.tag, self.summary, self.about) = (method, path, tag, summary, about)
+        precondition(
+            method == .get || audit != nil, "\(method.rawValue) \(path) must declare `audit:`, an event or an exemption"
+        )
+        self.audit = audit
         idempotency = method == .post ? .none : .inherent
         parameters = input.parameters.map { place, field in
             Parameter(
@@ -189,12 +197,13 @@ package struct Operation: Sendable {
     /// Describes a route whose `Input` has the default layout for its method.
     package init<Input: JSONRecord, Output: JSONRepresentable>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need] = [],
-        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], input: Input.Type = NoInput.self,
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: Audit? = nil,
+        input: Input.Type = NoInput.self,
         output: Output.Type
     ) {
         self.init(
             method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
-            input: RequestLayout<Input>(method, path), output: output)
+            audit: audit, input: RequestLayout<Input>(method, path), output: output)
     }
 
     /// The parameter names in a path template, in order.

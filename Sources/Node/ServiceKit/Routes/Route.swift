@@ -15,24 +15,23 @@ package struct Route<Owner: Service>: Sendable {
     package private(set) var operation: Operation
     package let handler: Handler
 
-    /// With `audit`, each successful request publishes an audit event of that type, whose data is the input.
     package init<Input: JSONRecord, Output>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
-        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: String? = nil,
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: Audit? = nil,
         coordinated: Coordination<Owner, Input, Output>? = nil,
         handler: @escaping @Sendable (inout Owner, Input, inout Transaction) throws -> Response<Output>
     ) {
         let layout = RequestLayout<Input>(method, path)
         operation = Operation(
             method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
-            input: layout, output: Output.self)
+            audit: audit, input: layout, output: Output.self)
         self.handler = .parsed { (parameters, body) throws(NodeError) in
             let input = try layout.read(parameters, body: body, tag.dialect.strictness)
             return BoundHandler<Owner, Input, Output>(input: input, coordination: coordinated) {
                 service, input, _, tx in
-                let response = try handler(&service, input, &tx)
-                if let audit, case .reply = response.outcome { tx.audit(audit, input) }
-                return response
+                guard let audit else { return try handler(&service, input, &tx) }
+                return Response(
+                    outcome: try audit.run(input, parameters, &tx) { try handler(&service, input, &$0).outcome })
             }
         }
     }
@@ -41,18 +40,22 @@ package struct Route<Owner: Service>: Sendable {
     /// `Input` holds the other parts of the request. `rawBody` is the shape that the handler's own reader enforces.
     package init<Input: JSONRecord, Output, Body: JSONRepresentable>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", tag: Tag, needs: [Need],
-        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], rawBody: Body.Type,
-        coordinated: Coordination<Owner, Input, Output>? = nil,
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: Audit,
+        rawBody: Body.Type, coordinated: Coordination<Owner, Input, Output>? = nil,
         handler: @escaping @Sendable (inout Owner, Input, RawSpan, inout Transaction) throws -> Response<Output>
     ) {
         let layout = RequestLayout<Input>(pathNames: Operation.names(in: path), hasBody: false)
         operation = Operation(
             method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
-            input: layout, output: Output.self)
+            audit: audit, input: layout, output: Output.self)
         operation.body = Operation.Body(schema: Body.jsonType.schema(.request))
         self.handler = .parsed { (parameters, _) throws(NodeError) in
             let input = try layout.read(parameters, body: RawSpan(), tag.dialect.strictness)
-            return BoundHandler(input: input, coordination: coordinated, handler: handler)
+            return BoundHandler<Owner, Input, Output>(input: input, coordination: coordinated) {
+                service, input, body, tx in
+                Response(
+                    outcome: try audit.run(input, parameters, &tx) { try handler(&service, input, body, &$0).outcome })
+            }
         }
     }
 
@@ -126,14 +129,21 @@ package struct Command<Owner: Service>: Sendable {
     package init<Input: JSONRecord, Output>(
         _ type: StaticString, withField selector: StaticString? = nil, reply: CommandSignature.ReplyStyle,
         needs: [Need],
-        traits: RequestTraits = RequestTraits(.write, needsWritable: false),
+        traits: RequestTraits = RequestTraits(.write, needsWritable: false), audit: Audit,
         coordinated: Coordination<Owner, Input, Output>? = nil,
         handler: @escaping @Sendable (inout Owner, Input, inout Transaction) throws -> Response<Output>
     ) {
-        signature = CommandSignature(type: type, selector: selector, reply: reply, needs: needs, traits: traits)
+        signature = CommandSignature(
+            type: type, selector: selector, reply: reply, needs: needs, traits: traits, audit: audit)
         self.handler = .parsed { (_, message) throws(NodeError) in
             let input = try Input(json: JSONValue(request: message), envelope: ["type", "ref"])
-            return BoundHandler(input: input, coordination: coordinated) { try handler(&$0, $1, &$3) }
+            return BoundHandler<Owner, Input, Output>(input: input, coordination: coordinated) {
+                service, input, _, tx in
+                Response(
+                    outcome: try audit.run(input, RequestParameters(), &tx) {
+                        try handler(&service, input, &$0).outcome
+                    })
+            }
         }
     }
 
@@ -141,22 +151,28 @@ package struct Command<Owner: Service>: Sendable {
     /// which are stored without building a tree.
     package init<Output>(
         _ type: StaticString, reply: CommandSignature.ReplyStyle, needs: [Need],
-        traits: RequestTraits = RequestTraits(.write, needsWritable: false),
+        traits: RequestTraits = RequestTraits(.write, needsWritable: false), audit: Audit,
         raw handler: @escaping @Sendable (inout Owner, RawSpan, inout Transaction) throws -> Response<Output>
     ) {
-        signature = CommandSignature(type: type, selector: nil, reply: reply, needs: needs, traits: traits)
+        signature = CommandSignature(
+            type: type, selector: nil, reply: reply, needs: needs, traits: traits, audit: audit)
         self.handler = .parsed { _, _ in
-            BoundHandler(input: NoInput(), coordination: nil) { try handler(&$0, $2, &$3) }
+            BoundHandler<Owner, NoInput, Output>(input: NoInput(), coordination: nil) { service, input, message, tx in
+                Response(
+                    outcome: try audit.run(input, RequestParameters(), &tx) {
+                        try handler(&service, message, &$0).outcome
+                    })
+            }
         }
     }
 
     /// A command on the hot path. Its handler sends its own response and has no access to the service's state.
     package init(
-        _ type: StaticString,
+        _ type: StaticString, audit: Audit,
         direct handler: @escaping DirectHandler
     ) {
         let traits = RequestTraits(.write, needsWritable: false)
-        signature = CommandSignature(type: type, selector: nil, reply: .silent, needs: [], traits: traits)
+        signature = CommandSignature(type: type, selector: nil, reply: .silent, needs: [], traits: traits, audit: audit)
         self.handler = .direct(handler)
     }
 }
@@ -178,6 +194,7 @@ package struct CommandSignature: Sendable {
     package let reply: ReplyStyle
     package let needs: [Need]
     package let traits: RequestTraits
+    package let audit: Audit
 }
 
 // MARK: - Coordinators

@@ -13,6 +13,7 @@ extension SoormaEvents {
                 The event becomes a bus event on one of Soorma's eight topics. Fields may be in camel case, and \
                 null fields are omitted. Events are deduplicated by id.
                 """, tag: tag, needs: [], traits: RequestTraits(.write, needsState: false, needsWritable: false),
+            audit: .exempt(.content),
             rawBody: Envelope.Body.self
         ) { (events, _: NoInput, body, tx) in .ok(try events.publish(body, &tx)) },
         Route(

@@ -14,18 +14,21 @@ extension SoormaIdentity {
         Route(
             .post, "/v1/identity/onboarding", "Create a tenant",
             about: "The SDK's `IDENTITY_SUPERUSER_API_KEY` is the operator's token.", tag: tag,
-            needs: [.manage("access")]
+            needs: [.manage("access")], audit: .byHandler(["principal.set", "token.created"])
         ) { .ok(try onboard($1, &$2)) }.with { $0.attachment = NewToken.self },
-        Route(.post, "/v1/identity/principals", "Add a principal", tag: tag, needs: [], statuses: [403: foreign]) {
+        Route(
+            .post, "/v1/identity/principals", "Add a principal", tag: tag, needs: [], statuses: [403: foreign],
+            audit: .byHandler(["principal.set"])
+        ) {
             .ok(try save($1, as: nil, &$2))
         },
         Route(
             .put, "/v1/identity/principals/{principal_id}", "Update a principal", tag: tag, needs: [],
-            statuses: [403: foreign, 404: unknown]
+            statuses: [403: foreign, 404: unknown], audit: .byHandler(["principal.set", "token.revoked"])
         ) { (_, update: Update, tx) in .ok(try save(update.draft, as: update.id, &tx)) },
         Route(
             .post, "/v1/identity/principals/{principal_id}/revoke", "Revoke a principal and its tokens", tag: tag,
-            needs: [], statuses: [404: unknown]
+            needs: [], statuses: [404: unknown], audit: .byHandler(["principal.set", "token.revoked"])
         ) { .ok(try revoke($1, &$2)) },
         Route(
             .post, "/v1/identity/tokens/issue", "Issue a token",
@@ -35,11 +38,12 @@ extension SoormaIdentity {
             statuses: [
                 403: "The caller lacks a grant that the token would have.", 404: unknown,
                 409: "The principal is not active.",
-            ]
+            ], audit: .byHandler(["token.created"])
         ) { .ok(try issueToken($1, &$2)) }.with { $0.attachment = NewToken.self },
         Route(
             .post, "/v1/identity/tenant-admin-credentials/rotate", "Rotate an administrator's key", tag: tag, needs: [],
-            statuses: [200: "The new key. The old one is revoked."]
+            statuses: [200: "The new key. The old one is revoked."],
+            audit: .byHandler(["token.created", "token.revoked"])
         ) { .ok(try rotateKey($1, &$2)) }.with { $0.attachment = NewToken.self },
     ]
 }

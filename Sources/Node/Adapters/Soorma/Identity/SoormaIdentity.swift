@@ -199,6 +199,7 @@ struct Principal: JSONView {
 
     func save(_ tx: inout Transaction) throws(NodeError) {
         try tx.putOrCreate(DocumentKind.principal.name(id), Self.stored.map { $0.field.set(self[keyPath: $0.path]) })
+        tx.audit("principal.set", self)
     }
 }
 

@@ -25,14 +25,14 @@ extension Route<SoormaMemory> {
     /// A route below `/v1/memory`. It checks the grants for the tenant and the user before the handler runs.
     static func memory<Input: JSONRecord, Output>(
         _ method: Method, _ path: String, _ summary: String, about: String = "", of scope: MemoryScope,
-        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:],
+        traits: RequestTraits? = nil, statuses: KeyValuePairs<Int, String> = [:], audit: Audit? = nil,
         handler: @escaping @Sendable (inout SoormaMemory, Input, Tenancy, inout Transaction) throws -> Response<Output>
     ) -> Self {
         let writes = traits?.isWrite ?? (method != .get)
         let verbs = scope == .merged ? [true, false] : [writes]
         return Route(
             method, "/v1/memory/\(path)", summary, about: about, tag: memoryTag,
-            needs: verbs.map { $0 ? .write(.memory) : .read(.memory) }, traits: traits, statuses: statuses
+            needs: verbs.map { $0 ? .write(.memory) : .read(.memory) }, traits: traits, statuses: statuses, audit: audit
         ) { (memory, request: Scoped<Input>, tx) in
             var request = request
             try request.tenancy.addDefaults(tx)

@@ -79,7 +79,7 @@ extension SoormaMemory {
     static let planContextRoutes: [Route<Self>] = [
         .memory(
             .post, "plan-context", "Store the context of a plan", about: "Creates a context or updates its fields.",
-            of: .merged, statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+            of: .merged, statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { (memory, new: NewPlanContext, tenancy, tx) -> Response<PlanContext> in
             let key = Tenancy.key(tenancy.tenant, new.goal.plan)
             var changes = MemoryChanges(MemoryDocument(DocumentKind.planContext.name(key), tx.documents))
@@ -110,7 +110,7 @@ extension SoormaMemory {
         },
         .memory(
             .put, "plan-context/{plan_id}", "Change the context of a plan", about: "Omitted fields are kept.",
-            of: .merged, statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong]
+            of: .merged, statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong], audit: .exempt(.content)
         ) { (memory, update: PlanContextUpdate, tenancy, tx) -> Response<PlanContext> in
             let old = try PlanContext(update.plan.id, of: tenancy, tx)
             var changes = MemoryChanges(old.document)
@@ -120,7 +120,7 @@ extension SoormaMemory {
         }.with { $0.body?.isRequired = true },
         .memory(
             .delete, "plan-context/{plan_id}", "Delete the context of a plan", of: .tenant,
-            statuses: [404: MemoryStatus.noContext]
+            statuses: [404: MemoryStatus.noContext], audit: .unlessOwn("plan_context.deleted")
         ) { (memory, plan: PlanPath, tenancy, tx) in try memory.delete([.planContext], plan.id, of: tenancy, &tx) },
     ]
 }

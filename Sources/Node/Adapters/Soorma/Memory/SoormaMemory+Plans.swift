@@ -158,7 +158,7 @@ extension SoormaMemory {
         // A redelivered goal creates its plan again, so this must be idempotent.
         .memory(
             .post, "plans", "Create a plan", about: "If the plan exists, updates its fields.", of: .merged,
-            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { (memory, new: NewPlan, tenancy, tx) -> Response<Plan> in
             let stamp = try memory.write(new, of: tenancy, &tx)
             return try memory.plan(Tenancy.key(tenancy.tenant, new.goal.plan), stamp: stamp, tx)
@@ -169,7 +169,7 @@ extension SoormaMemory {
         .memory(
             .put, "plans/{plan_id}", "Set the status of a plan",
             about: "The status applies until the plan's context sets a new one.", of: .merged,
-            statuses: [404: "Unknown plan."]
+            statuses: [404: "Unknown plan."], audit: .exempt(.content)
         ) { (memory, update: PlanUpdate, tenancy, tx) -> Response<Plan> in
             let (key, status) = (Tenancy.key(tenancy.tenant, update.plan.id), update.status.encoded())
             guard let old = MemoryDocument(DocumentKind.plan.name(key), tx.documents) else {
@@ -184,20 +184,20 @@ extension SoormaMemory {
         },
         .memory(
             .delete, "plans/{plan_id}", "Delete a plan, its context and its working memory", of: .tenant,
-            statuses: [404: "None of them exists."]
+            statuses: [404: "None of them exists."], audit: .unlessOwn("plan.deleted")
         ) { (memory, plan: PlanPath, tenancy, tx) in
             try memory.delete([.plan, .planContext, .working], plan.id, of: tenancy, &tx)
         },
         .memory(
             .post, "sessions", "Create a session", about: "If the session exists, updates its fields.", of: .merged,
-            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { try $0.writeSession($1, of: $2, &$3) },
         .memory(.get, "sessions", "List sessions, most recently used first", about: listed, of: .tenant) {
             try $0.sessions($1, of: $2, $3)
         },
         .memory(
             .delete, "sessions/{session_id}", "Delete a session", about: "Its plans stay.", of: .tenant,
-            statuses: [404: "There is no such session."]
+            statuses: [404: "There is no such session."], audit: .unlessOwn("session.deleted")
         ) { (memory, session: SessionPath, tenancy, tx) in try memory.delete([.session], session.id, of: tenancy, &tx)
         },
     ]

@@ -73,7 +73,8 @@ extension SoormaMemory {
             about: """
                 Creates a context or merges into it. Sub-tasks and keys of the state that the request omits are kept, \
                 and a finished sub-task stays finished.
-                """, of: .merged, statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+                """, of: .merged, statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full],
+            audit: .exempt(.content)
         ) { try $0.store($1, of: $2, &$3) },
         .memory(
             .get, "task-context/{task_id}", "Read the context of a task", of: .tenant,
@@ -95,7 +96,8 @@ extension SoormaMemory {
         .memory(
             .put, "task-context/{task_id}", "Change the context of a task",
             about: "Merges like `POST`. A null value removes a key from the state.", of: .merged,
-            statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+            statuses: [404: MemoryStatus.noContext, 413: MemoryStatus.tooLong, 507: MemoryStatus.full],
+            audit: .exempt(.content)
         ) { (memory, update: TaskContextUpdate, tenancy, tx) -> Response<TaskContextView> in
             let old = try taskContext(update.task.id, of: tenancy, tx)
             var changes = MemoryChanges(old.document)
@@ -105,7 +107,7 @@ extension SoormaMemory {
         }.with { $0.body?.isRequired = true },
         .memory(
             .delete, "task-context/{task_id}", "Delete the context of a task", of: .tenant,
-            statuses: [404: MemoryStatus.noContext]
+            statuses: [404: MemoryStatus.noContext], audit: .unlessOwn("task_context.deleted")
         ) { (memory, task: TaskPath, tenancy, tx) in try memory.delete([.taskContext], task.id, of: tenancy, &tx) },
     ]
 

@@ -65,7 +65,7 @@ extension SoormaMemory {
     static let workingRoutes: [Route<Self>] = [
         .memory(
             .put, "working/{plan_id}/{key...}", "Set a key of a plan's working memory", of: .tenant,
-            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full]
+            statuses: [413: MemoryStatus.tooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { try $0.setWorking($1, of: $2, &$3) },
         .memory(
             .get, "working/{plan_id}/{key...}", "Read a key of a plan's working memory", of: .tenant,
@@ -73,7 +73,7 @@ extension SoormaMemory {
         ) { .ok(try WorkingEntry($1, of: $2, $3)) },
         .memory(
             .delete, "working/{plan_id}/{key...}", "Delete a key of a plan's working memory",
-            about: "Succeeds even if the key does not exist.", of: .tenant
+            about: "Succeeds even if the key does not exist.", of: .tenant, audit: .unlessOwn("working_memory.deleted")
         ) { (_, path: WorkingKey, tenancy, tx) -> Response<KeyDeletion> in
             let document = path.plan.workingMemory(of: tenancy)
             let exists = tx.documents.value(of: path.field, in: document) != nil
@@ -82,7 +82,10 @@ extension SoormaMemory {
             let message = exists ? "deleted \(path.key)" : "there was no \(path.key) in plan \(path.plan.id)"
             return .ok(KeyDeletion(existed: exists, message: message), stamp: stamp)
         },
-        .memory(.delete, "working/{plan_id}", "Delete a plan's working memory", of: .tenant) {
+        .memory(
+            .delete, "working/{plan_id}", "Delete a plan's working memory", of: .tenant,
+            audit: .unlessOwn("working_memory.deleted")
+        ) {
             (_, plan: PlanPath, tenancy, tx) -> Response<WorkingDeletion> in
             let document = plan.workingMemory(of: tenancy)
             let count = tx.documents.keyCount(document)

@@ -14,7 +14,7 @@ package struct SoormaMemory: Service {
         + procedureRoutes + [erasureRoute]
 
     package static let commands: [Command<Self>] = [
-        Command("embedded", reply: .silent, needs: []) {
+        Command("embedded", reply: .silent, needs: [], audit: .exempt(.connection)) {
             (memory, reply: Embeddings.Vectors, tx) -> Response<NoContent> in
             try memory.embeddings.take(reply, &tx)
             return .noContent()

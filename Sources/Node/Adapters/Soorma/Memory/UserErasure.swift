@@ -77,6 +77,6 @@ extension SoormaMemory {
             Deletes the user's interactions, knowledge, procedures, sessions and task contexts, and the plans that the user \
             created, with their contexts and working memory. Of other plans, it deletes the user's contexts and the keys that the user wrote last. \
             It needs write access to the whole tenant's memory.
-            """, tag: Route<Self>.memoryTag, needs: [.write(.memory)], traits: .end
+            """, tag: Route<Self>.memoryTag, needs: [.write(.memory)], traits: .end, audit: .unlessOwn("user.erased")
     ) { (_, erasure: UserErasure, tx) in try erasure.run(&tx) }
 }

@@ -10,7 +10,7 @@ package struct SoormaPlans: Service {
         Route(
             .post, "/v1/plans/execute", "Run a plan as a workflow",
             tag: Tag("Soorma: plans", label: "workflows", dialect: dialect), needs: [.start(Workflows.unnamed)],
-            traits: Workflows.writesThenWaits, statuses: Workflows.started
+            traits: Workflows.writesThenWaits, statuses: Workflows.started, audit: .exempt(.work)
         ) { (_, plan: Plan, tx) -> Response<ExecutionView> in
             let definition = WorkflowDefinition(steps: plan.tasks.map(\.step))
             return try tx.with(Workflows.self) {

@@ -17,6 +17,7 @@ extension SoormaRegistry {
                 This replaces an earlier registration. The same agent appears under `/api/agents`. Field names may \
                 also be written like `agent_id`, and the body may be the agent itself.
                 """, tag: tag, needs: [], statuses: [507: "The limit of agents is reached."],
+            audit: .exempt(.agentState),
             rawBody: Either<Wrapped<AgentDraft>, FlatAgent>.self
         ) { (_, _: NoInput, body, tx) in try register(AgentDraft.read(body).draft, &tx) },
         Route(
@@ -33,7 +34,7 @@ extension SoormaRegistry {
         Route(
             .delete, "/v1/agents/{agent_id}", "Remove an agent",
             about: "The agent retires, as with `DELETE /api/agents/{agent_id}`.", tag: tag, needs: [],
-            statuses: [404: "No agent with this id is registered."]
+            statuses: [404: "No agent with this id is registered."], audit: .unlessOwn("agent.retired")
         ) { try remove($1, &$2) },
     ]
 
@@ -43,7 +44,7 @@ extension SoormaRegistry {
             method, "/v1/agents/{agent_id}/heartbeat", "Send a heartbeat",
             about: "At most one is stored every 10 s, so send one every 10 s to 100 s.", tag: tag, needs: [],
             traits: .end,
-            statuses: [404: "No agent with this id is registered: register again."]
+            statuses: [404: "No agent with this id is registered: register again."], audit: .exempt(.agentState)
         ) { try heartbeat($1, &$2) }
     }
 
@@ -56,7 +57,7 @@ extension SoormaRegistry {
                 """, tag: tag, needs: [.write(.cluster, "registry")],
             statuses: [
                 409: "The nodes define it.", 507: "The limit on event types, or on topics per event type, is reached.",
-            ],
+            ], audit: .byHandler(["event_type.set"]),
             rawBody: Either<Wrapped<EventType>, EventType>.self
         ) { (registry, _: NoInput, body, tx) in try registry.registerEvent(body, &tx) },
         Route(
@@ -72,7 +73,7 @@ extension SoormaRegistry {
             statuses: [
                 409: "The nodes or another agent define it.",
                 507: "The limit on schemas, or on versions per schema, is reached.",
-            ],
+            ], audit: .byHandler(["schema.set"]),
             rawBody: Either<Wrapped<SchemaVersion>, SchemaVersion>.self
         ) { (registry, _: NoInput, body, tx) in try registry.registerSchema(body, &tx) },
         Route(
@@ -94,12 +95,13 @@ extension SoormaRegistry {
         Route(
             .delete, "/v1/events/{event_name}/topics/{topic}", "Delete the definition of an event type",
             about: deleting, tag: tag, needs: [.write(.cluster, "registry")], traits: .end,
-            statuses: [404: "The event type has no definition for this topic."]
+            statuses: [404: "The event type has no definition for this topic."], audit: .unlessOwn("event_type.deleted")
         ) { (registry, path: DefinitionPath, tx) in try registry.removeEvent(path.name, on: path.topic, &tx) },
         Route(
             .delete, "/v1/schemas/{schema_name}/versions/{version}", "Delete a version of a schema",
             about: deleting, tag: tag, needs: [.write(.cluster, "registry")], traits: .end,
-            statuses: [404: "There is no such version.", 409: "It is the last version of an enforced schema."]
+            statuses: [404: "There is no such version.", 409: "It is the last version of an enforced schema."],
+            audit: .unlessOwn("schema.deleted")
         ) { (registry, path: VersionPath, tx) in try registry.removeSchema(path.schema.name, version: path.version, &tx)
         },
     ]

@@ -222,7 +222,9 @@ package struct SoormaRegistry: Service {
         if tx.documents.value(of: field, in: document) != definition {
             if known?.isEnforced == true { try tx.check(.write, .cluster, "schemas") }
             if known == nil { try checkCapacity(for: name, in: eventTypes, "topics", Self.eventRemedy, tx) }
-            stamp = try tx.putOrCreate(document, [.set(field: field, value: definition)])
+            stamp = try tx.auditUnlessOwn("event_type.set", ["event_name": .name(name), "topic": .name(type.topic)]) {
+                try $0.putOrCreate(document, [.set(field: field, value: definition)])
+            }
         }
         return .ok(
             Confirmation(subject: RegisteredEvent(name: type.name), message: "The event is registered."), stamp: stamp)
@@ -279,7 +281,9 @@ package struct SoormaRegistry: Service {
             let schema = JSONValue.object(new + [("createdAt", old?["createdAt"] ?? now), ("updatedAt", now)])
             let owner = Self.owners[draft.version]
             let changes = [field.set(schema), draft.owner.map(owner.set) ?? owner.unset]
-            stamp = try tx.putOrCreate(DocumentKind.schema.name(name), changes)
+            stamp = try tx.auditUnlessOwn("schema.set", ["schema_name": .name(name), "version": .name(draft.version)]) {
+                try $0.putOrCreate(DocumentKind.schema.name(name), changes)
+            }
         }
         let subject = RegisteredSchema(name: draft.name, version: draft.version)
         return .ok(Confirmation(subject: subject, message: "The schema is registered."), stamp: stamp)

@@ -37,7 +37,7 @@ extension SoormaTracker {
         route(
             .post, "plans", "Start a plan (SDK 0.7)",
             about: "The memory service stores the plan. Starting it again replaces its goal.",
-            statuses: [507: "The limit of plans is reached."]
+            statuses: [507: "The limit of plans is reached."], audit: .exempt(.work)
         ) { try start($1, &$2) },
         route(
             .get, "plans/{plan_id}", "Get the progress of a plan (SDK 0.7)",
@@ -45,7 +45,8 @@ extension SoormaTracker {
         ) { .ok(try $0.history(of: $1, $2)) },
         route(
             .post, "plans/{plan_id}/progress", "Report the progress of a task (SDK 0.7)",
-            about: "It is published as a bus event of type `task.progress` on the topic `task-events`."
+            about: "It is published as a bus event of type `task.progress` on the topic `task-events`.",
+            audit: .exempt(.work)
         ) { .ok(try publish($1, &$2)) },
     ]
 
@@ -55,10 +56,10 @@ extension SoormaTracker {
     /// A route that needs the grant for the memory of the whole tenant, and up-to-date indexes.
     private static func route<Input: TrackerInput, Output>(
         _ method: Method, _ path: String, _ summary: String, about: String = "",
-        statuses: KeyValuePairs<Int, String> = [:],
+        statuses: KeyValuePairs<Int, String> = [:], audit: Audit? = nil,
         handler: @escaping @Sendable (inout Self, Input, inout Transaction) throws -> Response<Output>
     ) -> Route<Self> {
-        Route(method, "/v1/\(path)", summary, about: about, tag: tag, needs: [], statuses: statuses) {
+        Route(method, "/v1/\(path)", summary, about: about, tag: tag, needs: [], statuses: statuses, audit: audit) {
             (tracker, input: Input, tx) in
             var input = input
             try input.tenancy.addDefaults(tx)

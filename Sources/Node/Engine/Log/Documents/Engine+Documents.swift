@@ -52,6 +52,10 @@ extension Engine {
         for case .set(_, let value) in changes {
             try admit(referencesOfPut: BlobDigest.references(in: value.span.bytes))
         }
+        if var observed = currentRequest.observedWrites {
+            observed.note(changes, to: document, in: documents)
+            currentRequest.observedWrites = observed
+        }
         let stamp = nextStamp(now: reaction.now)
         guard dryRun == nil else {
             try countInDryRun(entryBytes: scratch.count)
@@ -143,7 +147,7 @@ extension Engine {
 
 extension DocumentMap.Change {
     /// The name of the field that the change affects; nil for a change of the whole document.
-    fileprivate var field: String? {
+    var field: String? {
         switch self {
         case .create, .remove, .expireDocument, .expireFields: nil
         case .set(let field, _), .unset(let field), .expire(let field, _): field

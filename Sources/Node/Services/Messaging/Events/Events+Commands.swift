@@ -5,16 +5,17 @@ import ServiceKit
 
 extension Events {
     package static let commands: [Command<Self>] = [
-        Command("publish") { (_, message, tx) throws(NodeError) in
+        Command("publish", audit: .exempt(.content)) { (_, message, tx) throws(NodeError) in
             let (command, session) = (try EventCommand(message, option: "ack"), try tx.call.requireSession())
             let level = try ackLevel(command.option, message)
             try tx.posting.post(message.extracting(command.event), ack: level, confirmingTo: session, ref: command.ref)
         },
-        Command("ping", reply: .silent, needs: []) { (_, _: NoInput, tx) -> Response<NoContent> in
+        Command("ping", reply: .silent, needs: [], audit: .exempt(.connection)) {
+            (_, _: NoInput, tx) -> Response<NoContent> in
             try tx.clients.send("pong", to: tx.call.requireSession(), ref: tx.call.ref)
             return .sent
         },
-        Command("subscribe", reply: .acknowledgement("subscribed"), needs: []) {
+        Command("subscribe", reply: .acknowledgement("subscribed"), needs: [], audit: .exempt(.connection)) {
             (_, command: Subscribe, tx) -> Response<NoContent> in
             let (filters, session) = (try command.filters.read(), try tx.call.requireSession())
             guard command.signals else {
@@ -24,7 +25,7 @@ extension Events {
             try tx.clients.watchSignals(session, filters)
             return .noContent()
         },
-        Command("unsubscribe", reply: .acknowledgement("unsubscribed"), needs: []) {
+        Command("unsubscribe", reply: .acknowledgement("unsubscribed"), needs: [], audit: .exempt(.connection)) {
             (_, command: Unsubscribe, tx) -> Response<NoContent> in
             let (filter, session) = (try command.filter.map(Filter.init), try tx.call.requireSession())
             if command.signals {
@@ -34,7 +35,7 @@ extension Events {
             }
             return .noContent()
         },
-        Command("identify", reply: .acknowledgement("identified"), needs: []) {
+        Command("identify", reply: .acknowledgement("identified"), needs: [], audit: .exempt(.connection)) {
             (_, command: Identify, tx) -> Response<NoContent> in
             try tx.check(.act, .agent, command.agent)
             try tx.clients.identify(tx.call.requireSession(), as: command.agent)

@@ -62,7 +62,8 @@ extension Events {
             statuses: [
                 201: "The event as it was accepted.",
                 409: "The id already exists with different content, or `ack` requires more nodes than exist.",
-            ], input: RequestLayout<TraceHeader>(pathNames: [], hasBody: false), output: AnyEvent.self)
+            ], audit: .exempt(.content), input: RequestLayout<TraceHeader>(pathNames: [], hasBody: false),
+            output: AnyEvent.self)
         operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])
         operation.respond(

@@ -19,7 +19,7 @@ extension Mailboxes {
                 201: "The message.", 200: "The id is known: the message as it was first stored.",
                 409: "The id already exists with different content, or `ack` requires more nodes than exist.",
                 507: "The limit of mailboxes is reached, or the disk is full.",
-            ], rawBody: NewMessage.self
+            ], audit: .exempt(.content), rawBody: NewMessage.self
         ) { (mailboxes, _: NoInput, body, tx) in
             let (status, event) = try mailboxes.post(body, &tx)
             return .with(Reply(status: status), Encoded<Message>(bytes: event))
@@ -34,7 +34,7 @@ extension Mailboxes {
             tag: tag, needs: owner, traits: .end,
             statuses: [
                 200: "The messages.", 503: "The mailbox's coordinator does not respond. Nothing was taken; try again.",
-            ],
+            ], audit: .exempt(.delivery),
             coordinated: coordination()
         ) { (mailboxes, take: Take, tx) in try mailboxes.take(take, &tx) },
         Route(
@@ -47,7 +47,7 @@ extension Mailboxes {
             statuses: [
                 204: "The mailbox is closed.", 403: "The caller may not close it.", 404: "The agent has no mailbox.",
                 503: "A sender must wait for the writes of all members; try again.",
-            ]
+            ], audit: .unlessOwn("mailbox.closed")
         ) { (mailboxes, path: MailboxPath, tx) in try mailboxes.close(path.agent, &tx) },
         Route(
             .get, "/api/bus/peek", "List waiting messages", about: "The messages stay in the mailbox.", tag: tag,
@@ -87,8 +87,12 @@ extension Mailboxes {
     package static let commands: [Command<Self>] = [
         Command(
             "send", reply: .silent, needs: [], traits: RequestTraits(.write, needsState: false),
+            audit: .exempt(.content),
             raw: { try $0.send($1, &$2) }),
-        Command("take", reply: .data("taken"), needs: [], traits: .end, coordinated: coordination()) {
+        Command(
+            "take", reply: .data("taken"), needs: [], traits: .end, audit: .exempt(.delivery),
+            coordinated: coordination()
+        ) {
             (mailboxes, take: TakeCommand, tx) in try mailboxes.take(take, &tx)
         },
     ]

@@ -46,7 +46,8 @@ extension Queues {
             .patch, "/api/groups/{name}", "Choose whether a full group refuses publishers",
             about: "`refuse` needs the grant to publish all of the group's events.", tag: tag,
             needs: [.write(.group, "{name}"), .read(.group, "{name}")], traits: .end,
-            statuses: [200: "The group.", 404: noGroup, 409: "Another option differs from the group's."]
+            statuses: [200: "The group.", 404: noGroup, 409: "Another option differs from the group's."],
+            audit: .unlessOwn("group.changed", with: ["when_full"])
         ) { (queues, patch: GroupPatch, tx) -> Response<GroupView> in
             let name = patch.path.name
             try queues.checkOwner(of: name, tx)
@@ -59,33 +60,41 @@ extension Queues {
         Route(
             .delete, "/api/groups/{name}", "Delete a queue group",
             about: "Its consumers are unsubscribed. A later group of this name starts empty.", tag: tag,
-            needs: [.write(.group, "{name}")], statuses: [204: "The group is deleted.", 404: noGroup]
+            needs: [.write(.group, "{name}")], statuses: [204: "The group is deleted.", 404: noGroup],
+            audit: .unlessOwn("group.deleted")
         ) { (queues, path: GroupPath, tx) -> Response<NoContent> in .noContent(stamp: try queues.remove(path.name, &tx))
         },
         Route(
             .post, "/api/groups/{name}/ack", "Acknowledge events", about: "Works at any node.", tag: tag,
-            needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
+            needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup],
+            audit: .exempt(.delivery)
         ) { (queues, ack: Ack, tx) in .ok(try queues.receive(ack.events, of: ack.path.name, delayMs: nil, &tx)) }.with {
             $0.body?.isRequired = true
         }.example(#"{"id":"0190b5e2-7c1a-4d3e-9f00-1234567890ab"}"#),
         Route(
             .post, "/api/groups/{name}/nack", "Return events for redelivery",
             about: "The events are redelivered to any consumer of the group, at once or after `delay_ms`.", tag: tag,
-            needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup]
+            needs: [.write(.group, "{name}")], traits: settling, statuses: [200: "The result.", 404: noGroup],
+            audit: .exempt(.delivery)
         ) { (queues, nack: Nack, tx) in
             .ok(try queues.receive(nack.events, of: nack.path.name, delayMs: nack.delayMs, &tx))
         }.with { $0.body?.isRequired = true }.example(#"{"id":"0190b5e2-7c1a-4d3e-9f00-1234567890ab"}"#),
     ]
 
     package static let commands: [Command<Self>] = [
-        Command("subscribe", withField: "group", reply: .silent, needs: []) { try $0.subscribe($1, &$2) },
-        Command("unsubscribe", withField: "group", reply: .acknowledgement("unsubscribed"), needs: []) {
+        Command("subscribe", withField: "group", reply: .silent, needs: [], audit: .exempt(.connection)) {
+            try $0.subscribe($1, &$2)
+        },
+        Command(
+            "unsubscribe", withField: "group", reply: .acknowledgement("unsubscribed"), needs: [],
+            audit: .exempt(.connection)
+        ) {
             (queues, command: GroupField, tx) in try queues.unsubscribe(command.name, &tx)
         },
-        Command("ack", reply: .silent, needs: []) { (queues, ack: AckCommand, tx) in
+        Command("ack", reply: .silent, needs: [], audit: .exempt(.delivery)) { (queues, ack: AckCommand, tx) in
             try queues.receiveCommand(ack.events, of: ack.group.name, delayMs: nil, &tx)
         },
-        Command("nack", reply: .silent, needs: []) { (queues, nack: NackCommand, tx) in
+        Command("nack", reply: .silent, needs: [], audit: .exempt(.delivery)) { (queues, nack: NackCommand, tx) in
             try queues.receiveCommand(nack.ack.events, of: nack.ack.group.name, delayMs: nack.delayMs, &tx)
         },
     ]

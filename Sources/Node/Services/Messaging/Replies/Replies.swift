@@ -77,14 +77,14 @@ package struct Replies: Service {
             statuses: [
                 200: "The reply.",
                 409: "The id already exists with different content, or `ack` requires more nodes than exist.",
-            ], rawBody: NewBusEvent.self
+            ], audit: .exempt(.content), rawBody: NewBusEvent.self
         ) { try $0.ask($2, $1, &$3) }.idempotent(.byID)
             .responding(504, "No reply arrived in time; the request stays published.", Pending.self)
     ]
 
     package static let commands: [Command<Self>] = [
         Command(
-            "request", reply: .data("reply"), needs: [],
+            "request", reply: .data("reply"), needs: [], audit: .exempt(.content),
             raw: { replies, message, tx in
                 var (command, options) = (try EventCommand(message, option: "timeout_ms"), Options())
                 if let value = command.option {

@@ -37,6 +37,7 @@ extension Models {
         about: "The body is that of the call. No provider receives it, and nothing is charged.", tag: Spending.tag,
         needs: [.use(.model)], traits: .read,
         statuses: [200: "The estimate.", 404: "No gateway serves this model.", 503: "No gateway is connected."],
+        audit: .exempt(.readOnly),
         rawBody: CallBody.self
     ) { (models, query: EstimateQuery, body, tx) -> Response<CallEstimate> in
         var offer = GatewayFrame.Offer()

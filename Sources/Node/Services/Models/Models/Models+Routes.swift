@@ -97,7 +97,7 @@ extension Models {
                 200: "The provider's response.", 404: "No gateway serves this model.",
                 429: "A budget or a limit refuses the call.", 502: "All providers have failed.",
                 503: "No gateway is connected, or all providers are overloaded.", 504: "All providers have timed out.",
-            ], rawBody: CallBody.self
+            ], audit: .exempt(.provider), rawBody: CallBody.self
         ) { (models, input: CallHeaders, body, tx) -> Response<JSONValue> in
             let requested = try RequestedModel(in: body, endpoint, contentType: input.contentType)
             let (model, turn) = (requested.name, requested.turn)
@@ -255,7 +255,7 @@ extension Models {
                 tag: Spending.tag, needs: writing,
                 statuses: [
                     200: "It was changed.", 201: "It was created.", 507: "The maximum number of limits is reached.",
-                ], audit: "model_limit.set"
+                ], audit: .always("model_limit.set")
             ) { (_, request: Setting<Path, Limit, LimitView>, tx) -> Response<LimitView> in
                 let scope = scope(request.path)
                 let document = try SettingKind.limits.document(toSet: scope.key, tx) {
@@ -270,7 +270,7 @@ extension Models {
             },
             Route(
                 .delete, path, "Delete \(subject)", tag: Spending.tag, needs: writing, traits: .end,
-                statuses: [404: missing], audit: "model_limit.deleted"
+                statuses: [404: missing], audit: .always("model_limit.deleted")
             ) {
                 (_, path: Path, tx) -> Response<NoContent> in
                 guard let document = try SettingKind.limits.document(toDelete: scope(path).key, tx) else {

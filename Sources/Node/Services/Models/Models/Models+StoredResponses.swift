@@ -71,7 +71,7 @@ extension Models {
             statuses: [
                 200: "The provider's response.", 404: "The caller has no such response.",
                 502: "The provider has failed.", 503: "No gateway for the response's server is connected.",
-            ]
+            ], audit: .exempt(.provider)
         ) { (models, input: Input, tx) -> Response<JSONValue> in
             var (offer, lookup) = (GatewayFrame.Offer(), ResponseLookup())
             (lookup.id, lookup.parameters) = try read(input)

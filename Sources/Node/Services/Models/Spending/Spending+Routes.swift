@@ -37,7 +37,7 @@ extension Spending {
                 about:
                     "Spending on record still counts. A budget can be exceeded by the spending that was lost with a node.",
                 tag: tag, needs: [.write(.cluster, "budgets")], statuses: [200: "Another node takes the shares over."],
-                audit: "budget.released"
+                audit: .always("budget.released")
             ) { (_, _: NoInput, tx) in try release(&tx) },
         ] + budgetRoutes("/api/budgets/cluster", "the cluster's budget", ClusterScope.self) { _ in .cluster }
         + budgetRoutes(
@@ -69,7 +69,7 @@ extension Spending {
                 about: "A change keeps the spending so far. An amount of 0 also stops the calls that are running.",
                 tag: tag, needs: writing,
                 statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of budgets is reached."],
-                audit: "budget.set"
+                audit: .always("budget.set")
             ) { (spending, request: Setting<Path, Budget, BudgetView>, tx) in
                 try spending.set(request.value, for: scope(request.path), &tx)
             }.example(#"{"usd": 5, "per": "day"}"#),
@@ -83,7 +83,7 @@ extension Spending {
             Route(
                 .delete, path, "Delete \(subject)",
                 about: "This removes the limit and resets the spending counted against it.",
-                tag: tag, needs: writing, traits: .end, statuses: [404: missing], audit: "budget.deleted"
+                tag: tag, needs: writing, traits: .end, statuses: [404: missing], audit: .always("budget.deleted")
             ) { (_, path: Path, tx) in try delete(scope(path), &tx) },
         ]
     }
@@ -240,7 +240,7 @@ extension Spending {
             .put, "/api/prices/{model...}", "Set the price of a model", about: "It applies to calls that begin later.",
             tag: tag, needs: [.write(.cluster, "prices")],
             statuses: [200: "It was changed.", 201: "It was created.", 507: "The limit of prices is reached."],
-            audit: "price.set"
+            audit: .always("price.set")
         ) { (spending, request: Setting<PricePath, Price, PriceView>, tx) in
             try spending.set(request.value, of: request.path.model, &tx)
         },
@@ -251,7 +251,7 @@ extension Spending {
         Route(
             .delete, "/api/prices/{model...}", "Delete the price of a model", tag: tag,
             needs: [.write(.cluster, "prices")], traits: .end, statuses: [404: "The model has no price."],
-            audit: "price.deleted"
+            audit: .always("price.deleted")
         ) { (spending, path: PricePath, tx) in try spending.deletePrice(of: path.model, &tx) },
     ]
 }

@@ -24,7 +24,7 @@ extension Access {
             tag: tag, needs: [], traits: .end,
             statuses: [
                 200: "The token.", 403: "The token is not renewable.", 409: "The credential is not an issued token.",
-            ]
+            ], audit: .byHandler(["token.renewed"])
         ) { (_, _: NoInput, tx) in try renewOwnToken(&tx) },
         Route(
             .get, "/api/access/check", "Check a grant",
@@ -47,7 +47,7 @@ extension Access {
             statuses: [
                 201: "The token. It cannot be shown again.", 404: "There is no such role.",
                 409: "`expires_at` has passed.",
-            ]
+            ], audit: .byHandler(["token.created"])
         ) { try $0.createToken($1, &$2) }.with { $0.attachment = NewToken.self },
         Route(
             .patch, "/api/access/tokens/{id}", "Change the expiry of a token",
@@ -57,7 +57,7 @@ extension Access {
             statuses: [
                 200: "The token.", 404: unknown,
                 409: "The token is revoked, `expires_at` has passed, or another field differs.",
-            ]
+            ], audit: .byHandler(["token.renewed"])
         ) { (access, renewal: Renewal, tx) -> Response<Token> in
             let token = try knownToken(renewal.path.id, tx)
             try renewal.fixed.check(against: token.json, advice: "create another token")
@@ -67,7 +67,8 @@ extension Access {
             .delete, "/api/access/tokens/{id}", "Revoke a token",
             about: "Each node closes the token's streams and waiting requests when it receives the revocation.",
             tag: tag,
-            needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown]
+            needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown],
+            audit: .byHandler(["token.revoked"])
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
             let token = try knownToken(path.id, tx)
             return .noContent(stamp: token.revokedMs == nil ? try access.revoke(sparingSuccessorOf: token, &tx) : nil)
@@ -83,18 +84,18 @@ extension Access {
         },
         Route(
             .put, "/api/access/roles/{name}", "Define a role", tag: tag, needs: manage,
-            statuses: [200: "The role.", 201: "A new role.", 409: "The role is built in."]
+            statuses: [200: "The role.", 201: "A new role.", 409: "The role is built in."],
+            audit: .byHandler(["role.set"])
         ) { try $0.setRole($1, &$2) },
         Route(
             .delete, "/api/access/roles/{name}", "Remove a role", about: "Tokens with this role lose its grants.",
-            tag: tag, needs: manage, traits: revoking, statuses: [204: "The role is removed.", 404: unknown]
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "The role is removed.", 404: unknown],
+            audit: .always("role.removed")
         ) { (_, role: RolePath, tx) -> Response<NoContent> in
             guard tx.documents.exists(Role.document(role.name)) else {
                 throw NodeError.notFound("there is no role \(role.name.shown); `hypha role list` shows the roles")
             }
-            let stamp = try tx.put(Role.document(role.name), [.remove])
-            tx.audit("role.removed", role)
-            return .noContent(stamp: stamp)
+            return .noContent(stamp: try tx.put(Role.document(role.name), [.remove]))
         },
         Route(.get, "/api/access/tenants", "List the tenants", tag: tag, needs: manage) {
             (_, page: Page<Name>, tx) in
@@ -107,14 +108,15 @@ extension Access {
             statuses: [
                 200: "The tenant already exists.", 201: "The tenant is created. Every node will serve it shortly.",
                 409: "The cluster has no key.",
-            ]
+            ], audit: .byHandler(["tenant.created"])
         ) { try $0.create($1, &$2) },
         Route(
             .delete, "/api/access/tenants/{name}", "Remove a tenant",
             about:
                 "The tenant's tokens stop working. Its files stay on the nodes' disks, and a new tenant of the same "
                 + "name starts empty.",
-            tag: tag, needs: manage, traits: revoking, statuses: [204: "The tenant is removed.", 404: unknown]
+            tag: tag, needs: manage, traits: revoking, statuses: [204: "The tenant is removed.", 404: unknown],
+            audit: .byHandler(["tenant.removed"])
         ) { try $0.remove($1, &$2) },
     ]
 

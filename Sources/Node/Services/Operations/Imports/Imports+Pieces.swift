@@ -63,7 +63,7 @@ extension Imports {
     /// Responds with the line's result, or with none if the next piece is needed. After an error, the same piece can be
     /// sent again.
     mutating func add(
-        _ piece: ImportRequest.Piece, of kind: ImportRequest.Kind, _ options: ImportOptions, _ audit: inout Audit,
+        _ piece: ImportRequest.Piece, of kind: ImportRequest.Kind, _ options: ImportOptions, _ audit: inout AuditEntry,
         _ tx: inout Transaction
     ) throws -> Response<ImportResults> {
         guard let line = piece.offset == 0 ? PartialLine() : partialLines[piece.id], line.offset == piece.offset else {
@@ -92,7 +92,8 @@ extension Imports {
     }
 
     private func read(
-        _ piece: ImportRequest.Piece, of kind: ImportRequest.Kind, into parsed: inout ParsedPiece, _ audit: inout Audit,
+        _ piece: ImportRequest.Piece, of kind: ImportRequest.Kind, into parsed: inout ParsedPiece,
+        _ audit: inout AuditEntry,
         _ tx: inout Transaction
     ) throws {
         tx.meter.charge(bytes: 4 * piece.data.count)
@@ -127,7 +128,7 @@ extension Imports {
     }
 
     private mutating func commit(_ piece: ParsedPiece, _ tx: inout Transaction) throws -> ImportResults {
-        var (result, audit) = (piece.result, Audit())
+        var (result, audit) = (piece.result, AuditEntry())
         defer { audit.publish(.item, piece.options, &tx) }
         do {
             for document in piece.separate where result == nil {

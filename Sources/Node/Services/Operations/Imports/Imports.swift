@@ -28,7 +28,9 @@ package struct Imports: Service {
             .post, "/api/imports", "Import lines of an export file",
             about: "`hypha data import` sends these requests. Only the cluster's operators may, also for a tenant.",
             tag: Tag("Cluster and node", label: "imports", readsAgent: false), needs: [.manage("imports")],
-            statuses: [409: "The node lacks the earlier pieces of the line or an archive, or an upgrade is unfinished."]
+            statuses: [
+                409: "The node lacks the earlier pieces of the line or an archive, or an upgrade is unfinished."
+            ], audit: .byHandler(["data.imported"])
         ) { (service: inout Self, request: ImportRequest, tx) -> Response<ImportResults> in
             guard service.stagedPiece == nil else { throw interruption }
             return try service.run(request, &tx)
@@ -45,7 +47,7 @@ package struct Imports: Service {
     var outcomes: [(piece: HybridTimestamp, outcome: Result<ImportResults, NodeError>)] = []
 
     /// The writes of one request, for its audit event.
-    struct Audit {
+    struct AuditEntry {
         var count = 0, names: [String] = []
 
         func publish(_ kind: ImportRequest.Kind, _ options: ImportOptions, _ tx: inout Transaction) {
@@ -81,7 +83,7 @@ package struct Imports: Service {
             try tx.cluster.checkVersion(ImportedEvent.firstVersion, for: "importing events and signals")
         }
         try tx.checkMemory()
-        var audit = Audit()
+        var audit = AuditEntry()
         defer { audit.publish(request.kind, request.options, &tx) }
         guard let piece = request.piece else {
             return .ok(
@@ -94,7 +96,7 @@ package struct Imports: Service {
     }
 
     func importLines(
-        _ lines: [JSONValue], of kind: ImportRequest.Kind, _ options: ImportOptions, _ audit: inout Audit,
+        _ lines: [JSONValue], of kind: ImportRequest.Kind, _ options: ImportOptions, _ audit: inout AuditEntry,
         _ tx: inout Transaction
     ) throws -> [ImportResult] {
         let results: [ImportResult]
@@ -150,7 +152,7 @@ package struct Imports: Service {
 
     /// The result names the parts that are left out, such as the spending of a budget.
     func importItem(
-        _ documents: [ExportedDocument], staged: Set<Name> = [], _ options: ImportOptions, _ audit: inout Audit,
+        _ documents: [ExportedDocument], staged: Set<Name> = [], _ options: ImportOptions, _ audit: inout AuditEntry,
         _ tx: inout Transaction
     ) throws -> ImportResult {
         var result: ImportResult
@@ -166,7 +168,8 @@ package struct Imports: Service {
     }
 
     private func apply(
-        _ writes: [ImportDecision.Write], of documents: [ExportedDocument], staged: Set<Name>, _ audit: inout Audit,
+        _ writes: [ImportDecision.Write], of documents: [ExportedDocument], staged: Set<Name>,
+        _ audit: inout AuditEntry,
         _ tx: inout Transaction
     ) throws -> ImportResult {
         for field in documents.lazy.flatMap(\.contents) { try Self.admitBlobs(in: field.value, tx) }

@@ -41,13 +41,14 @@ extension Quarantine {
         Route(
             .post, "/api/quarantine/release", "Release a quarantined document", tag: tag,
             needs: [.manage("quarantine")],
-            traits: .end, statuses: [204: "Nodes process the document again.", 404: unknown]
+            traits: .end, statuses: [204: "Nodes process the document again.", 404: unknown],
+            audit: .always("quarantine.released")
         ) { (quarantine, target: Target, tx) in try quarantine.end(target.document, deleting: false, &tx) },
         Route(
             .post, "/api/quarantine/delete", "Delete a quarantined document",
             about: "A node in safe mode can delete any document.", tag: tag, needs: [.manage("quarantine")],
             traits: .end,
-            statuses: [204: "The document is deleted.", 404: unknown]
+            statuses: [204: "The document is deleted.", 404: unknown], audit: .always("quarantine.deleted")
         ) { (quarantine, target: Target, tx) in try quarantine.end(target.document, deleting: true, &tx) },
     ]
 }

@@ -40,7 +40,7 @@ extension Retention {
             about:
                 "Replaces the policy for this pattern. An event follows the most specific pattern that matches its topic.",
             tag: tag,
-            needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."], audit: "retention.set"
+            needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."], audit: .always("retention.set")
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
             let field = new.target.topic.text
             try checkCapacity(for: field, in: RetentionRules.policies, tx)
@@ -52,7 +52,7 @@ extension Retention {
             about: "A built-in policy returns to its default.", tag: tag,
             needs: [.manage("retention")], traits: .end,
             statuses: [204: "The policy is removed.", 404: "No policy is stored for this pattern."],
-            audit: "retention.deleted"
+            audit: .always("retention.deleted")
         ) { (_, target: Target, tx) -> Response<NoContent> in
             guard tx.documents.value(of: target.topic.text, in: RetentionRules.policies) != nil else {
                 throw unknown(target.topic)
@@ -63,14 +63,16 @@ extension Retention {
             .post, "/api/purges", "Purge topics",
             about:
                 "Deletes the events that were accepted until now on all matching topics, at every node. This includes pending events. Earlier purges that it covers stop counting towards their limit.",
-            tag: tag, needs: [.manage("retention")], traits: .end, statuses: [200: "The purge."], audit: "topic.purged"
+            tag: tag, needs: [.manage("retention")], traits: .end, statuses: [200: "The purge."],
+            audit: .always("topic.purged")
         ) { (retention, new: NewPurge, tx) in try retention.purge(new, &tx) },
         Route(
             .delete, "/api/events/{id}", "Erase an event",
             about:
                 "Deletes an event, a chat message or a direct message at every node, even if this node does not have it.",
             tag: tag,
-            needs: [.manage("retention")], traits: .end, statuses: [204: "The event is erased."], audit: "event.erased"
+            needs: [.manage("retention")], traits: .end, statuses: [204: "The event is erased."],
+            audit: .always("event.erased")
         ) { (retention, erasure: Erasure, tx) in try retention.erase(erasure.id, &tx) },
     ]
 

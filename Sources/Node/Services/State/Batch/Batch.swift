@@ -26,7 +26,8 @@ package struct Batch: Service {
                 404: "A write changes something that does not exist.",
                 413: "The batch has more than 1,000 writes or 4 MiB, or would add more than 10 MiB to the log.",
                 422: "The batch exceeds the work limit of one request.",
-            ], rawBody: NewBatch.self
+            ], audit: .byHandler(["context.deleted", "graph_node.deleted", "graph_edge.deleted"]),
+            rawBody: NewBatch.self
         ) { (_, _: NoInput, body, tx) in .ok(try run(body, &tx)) }.with { $0.maximumBodyBytes = 4 << 20 }
             .example(#"{"writes":[{"context":{"namespace":"plans","key":"goal","value":"ship"}}]}"#)
     ]
@@ -38,6 +39,7 @@ package struct Batch: Service {
     private static func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> [WriteResult] {
         let writes = try elements(of: body)
         var namespaces: [Name] = []
+        var audited: [(type: String, data: JSONValue)] = []
         do throws(NodeError) {
             let (results, stamps) = try tx.staged { tx in
                 var results: [WriteResult] = []
@@ -49,13 +51,18 @@ package struct Batch: Service {
                         try tx.meter.require(for: "a batch with this write")
                         let write = try kind.read(body.extracting(resource.range))
                         if let write = write as? Contexts.Write { namespaces.append(write.key.namespace) }
-                        results.append(try write.stage(method, &tx))
+                        let (result, observed) = tx.observingWrites { tx in
+                            Result { () throws(NodeError) in try write.stage(method, &tx) }
+                        }
+                        results.append(try result.get())
+                        if observed.needsAudit, let type = write.auditType { audited.append((type, write.json)) }
                     } catch {
                         throw error.located(at: location)
                     }
                 }
                 return results
             }
+            for (type, data) in audited { tx.audit(type, data) }
             // Until the commit, a write has only a provisional timestamp. `stamps` maps those to the final ones. A
             // timestamp that is not in `stamps` belongs to an earlier request, and is already final.
             return results.map { WriteResult(status: $0.status, id: $0.id, stamp: $0.stamp.map { stamps[$0] ?? $0 }) }

@@ -13,6 +13,12 @@ protocol Write: JSONRepresentable {
     static func read(_ json: RawSpan) throws(NodeError) -> Self
     /// Checks the caller's grants, then stages the write.
     func stage(_ method: String, _ tx: inout Transaction) throws(NodeError) -> WriteResult
+    /// The audit event of the equivalent single request (`Audit.unlessOwn`); nil if that is exempt.
+    var auditType: String? { get }
+}
+
+extension Write {
+    var auditType: String? { nil }
 }
 
 extension Write where Self: JSONRecord {
@@ -101,6 +107,7 @@ extension Contexts.Write: Write {
 
 extension Contexts.Key: Write {
     static let resource = "context", methods = ["DELETE"]
+    var auditType: String? { "context.deleted" }
 
     func stage(_ method: String, _ tx: inout Transaction) throws(NodeError) -> WriteResult {
         try Contexts.Write(deleting: self).stage(method, &tx)
@@ -133,6 +140,7 @@ extension Graph.Patch: GraphWrite {
 
 extension Graph.NodeID: GraphWrite {
     static let resource = "node", methods = ["DELETE"]
+    var auditType: String? { "graph_node.deleted" }
     func write(_ tx: inout Transaction) throws(NodeError) -> Graph.Written { try Graph.delete(self, &tx) }
 }
 
@@ -151,6 +159,7 @@ private struct Edges: GraphWrite {
     var source = "", target = "", type: Name?
 
     static let resource = "edge", methods = ["DELETE"]
+    var auditType: String? { "graph_edge.deleted" }
     static let fields: [JSONField<Self>] = [
         .required("from", \.source, Graph.reference, "The node that the edges belong to."),
         .required("to", \.target, Graph.reference), .field("type", \.type, .optional(.anyName)),

@@ -17,7 +17,7 @@ extension Blobs {
                 201: "A reference to the blob.", 400: "The request is malformed, cut off, or has another digest.",
                 408: "The body has arrived too slowly.", 413: "The body is larger than `--blob-size`.",
                 415: "The body has a `Content-Encoding`.", 507: "A limit for blobs is reached, or the disk is full.",
-            ]
+            ], audit: .exempt(.content)
         ) { (_, input: Upload, tx) in try upload(input, &tx) }
         .with { $0.acceptUpload() },
         Route(
@@ -45,7 +45,8 @@ extension Blobs {
             .delete, "/api/blobs/{digest}", "Delete a blob that nothing refers to",
             about: "Only its uploader or an operator can. A blob in use is deleted after its last reference.",
             tag: tag, needs: [.write(.blob, "{digest}")],
-            statuses: [404: "There is no such blob.", 409: "Something refers to the blob."]
+            statuses: [404: "There is no such blob.", 409: "Something refers to the blob."],
+            audit: .unlessOwn("blob.deleted")
         ) { (_, blob: Named, tx) -> Response<NoContent> in
             try delete(blob.digest, &tx)
             return .noContent()

@@ -43,7 +43,8 @@ extension Contexts {
             about: """
                 Deletes the values that this node has, and publishes a change for each. A key that is written \
                 concurrently keeps its new value. An unknown namespace is empty.
-                """, tag: tag, needs: [write], statuses: [200: "The number of deleted keys."]
+                """, tag: tag, needs: [write], statuses: [200: "The number of deleted keys."],
+            audit: .unlessOwn("context.deleted")
         ) { (_, query: DeleteQuery, tx) in try KeyDeletion(query, tx).run(&tx) },
         Route(
             .get, "/api/context/{namespace}/history", "List a namespace's changes",
@@ -77,7 +78,7 @@ extension Contexts {
             statuses: [
                 200: "The key existed, and has the new value.", 201: "The key is new.", 403: foreign, 412: changed,
                 413: tooLong, 507: "The limit of namespaces or keys is reached.",
-            ], coordinated: ifConditional(.set)
+            ], audit: .exempt(.content), coordinated: ifConditional(.set)
         ) { try $0.write(.set, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
         // Also needs read access, because the response contains the whole value.
         Route(
@@ -85,11 +86,12 @@ extension Contexts {
             about: "`value` is a JSON merge patch (RFC 7396), which is applied to this node's current value.", tag: tag,
             needs: [write, read],
             statuses: [200: "The new value.", 403: foreign, 404: unknown, 412: changed, 413: tooLong],
+            audit: .exempt(.content),
             coordinated: ifConditional(.update)
         ) { try $0.write(.update, $1.write, if: $1.condition, &$2) }.with { $0.headers = ["ETag"] },
         Route(
             .delete, keyPath, "Delete a key", tag: tag, needs: [write],
-            statuses: [204: "The key is deleted.", 404: unknown, 412: changed],
+            statuses: [204: "The key is deleted.", 404: unknown, 412: changed], audit: .unlessOwn("context.deleted"),
             coordinated: Coordination { coordinator(of: $1.key, $1.condition, $2) }
         ) { (contexts, request: KeyRequest, tx) -> Response<NoContent> in
             try contexts.write(.delete, Write(deleting: request.key), if: request.condition, &tx).widened()

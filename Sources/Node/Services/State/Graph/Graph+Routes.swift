@@ -22,7 +22,7 @@ extension Graph {
             statuses: [
                 201: "The node.", 200: "The node already exists with this content.",
                 409: "The node exists with different content, or `ack` requires more nodes than exist.",
-            ]
+            ], audit: .exempt(.content)
         ) { try response(post($1, &$2), $2) }.idempotent(.byID),
         Route(.get, "/api/graph/nodes/{id}", "Read a graph node", tag: reading, needs: [read], statuses: [404: unknown])
         {
@@ -35,7 +35,8 @@ extension Graph {
                 A merge patch (RFC 7396) of the type and the data: null removes a field, and an object is merged into \
                 the existing one. If two sides of a partition change different fields, both changes are kept.
                 """, tag: writing, needs: [write, read],
-            statuses: [404: unknown, 409: "The body has edges that differ from the current ones."]
+            statuses: [404: unknown, 409: "The body has edges that differ from the current ones."],
+            audit: .exempt(.content)
         ) { (_, request: PatchRequest, tx) -> Response<Node> in
             let (id, reply) = try patch(request.patch, &tx)
             return .with(reply, try Node(id, tx))
@@ -46,17 +47,17 @@ extension Graph {
             .delete, "/api/graph/nodes/{id}", "Remove a graph node", about: "Edges that point to the node are kept.",
             tag: writing,
             needs: [write],
-            statuses: [404: unknown]
+            statuses: [404: unknown], audit: .unlessOwn("graph_node.deleted")
         ) { (_, node: NodeID, tx) -> Response<NoContent> in .noContent(stamp: try delete(node, &tx).reply.stamp) },
         Route(
             .post, "/api/graph/nodes/{id}/edges", "Add an edge",
             about: "An existing edge is not written again. The target does not have to exist.", tag: writing,
-            needs: [write], statuses: [201: "The node with its edges.", 404: unknown]
+            needs: [write], statuses: [201: "The node with its edges.", 404: unknown], audit: .exempt(.content)
         ) { (_, request: EdgeRequest, tx) in try response(post(request.edge, from: request.node.id, &tx), tx) },
         Route(
             .delete, "/api/graph/nodes/{id}/edges/{target}", "Remove edges",
             about: "Removes the edges to the target, either all or those of one type.", tag: writing, needs: [write],
-            statuses: [404: "There is no such graph node or edge."]
+            statuses: [404: "There is no such graph node or edge."], audit: .unlessOwn("graph_edge.deleted")
         ) { (_, edges: EdgeQuery, tx) -> Response<NoContent> in
             .noContent(stamp: try deleteEdges(from: edges.node.id, to: edges.target, edges.type, &tx).reply.stamp)
         },

@@ -27,7 +27,7 @@ extension Agents {
             .put, promptPath, "Create a prompt agent, or replace its settings",
             about: "A gateway does its tasks. The caller also needs `use model` for its model.", tag: tag,
             needs: [.act(as: "{agent_id}")],
-            statuses: [200: "The changed agent.", 201: "The new agent.", 507: full]
+            statuses: [200: "The changed agent.", 201: "The new agent.", 507: full], audit: .unlessOwn("prompt.set")
         ) { (agents, new: PromptAgent, tx) -> Response<PromptAgent> in
             .with(try agents.setPrompt(new.settings, of: new.agent, &tx), new)
         },
@@ -41,7 +41,8 @@ extension Agents {
         Route(
             .delete, promptPath, "Delete a prompt agent",
             about: "This also retires the agent if its `agent_type` is `prompt`.", tag: tag,
-            needs: [.act(as: "{agent_id}")], traits: .end, statuses: [404: unknownPrompt]
+            needs: [.act(as: "{agent_id}")], traits: .end, statuses: [404: unknownPrompt],
+            audit: .unlessOwn("prompt.deleted")
         ) { (agents, path: AgentPath, tx) -> Response<NoContent> in
             .noContent(stamp: try agents.deletePrompt(of: path.agent, &tx))
         },

@@ -29,7 +29,7 @@ extension Agents {
             statuses: [
                 200: "The changed manifest.", 201: "The manifest of a new agent.", 403: otherAgent, 413: tooLarge,
                 507: full,
-            ]
+            ], audit: .exempt(.agentState)
         ) { (agents, registration: AgentRegistration, tx) in
             try agents.write(registration.draft, registration.merges ? .merge : .replace, &tx)
         }.with { $0.body?.isRequired = true },
@@ -41,7 +41,8 @@ extension Agents {
             .patch, "/api/agents/{agent_id}", "Change parts of a manifest",
             about: "A merge patch (RFC 7396): null removes a field, objects are merged, and an array replaces the set.",
             tag: tag, needs: [.act(as: "{agent_id}")],
-            statuses: [200: "The changed manifest.", 403: otherAgent, 404: unknown, 413: tooLarge]
+            statuses: [200: "The changed manifest.", 403: otherAgent, 404: unknown, 413: tooLarge],
+            audit: .exempt(.agentState)
         ) { try $0.write($1, .patch, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/agents/{agent_id}", "Retire an agent",
@@ -49,7 +50,8 @@ extension Agents {
                 The agent leaves its chats and releases its turns and tasks, and its sessions end at every node. \
                 Its mailbox stays for a week. Published as `AgentRetired` on `AgentLifecycle`.
                 """,
-            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [403: otherAgent, 404: unknown]
+            tag: tag, needs: [.act(as: "{agent_id}")], statuses: [403: otherAgent, 404: unknown],
+            audit: .unlessOwn("agent.retired")
         ) { (agents, path: AgentPath, tx) -> Response<NoContent> in
             .noContent(stamp: try agents.retire(path.agent, by: tx.caller, &tx))
         },
@@ -60,7 +62,7 @@ extension Agents {
                 every 10 s to 100 s.
                 """,
             tag: tag, needs: [.act(as: "{agent_id}")], traits: .end,
-            statuses: [200: "The manifest.", 403: otherAgent, 404: unknown]
+            statuses: [200: "The manifest.", 403: otherAgent, 404: unknown], audit: .exempt(.agentState)
         ) { (agents, path: AgentPath, tx) in
             let (view, reply) = try agents.heartbeat(of: path.agent, by: tx.caller, &tx)
             return .with(reply, try manifest(view, &tx))
@@ -83,7 +85,8 @@ extension Agents {
             .put, "/api/capabilities/{name}", "Set the capabilities that a capability includes",
             about: "Replaces the list. Agents with this capability are also found for the included ones.",
             tag: tag, needs: [.write(.cluster, "registry")],
-            statuses: [200: "The capability.", 507: "The limit of relations is reached."]
+            statuses: [200: "The capability.", 507: "The limit of relations is reached."],
+            audit: .unlessOwn("capability.set", with: ["includes"])
         ) { try $0.relate($1, &$2) },
         Route(
             .get, "/api/least-busy-agent", "Find the least busy agent",

@@ -19,7 +19,8 @@ extension Attention {
         Route(
             .put, "/api/agents/{agent_id}/attention", "Replace an agent's dialogues and its focus",
             about: "Dialogues that the body omits are dropped, and fields that it omits get their defaults.", tag: tag,
-            needs: owner, statuses: [200: "The queue.", 403: Agents.otherAgent, 404: Agents.unknown]
+            needs: owner, statuses: [200: "The queue.", 403: Agents.otherAgent, 404: Agents.unknown],
+            audit: .exempt(.agentState)
         ) { (_, draft: AttentionDraft, tx) in try replace(draft, &tx) }
         .example(#"{"attention_queue":[{"dialogue_id":"plans"}]}"#),
         Route(
@@ -29,11 +30,11 @@ extension Attention {
                 200: "The queue.", 201: "The queue with the new dialogue.", 403: Agents.otherAgent,
                 404: Agents.unknown,
                 409: "The agent already has 1,000 dialogues.",
-            ]
+            ], audit: .exempt(.agentState)
         ) { (_, draft: DialogueDraft, tx) in try set(draft, &tx) }.with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/agents/{agent_id}/attention/{dialogue_id}", "Drop a dialogue", tag: tag, needs: owner,
-            statuses: [403: Agents.otherAgent, 404: "No such agent or dialogue."]
+            statuses: [403: Agents.otherAgent, 404: "No such agent or dialogue."], audit: .unlessOwn("dialogue.deleted")
         ) { (_, path: DialoguePath, tx) -> Response<NoContent> in
             .noContent(stamp: try drop(path.dialogue, of: path.agent, &tx))
         },
@@ -47,7 +48,7 @@ extension Attention {
             statuses: [
                 200: "The dialogue with its state, and the queue.", 403: Agents.otherAgent, 404: Agents.unknown,
                 409: "There is no dialogue whose state could be saved.",
-            ]
+            ], audit: .exempt(.agentState)
         ) { (_, next: NextDialogue, tx) in
             try check(next.path.agent, tx)
             let unread = try unreadCounts(of: next.path.agent, &tx)

@@ -47,7 +47,7 @@ extension Chats {
                 404: "Unknown agent.",
                 409: "Another chat has this id, the creator's chat has been renamed, or an agent is in too many chats.",
                 413: "Too many participants at once.", 507: "The limit of chats is reached.",
-            ], handler: served { try $0.create($1, &$2) }
+            ], audit: .exempt(.content), handler: served { try $0.create($1, &$2) }
         ).idempotent(.byID),
         Route(
             .get, "/api/chats/{id}", "Get a chat", about: "For its members, and for all agents if the chat is open.",
@@ -60,12 +60,12 @@ extension Chats {
             statuses: [
                 200: "The changed chat.", 403: forbidden, 404: unknown,
                 409: "The body has members that differ from the current ones.",
-            ],
+            ], audit: .unlessOwn("chat.changed"),
             handler: served { try $0.patch($1, &$2) }
         ).with { $0.body?.isRequired = true },
         Route(
             .delete, "/api/chats/{id}", "Delete a chat and its messages", about: "For its owner.", tag: tag,
-            needs: [writes], traits: .end, statuses: [403: forbidden, 404: unknown],
+            needs: [writes], traits: .end, statuses: [403: forbidden, 404: unknown], audit: .unlessOwn("chat.deleted"),
             handler: served { try $0.delete($1, &$2) }),
         Route(
             .get, "/api/chats/{id}/members", "List a chat's members, and whether they are present",
@@ -82,12 +82,13 @@ extension Chats {
                 201: "The new member.", 200: "The agent was already a member. The response has its current role.",
                 403: forbidden,
                 404: unknown, 409: "A limit is reached. The message names it.",
-            ], handler: served { try $0.setMember($1, &$2) }),
+            ], audit: .unlessOwn("chat_member.set", with: ["role"]), handler: served { try $0.setMember($1, &$2) }),
         Route(
             .delete, "/api/chats/{id}/members/{agent_id}", "Leave, or remove a member",
             about:
                 "Every member may leave. In a group chat, the owner and admins may remove all members but the owner.",
             tag: tag, needs: [writes], traits: .end, statuses: [403: forbidden, 404: unknown],
+            audit: .unlessOwn("chat_member.removed"),
             handler: served { try $0.removeMember($1, &$2) }),
         Route(
             .post, "/api/chats/{id}/messages", "Send a message to a chat",
@@ -98,7 +99,7 @@ extension Chats {
             statuses: [
                 201: "The message as stored.", 200: "The message as first stored under this id.", 403: forbidden,
                 404: unknown, 409: "The id already exists with different content, or another agent has the turn.",
-            ], rawBody: NewChatMessage.self
+            ], audit: .exempt(.content), rawBody: NewChatMessage.self
         ) { (chats, destination: MessageDestination, body, tx) in
             try chats.serving(&tx) { try $0.post(destination, body, &$1) }
         }
@@ -121,6 +122,7 @@ extension Chats {
             .post, "/api/chats/{id}/messages/{message_id}/read", "Mark messages as read, up to this one", tag: tag,
             needs: [reads],
             statuses: [200: "The number of messages that are still unread.", 403: forbidden, 404: unknown],
+            audit: .exempt(.delivery),
             handler: served { try $0.markRead($1, &$2) }),
         Route(
             .get, "/api/agents/{agent_id}/unread", "Count an agent's unread messages",

@@ -32,13 +32,13 @@ package struct Rankings: Service {
                 Chooses by Thompson sampling: each pattern wins with the probability that it is the best one. The request \
                 changes nothing. Report the outcome as a `reward` or a `penalty`.
                 """, tag: tag, needs: [.read(.scope, "{scope}")], traits: .read,
-            statuses: [200: "The pattern to try.", 409: notUpgraded]
+            statuses: [200: "The pattern to try.", 409: notUpgraded], audit: .exempt(.readOnly)
         ) { (_, request: ChoiceRequest, tx) in try choose(request, &tx) }.example(#"{"patterns":["regex","parser"]}"#),
         Route(
             .delete, "/api/rankings/{scope}", "Forget the outcomes of a scope",
             about: "Also forgets those that other nodes accept at the same time. The scope's signals remain.", tag: tag,
             needs: [.manage("rankings")], traits: .end, statuses: [204: "The scope has no counts.", 409: notUpgraded],
-            audit: "ranking.deleted"
+            audit: .always("ranking.deleted")
         ) { (_, target: Target, tx) -> Response<NoContent> in
             try checkVersion(tx)
             return .noContent(stamp: tx.posting.forgetRanking(of: target.scope))

@@ -70,7 +70,7 @@ extension Votes {
                 201: current, 200: "A vote with this id and content already exists.",
                 403: "Only members of a chat may open a vote in it.",
                 404: unknown, 409: "Another vote has this id.", 507: "The limit of votes is reached.",
-            ]
+            ], audit: .exempt(.content)
         ) { try $0.open($1, &$2) }.idempotent(.byID),
         Route(.get, "/api/votes", "List votes, the newest first", tag: tag, needs: []) { try $0.list($1, $2) },
         Route(
@@ -79,11 +79,13 @@ extension Votes {
         ) { try show($1, $2) },
         Route(
             .post, "/api/votes/{id}/ballots", "Vote, or change your vote", tag: tag, needs: [],
-            statuses: [200: current, 403: "The agent may not vote here.", 404: unknown, 409: ended]
+            statuses: [200: current, 403: "The agent may not vote here.", 404: unknown, 409: ended],
+            audit: .exempt(.content)
         ) { try $0.cast($1, &$2) },
         Route(
             .delete, "/api/votes/{id}", "Cancel a vote", about: "For the agent that opened it.", tag: tag, needs: [],
-            statuses: [200: current, 403: "Another agent opened the vote.", 404: unknown, 409: ended]
+            statuses: [200: current, 403: "Another agent opened the vote.", 404: unknown, 409: ended],
+            audit: .unlessOwn("vote.cancelled")
         ) { try cancel($1, &$2) },
     ]
 }

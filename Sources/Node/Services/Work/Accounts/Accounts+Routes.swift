@@ -28,6 +28,7 @@ extension Accounts {
             .post, "/api/accounts/{agent_id}/grants", "Give an agent new credits",
             about: "For operators. This is the only way to create credits.", tag: tag, needs: [.manage("accounts")],
             statuses: [200: "The updated account.", 403: "The caller is not an operator.", 404: "Unknown agent."],
+            audit: .byHandler(["credits.granted"]),
             coordinated: .once { (grant: Payment) in grant.id.map { Name($0.text) } }
         ) { try $0.grant($1, &$2) }.idempotent(.byID),
         Route(
@@ -35,7 +36,7 @@ extension Accounts {
             statuses: [
                 200: "The updated account.", 403: "The request comes from another agent.", 404: "Unknown agent.",
                 409: "The account has too few credits, or unreachable nodes hold them.",
-            ],
+            ], audit: .byHandler(["credits.transferred"]),
             coordinated: .once { (transfer: Transfer) in transfer.payment.id.map { Name($0.text) } }
         ) { try $0.transfer($1, &$2) }.idempotent(.byID),
     ]

@@ -242,6 +242,7 @@ package struct Accounts: Service {
             try Self.checkMayEarn(grant.amount, grant.agent, tx)
             try Self.add(grant.amount, to: grant.agent, Reason(.grant, other: nil, terms, id: grant.id), &tx)
             try Self.remember(grant.id, terms, &tx)
+            tx.audit("credits.granted", ["agent_id": .name(grant.agent), "amount": .number(grant.amount)] as JSONValue)
             moved += 1
         }
         return .ok(try Account(of: grant.agent, tx))
@@ -265,6 +266,11 @@ package struct Accounts: Service {
                 }
                 try Self.add(amount, to: to, Reason(.transfer, other: from, terms, id: id), &tx)
                 try Self.remember(id, terms, &tx)
+                // An agent's own payments are frequent, and its statement records them.
+                if tx.caller.isAuditedAsOperator || tx.caller.isAuthenticated && tx.caller.subject != from.text {
+                    let data: JSONValue = ["agent_id": .name(from), "to": .name(to), "amount": .number(amount)]
+                    tx.audit("credits.transferred", data)
+                }
                 accounts.moved += 1
             }
             return .done(.ok(try Account(of: from, tx)))

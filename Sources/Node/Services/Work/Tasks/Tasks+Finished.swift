@@ -94,13 +94,15 @@ extension Tasks {
             deletion.task.map { [$0] }
             ?? index.all.newest(DeletedWork.maximumCount + 1, before: nil) { isWanted($0, $1.summary, tx) }
         let slice = tx.meter.slice()
-        var count = 0
+        var (count, audited) = (0, [String]())
+        defer { if !audited.isEmpty { tx.audit("task.deleted", ["ids": .texts(audited)] as JSONValue) } }
         for (at, task) in found.enumerated() {
             guard at < DeletedWork.maximumCount, at == 0 || !tx.meter.isOver(slice) else {
                 return .ok(DeletedWork(count: count, hasMore: true))
             }
             // The index can be behind the documents.
             guard let summary = try summary(of: task, tx), isWanted(task, summary, tx) else { continue }
+            if tx.needsAudit(toDelete: DocumentKind.task.name(task)) { audited.append(task.text) }
             try tx.deleteFinished(DocumentKind.task.name(task))
             index.note(task, nil)
             count += 1

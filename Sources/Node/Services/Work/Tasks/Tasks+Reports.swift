@@ -64,7 +64,8 @@ extension Tasks {
     private static func route<Body: ReportBody>(ending: Body.Type, _ summary: String, _ about: String) -> Route<Self> {
         Route(
             .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: [.work()], traits: .end,
-            statuses: reportStatuses, coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) })
+            statuses: reportStatuses, audit: .exempt(.work),
+            coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) })
         ) { (service: inout Self, report: TaskReport<Body>, tx) -> Response<TaskView> in
             let stamp = try service.accept(report, &tx)
             return .ok(try service.view(of: report.task, tx), stamp: stamp)
@@ -74,7 +75,7 @@ extension Tasks {
     private static func route<Body: ReportBody>(_ body: Body.Type, _ summary: String, _ about: String) -> Route<Self> {
         Route(
             .post, "/api/tasks/{id}/\(Body.verb)", summary, about: about, tag: tag, needs: [.work()], traits: .end,
-            statuses: reportStatuses,
+            statuses: reportStatuses, audit: .exempt(.work),
             coordinated: Coordination(by: { try $0.coordinator(of: $1, &$2) }, confirm: { try $0.receipt(for: $1, $3) })
         ) { (service: inout Self, report: TaskReport<Body>, tx) in try service.respond(to: report, &tx) }
         .with { $0.body?.isRequired = true }
@@ -83,6 +84,7 @@ extension Tasks {
     private static func command<Body: ReportBody>(_ body: Body.Type) -> Command<Self> {
         Command(
             Body.verb, reply: .acknowledgement(Body.done), needs: [], traits: RequestTraits(.write, frees: true),
+            audit: .exempt(.work),
             coordinated: Coordination(
                 by: { try $0.coordinator(of: $1.report, &$2) }, confirm: { try $0.receipt(for: $1.report, $3) })
         ) { (service: inout Self, command: ReportCommand<Body>, tx) in try service.respond(to: command.report, &tx) }

@@ -24,7 +24,7 @@ extension Tasks {
         statuses: [
             200: "The task.", 404: "Unknown task.",
             409: "The task has not failed, is past its deadline or is a step, or it or a child has run cleanup.",
-        ],
+        ], audit: .byHandler(["mismatch.accepted"]),
         // As in `Coordination.once`, the request is sent again while the coordinator fetches credits for the reward.
         coordinated: Coordination { (tasks: inout Self, request: RetryRequest, tx) in
             try tasks.boundCoordinator(

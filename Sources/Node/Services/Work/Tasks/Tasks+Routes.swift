@@ -24,7 +24,7 @@ extension Tasks {
             statuses: [
                 201: "The task.", 200: "A task with this id and content already exists.", 404: "Unknown agent.",
                 409: "Another task has this id.", 507: "The limit for tasks, memory or blobs is reached.",
-            ],
+            ], audit: .exempt(.work),
             coordinated: .once { (new: NewTask) in new.terms.reward > 0 && !new.terms.id.isEmpty ? new.terms.id : nil }
         ) { try $0.post($1, &$2) }.idempotent(.byID),
         Route(
@@ -39,7 +39,7 @@ extension Tasks {
             statuses: [
                 200: "The number of deleted tasks.", 404: "No task has this `id`.",
                 409: "The task with this `id` has not ended, or still holds a reward or a concurrency key.",
-            ]
+            ], audit: .byHandler(["task.deleted"])
         ) { try $0.delete($1, &$2) }.with { $0.exampleParameter = "end_at" },
         Route(
             .get, "/api/tasks/{id}", "Read a task, or wait for its end",
@@ -58,7 +58,7 @@ extension Tasks {
         Route(
             .delete, "/api/tasks/{id}", "Cancel a task",
             about: "Only its poster, or a step's definer, may cancel it. It stays readable until it is deleted.",
-            tag: tag, needs: asPoster, traits: .end, statuses: statuses,
+            tag: tag, needs: asPoster, traits: .end, statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, cancel: Cancel, tx) in
                 let author = cancel.isForced ? tasks.source?.author(tx) : JSONValue?.none
                 return try tasks.boundCoordinator(
@@ -71,7 +71,7 @@ extension Tasks {
             about:
                 "A further claim by the same agent renews the lease. The agent's capabilities and available resources "
                 + "must include all skills that the task requires.",
-            tag: tag, needs: asWorker, traits: .end, statuses: statuses,
+            tag: tag, needs: asWorker, traits: .end, statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
                 _ = try tx.agent(or: claim.action.agent)
                 var coordinator = try tasks.boundCoordinator(of: claim.action.task, needing: [.work, .read], tx)
@@ -85,18 +85,18 @@ extension Tasks {
             .post, "/api/tasks/claim", "Wait for work",
             about: "Posted tasks and steps that the agent can do, by priority. On `/ws` they are pushed.", tag: tag,
             needs: [.work()], traits: RequestTraits(.write, needsWritable: false),
-            statuses: [200: "The tasks; none if the time is up."]
+            statuses: [200: "The tasks; none if the time is up."], audit: .exempt(.work)
         ) { try $0.poll($1, &$2) },
         Route(
             .post, "/api/tasks/{id}/input", "Send input to a task's agent",
             about: "It is stored as the answer to the oldest pending question, or to the one that `step` names.",
-            tag: tag, needs: asPoster, statuses: statuses
+            tag: tag, needs: asPoster, statuses: statuses, audit: .exempt(.work)
         ) { try $0.tell($1, &$2) }.with { $0.body?.isRequired = true },
         Route(
             .post, "/api/tasks/{id}/rate", "Rate a task's worker or poster",
             about:
                 "The poster of a completed task rates the worker, and the worker rates the poster. Each can rate once.",
-            tag: tag, needs: [.read(.task)], statuses: statuses,
+            tag: tag, needs: [.read(.task)], statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, rating: Rate, tx) in
                 _ = try rating.action.sender(tx)
                 let verb: Grant.Verb = tx.may(.work, .task, rating.action.task) ? .work : .start
@@ -106,7 +106,7 @@ extension Tasks {
         Route(
             .post, "/api/tasks/{id}/bids", "Offer to do a task",
             about: "Only while the task accepts bids (`choose: bids`). A later bid replaces an earlier one.", tag: tag,
-            needs: asWorker, statuses: statuses
+            needs: asWorker, statuses: statuses, audit: .exempt(.work)
         ) { try $0.bid($1, &$2) },
         Route(
             .get, "/api/agents/{agent_id}/reputation", "Read an agent's reputation", tag: tag,

@@ -29,7 +29,8 @@ extension Tasks {
             .post, "/api/costs", "Count a model call that did not pass through the cluster",
             about: "It counts toward costs, and not toward budgets. A request with an `id` can be repeated.",
             tag: Spending.tag, needs: [.write(.cluster, "gateway")],
-            statuses: [201: "The call is counted.", 200: "A call with this id was already counted."]
+            statuses: [201: "The call is counted.", 200: "A call with this id was already counted."],
+            audit: .exempt(.work)
         ) { (tasks, report: CallReport, tx) -> Response<MessageView> in
             if let id = report.id, tx.events.position(of: EventKey(id, .bus, Name(Spending.topic))) != nil {
                 return .ok(MessageView(message: "The call was already counted"))

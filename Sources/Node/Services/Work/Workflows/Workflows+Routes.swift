@@ -30,13 +30,13 @@ extension Workflows {
         Route(
             .post, "/api/workflows", "Create a workflow, or a new version of it",
             about: "Running executions keep the version that they started with.", tag: tag, needs: [.define()],
-            statuses: defined
+            statuses: defined, audit: .byHandler(["workflow.set"])
         ) { (service: inout Self, request: NamedDefinition, tx) in
             try service.define(request.name, request.definition, &tx)
         }.example(#"{"name":"builders","steps":[{"id":"build","agent_id":"ada"}]}"#),
         Route(
             .put, "/api/workflows/{name}", "Define the workflow with this name", tag: tag, needs: [.define()],
-            statuses: defined
+            statuses: defined, audit: .byHandler(["workflow.set"])
         ) {
             (service: inout Self, request: Define, tx) in try service.define(request.name, request.definition, &tx)
         }.with { $0.body?.isRequired = true }.example(#"{"steps":[{"id":"build","agent_id":"ada"}]}"#),
@@ -49,7 +49,7 @@ extension Workflows {
         Route(
             .delete, "/api/workflows/{name}", "Delete a workflow", about: "Its executions continue and stay readable.",
             tag: tag,
-            needs: [.define("{name}")], traits: .end, statuses: [404: unknown]
+            needs: [.define("{name}")], traits: .end, statuses: [404: unknown], audit: .byHandler(["workflow.deleted"])
         ) { (service: inout Self, request: ByName, tx) -> Response<NoContent> in
             .noContent(stamp: try service.delete(request.name, &tx))
         },
@@ -58,13 +58,13 @@ extension Workflows {
     private static let executionRoutes: [Route<Self>] = [
         Route(
             .post, "/api/workflows/{name}/execute", "Run a workflow", tag: tag, needs: [.start("{name}")],
-            traits: writesThenWaits, statuses: started
+            traits: writesThenWaits, statuses: started, audit: .exempt(.work)
         ) { (service: inout Self, request: Execute, tx) in try service.start(request.name, request.start, &tx) }
         .idempotent(.byID),
         Route(
             .post, "/api/executions", "Run the workflow in the request",
             tag: tag, needs: [.start()],
-            traits: writesThenWaits, statuses: started
+            traits: writesThenWaits, statuses: started, audit: .exempt(.work)
         ) { (service: inout Self, request: Run, tx) -> Response<ExecutionView> in
             try check(name: request.name)
             try tx.check(.start, .task, request.name)
@@ -73,7 +73,7 @@ extension Workflows {
             #"{"steps":[{"id":"build","agent_id":"ada"}]}"#),
         Route(
             .post, "/api/agents/{agent_id}/execute", "Run one agent", tag: tag, needs: [.start(unnamed)],
-            traits: writesThenWaits, statuses: started
+            traits: writesThenWaits, statuses: started, audit: .exempt(.work)
         ) { (service: inout Self, request: RunAgent, tx) in try service.run(request, &tx) }.idempotent(.byID),
         Route(
             .get, "/api/executions", "List executions, the newest first", about: "Without their steps.", tag: tag,
@@ -101,7 +101,8 @@ extension Workflows {
             .post, "/api/executions/{id}/fork", "Restart an execution from a step",
             about: "The new execution reuses the results that do not depend on that step or operation.", tag: tag,
             needs: [.start()],
-            statuses: [201: "The new execution.", 200: "An execution with this id was already started.", 404: unknown]
+            statuses: [201: "The new execution.", 200: "An execution with this id was already started.", 404: unknown],
+            audit: .exempt(.work)
         ) { (service: inout Self, fork: Fork, tx) in try service.fork(fork, &tx) }.idempotent(.byID),
         Route(
             .post, "/api/executions/{id}/steps/{step}/answer", "Approve or reject a step", tag: tag, needs: [.work()],
@@ -109,7 +110,7 @@ extension Workflows {
             statuses: [
                 403: "The caller is not an approver of this step.", 404: unknown,
                 409: "The step already has a different answer, or its deadline has passed.",
-            ]
+            ], audit: .exempt(.work)
         ) { (service: inout Self, answer: Answer, tx) in try service.answer(answer, &tx) },
 
     ]
@@ -117,7 +118,7 @@ extension Workflows {
     private static func wish(_ word: String, _ summary: String, _ state: Execution.Status) -> Route<Self> {
         Route(
             .post, "/api/executions/{id}/\(word)", summary, tag: tag, needs: [.start()], traits: .end,
-            statuses: [404: unknown, 409: "The execution has ended."]
+            statuses: [404: unknown, 409: "The execution has ended."], audit: .exempt(.work)
         ) { (service: inout Self, request: ByID, tx) in try service.wish(request.id, state, &tx) }
     }
 }

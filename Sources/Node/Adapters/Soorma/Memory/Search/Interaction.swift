@@ -82,7 +82,7 @@ extension SoormaMemory {
         .memory(
             .post, "episodic", "Log an interaction",
             about: "For each agent and user, the newest 10,000 interactions are kept, up to 16 MiB.", of: .user,
-            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
+            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { try $0.searchable.log($1, of: $2, &$3) },
         .memory(.get, "episodic/recent", "List the interactions of an agent and a user, newest first", of: .user) {
             (memory, query: RecentQuery, tenancy, tx) -> Response<[Interaction]> in

@@ -95,7 +95,7 @@ extension SoormaMemory {
         .memory(
             .post, "semantic", "Store knowledge",
             about: "Replaces the user's knowledge that has the same `externalId`, or else the same content.", of: .user,
-            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
+            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { (memory, new: NewKnowledge, tenancy, tx) -> Response<Knowledge> in
             let draft = new.draft(of: tenancy)
             let stamp = try memory.searchable.store(draft, &tx)
@@ -107,14 +107,14 @@ extension SoormaMemory {
                 Searches the user's own knowledge and the public knowledge of the tenant, ordered by relevance. \
                 With a vector in the body, the score is the cosine similarity; with text too, the mean of both scores. \
                 The header `Hypha-Searched-By` is `words` or `partial` if embeddings were missing or late.
-                """, of: .user, traits: .list
+                """, of: .user, traits: .list, audit: .exempt(.readOnly)
         ) { (memory, query: KnowledgeQuery, tenancy, tx) -> Response<[Knowledge]> in
             let number = query.vector == nil ? memory.embeddings.request(query.words, &tx) : nil
             return try memory.search(query, awaiting: number, of: tenancy, tx)
         },
         .memory(
             .delete, "semantic/{id}", "Delete the user's knowledge", of: .user,
-            statuses: [404: "The user has no knowledge with this id."]
+            statuses: [404: "The user has no knowledge with this id."], audit: .unlessOwn("knowledge.deleted")
         ) { (memory, path: SearchablePath, tenancy, tx) in
             try memory.searchable.delete(.knowledge, path.id, of: tenancy, "a query returns ids and their owners", &tx)
         },

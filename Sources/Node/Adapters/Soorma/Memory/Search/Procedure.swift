@@ -81,7 +81,7 @@ extension SoormaMemory {
         .memory(
             .post, "procedural", "Store a procedure",
             about: "SDKs only read procedures. Storing one is idempotent.", of: .user,
-            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full]
+            statuses: [413: MemoryStatus.contentTooLong, 507: MemoryStatus.full], audit: .exempt(.content)
         ) { (memory, new: NewProcedure, tenancy, tx) -> Response<Procedure> in
             let owner = Tenancy(tenant: tenancy.tenant, user: new.user)
             try tx.check([owner.need(writes: true, wholeTenant: new.user == nil)])
@@ -96,7 +96,7 @@ extension SoormaMemory {
         ) { try $0.searchable.find($1, of: $2, $3) },
         .memory(
             .delete, "procedural/{id}", "Delete a procedure", of: .user,
-            statuses: [404: "The user has no procedure with this id."]
+            statuses: [404: "The user has no procedure with this id."], audit: .unlessOwn("procedure.deleted")
         ) { (memory, path: SearchablePath, tenancy, tx) in
             try memory.searchable.delete(
                 .procedure, path.id, of: tenancy, "GET …/procedural/context lists the ids", &tx)

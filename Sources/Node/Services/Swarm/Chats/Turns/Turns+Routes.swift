@@ -131,7 +131,7 @@ extension Turns {
 
     private static func decided<Request: TurnRequest>(
         _: Request.Type, _ method: Method, _ suffix: String, _ summary: String, about: String,
-        traits: RequestTraits = .write
+        traits: RequestTraits = .write, audit: Audit
     ) -> Route<Self> {
         Route(
             method, "/api/chats/{id}/speaker" + suffix, summary, about: about, tag: tag, needs: [.write(.chat, "{id}")],
@@ -144,7 +144,7 @@ extension Turns {
                 503:
                     "The chat is `strict` and this node is on the minority side of a partition, or the coordinator did "
                     + "not respond.",
-            ],
+            ], audit: audit,
             coordinated: Coordination<Self, Request, Speaker>(
                 by: { try locate($1, $2) },
                 confirm: { turns, request, _, tx in try turns.confirm(request, &tx) })
@@ -160,20 +160,24 @@ extension Turns {
         ) { try show($1, $2) },
         decided(
             RulesPatch.self, .patch, "", "Change how turns are taken",
-            about: "For the owner and admins. `moderator: null` removes the moderator."),
+            about: "For the owner and admins. `moderator: null` removes the moderator.",
+            audit: .unlessOwn("turn_rules.changed")),
         decided(
             RequestTurn.self, .post, "/request", "Request the turn",
             about:
                 "Without a moderator, the agent gets the turn when it is free and all present agents before it in the "
                 + "queue have had it. With `wait_ms`, the response comes when the agent has the turn or has left the "
-                + "queue, or else after that time, with the agent still in the queue. The request may be repeated."),
-        decided(GrantTurn.self, .post, "/grant", "Grant the turn", about: "For the moderator, the owner and admins."),
+                + "queue, or else after that time, with the agent still in the queue. The request may be repeated.",
+            audit: .exempt(.work)),
+        decided(
+            GrantTurn.self, .post, "/grant", "Grant the turn", about: "For the moderator, the owner and admins.",
+            audit: .exempt(.work)),
         decided(
             Release.self, .post, "/release", "Release the turn",
             about: "Without a token, a waiting agent leaves the queue.",
-            traits: .end),
+            traits: .end, audit: .exempt(.work)),
         decided(
             Revoke.self, .post, "/revoke", "Revoke the turn", about: "For the moderator, the owner and admins.",
-            traits: .end),
+            traits: .end, audit: .exempt(.work)),
     ]
 }

@@ -116,7 +116,9 @@ extension Tasks {
 
     package static let commands = [workCommand, journalCommand] + reportCommands
 
-    private static let workCommand = Command<Self>("work", reply: .acknowledgement("working"), needs: [.work()]) {
+    private static let workCommand = Command<Self>(
+        "work", reply: .acknowledgement("working"), needs: [.work()], audit: .exempt(.work)
+    ) {
         (service: inout Self, capacity: Capacity, tx) in try service.work(capacity, &tx)
     }
 

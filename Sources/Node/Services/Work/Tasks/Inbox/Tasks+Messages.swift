@@ -122,7 +122,7 @@ extension Tasks {
     static let messageRoute = Route<Self>(
         .post, "/api/tasks/{id}/messages", "Send a message to a task",
         about: "It is kept until a `receive` takes it. A step can get messages before its execution has reached it.",
-        tag: tag, needs: [.start(), .read(.task)], statuses: NewMessage.statuses,
+        tag: tag, needs: [.start(), .read(.task)], statuses: NewMessage.statuses, audit: .exempt(.work),
         coordinated: Coordination { (tasks: inout Self, message: NewMessage, tx) in
             try message.coordinator(of: tasks.check([.start, .read], message.recipient, tx), tx)
                 .bound(to: tasks.incarnation(of: message.recipient, tx), of: message.recipient, tx)

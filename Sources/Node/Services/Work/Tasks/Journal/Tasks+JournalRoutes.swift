@@ -17,7 +17,7 @@ extension Tasks {
                 409: "`journal_changed`, `claim_lost` or `paused`.", 413: "The journal has no room for an entry.",
                 503: "The entries may have been recorded. Send the request again.",
                 507: "The limit for memory or running executions is reached.",
-            ],
+            ], audit: .exempt(.work),
             coordinated: Coordination(
                 by: { try $0.coordinator(ofAppend: $1, &$2) }, confirm: { try $0.acknowledge($1, $2, &$3) })
         ) { (service: inout Self, request: JournalAppend, tx) in try service.handle(request, &tx) }
@@ -35,7 +35,7 @@ extension Tasks {
     ]
 
     static let journalCommand = Command<Self>(
-        "journal", reply: .data("recorded"), needs: [], traits: .end,
+        "journal", reply: .data("recorded"), needs: [], traits: .end, audit: .exempt(.work),
         coordinated: Coordination(
             by: { try $0.coordinator(ofAppend: $1.request, &$2) }, confirm: { try $0.acknowledge($1.request, $2, &$3) })
     ) { (service: inout Self, message: JournalAppend.Message, tx) in try service.handle(message.request, &tx) }

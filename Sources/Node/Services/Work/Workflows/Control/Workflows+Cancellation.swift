@@ -10,7 +10,7 @@ extension Workflows {
     static let cancelRoute: Route<Self> = Route(
         .post, "/api/executions/{id}/cancel", "Cancel an execution",
         about: "It ends once its steps have cleaned up and were undone.", tag: tag, needs: [.start()], traits: .end,
-        statuses: [404: unknown, 409: "The execution has ended."]
+        statuses: [404: unknown, 409: "The execution has ended."], audit: .exempt(.work)
     ) { (service: inout Self, request: Cancel, tx) in try service.cancel(request, &tx) }
 
     private struct Cancel: JSONRecord {

@@ -16,12 +16,12 @@ extension Workflows {
             tag: tag, needs: [.start()], traits: deletes,
             statuses: [
                 404: "There is no such execution.", 409: "It has a parent, or it or a descendant has not ended.",
-            ]
+            ], audit: .byHandler(["execution.deleted"])
         ) { (service: inout Self, request: ByID, tx) in .ok(try service.delete(execution: request.id, &tx)) },
         Route(
             .delete, "/api/executions", "Delete the finished executions that match, and their descendants",
             about: "It skips those that the caller may not delete, and those with a descendant that has not ended.",
-            tag: tag, needs: [.start()], traits: deletes
+            tag: tag, needs: [.start()], traits: deletes, audit: .byHandler(["execution.deleted"])
         ) { (service: inout Self, selection: Selection, tx) in .ok(try service.delete(matching: selection, &tx)) },
     ]
 
@@ -55,7 +55,7 @@ extension Workflows {
             throw .conflict(
                 "execution \(member.shown) has not ended, or an agent still works on it; cancel it, or retry later")
         }
-        return try delete(trees: [id], &tx)
+        return try deleteForCaller([id], &tx)
     }
 
     private mutating func delete(matching selection: Selection, _ tx: inout Transaction) throws(NodeError)
@@ -66,11 +66,22 @@ extension Workflows {
                 && Self.existingParent(of: entry, tx) == nil && Self.mayDelete(entry, tx)
                 && memberInUse(ofTree: id, tx) == nil
         }
-        return try delete(trees: roots, &tx)
+        return try deleteForCaller(roots, &tx)
+    }
+
+    private mutating func deleteForCaller(_ roots: [Name], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
+        var audited: [String] = []
+        defer { if !audited.isEmpty { tx.audit("execution.deleted", ["ids": .texts(audited)] as JSONValue) } }
+        return try delete(trees: roots, &tx) { id, tx in
+            if tx.needsAudit(toDelete: DocumentKind.execution.name(id)) { audited.append(id.text) }
+        }
     }
 
     /// Deletes children before their parents, so that a repeated request finds the rest of a large tree.
-    mutating func delete(trees roots: [Name], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
+    mutating func delete(
+        trees roots: [Name], _ tx: inout Transaction,
+        beforeEach: (Name, inout Transaction) throws -> Void = { _, _ in }
+    ) throws(NodeError) -> DeletedWork {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         var count = 0
         for root in roots {
@@ -78,6 +89,7 @@ extension Workflows {
             for (_, id) in members.sorted(by: >) {
                 let isFull = count == DeletedWork.maximumCount || count > 0 && tx.meter.isOver(slice)
                 guard !isFull, !isReopened(id, tx) else { return DeletedWork(count: count, hasMore: true) }
+                do { try beforeEach(id, &tx) } catch { throw NodeError(error) }
                 try tx.deleteFinished(DocumentKind.execution.name(id))
                 count += 1
             }

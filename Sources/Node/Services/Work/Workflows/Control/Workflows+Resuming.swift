@@ -19,13 +19,15 @@ extension Workflows {
             .post, "/api/executions/{id}/resume", "Resume a paused execution",
             about: "Descendants that have paused on a bug are resumed too, but `accept` does not apply to them.",
             tag: tag,
-            needs: [.start()], traits: resumes, statuses: [404: unknown, 409: "The execution has ended."]
+            needs: [.start()], traits: resumes, statuses: [404: unknown, 409: "The execution has ended."],
+            audit: .byHandler(["mismatch.accepted"])
         ) { (service: inout Self, request: Resume, tx) in try service.resume(request, &tx) },
         Route(
             .post, "/api/workflows/{name}/resume", "Resume the executions of a workflow that have paused on a bug",
             about: "It skips those that the caller may not resume. Repeat it with `cursor` until that is null.",
             tag: tag,
-            needs: [.start("{name}")], traits: resumes, statuses: [404: unknown]
+            needs: [.start("{name}")], traits: resumes, statuses: [404: unknown],
+            audit: .byHandler(["mismatch.accepted"])
         ) { (service: inout Self, request: ResumeAll, tx) in try service.resume(all: request, &tx) },
     ]
 

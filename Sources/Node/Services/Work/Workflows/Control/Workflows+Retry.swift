@@ -35,7 +35,7 @@ extension Workflows {
         statuses: [
             200: "The execution.", 404: unknown, 409: "The execution has not failed, or has run an undo or cleanup.",
             507: "Too many executions are running.",
-        ]
+        ], audit: .exempt(.work)
     ) { (service: inout Self, request: ByID, tx) in try service.retry(request.id, &tx) }
 
     private mutating func retry(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {

@@ -90,7 +90,7 @@ extension Workflows {
                 201: "The schedule is new.", 200: "The schedule is changed.", 404: "There is no such workflow.",
                 409: "`paused` differs from the current value.",
                 507: "The limit of schedules is reached.",
-            ]
+            ], audit: .byHandler(["schedule.created", "schedule.changed"])
         ) { (service: inout Self, request: NamedSchedule, tx) in try service.set(request, &tx) }
         .example(#"{"workflow":"builders","cron":"0 8 * * *"}"#),
         Route(
@@ -103,7 +103,7 @@ extension Workflows {
         },
         Route(
             .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.define()], traits: .end,
-            statuses: [404: unknown]
+            statuses: [404: unknown], audit: .byHandler(["schedule.deleted"])
         ) { (_, request: ByName, tx) -> Response<NoContent> in
             let old = try schedule(request.name, tx)
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
@@ -134,7 +134,7 @@ extension Workflows {
     private static func pausing(_ isPaused: Bool, _ verb: String, _ summary: String) -> Route<Self> {
         Route(
             .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], traits: .end,
-            statuses: [404: unknown]
+            statuses: [404: unknown], audit: .byHandler([isPaused ? "schedule.paused" : "schedule.resumed"])
         ) {
             (_, request: ByName, tx) -> Response<NamedSchedule> in
             let old = try schedule(request.name, tx)

@@ -20,7 +20,7 @@ extension Workflows {
                 Each step counts with its earlier average, or else with 1,000 prompt and 500 completion tokens. The costs \
                 are at the current prices.
                 """, tag: tag, needs: [.read(.task, "{name}")], traits: .read,
-            statuses: [200: "The estimate, in dollars.", 404: unknown]
+            statuses: [200: "The estimate, in dollars.", 404: unknown], audit: .exempt(.readOnly)
         ) { (service: inout Self, request: ByName, tx) in .ok(try CostEstimate(request.name, &service, tx)) },
     ]
 

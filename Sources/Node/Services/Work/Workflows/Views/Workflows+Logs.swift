@@ -17,7 +17,7 @@ extension Workflows {
             statuses: [
                 201: "The line is logged.", 200: "A line with this id was already logged.",
                 404: "There is no such execution.",
-            ]
+            ], audit: .exempt(.content)
         ) { (service: inout Self, new: NewLine, tx) -> Response<MessageView> in
             let agent = try tx.caller.agent(or: new.agent, "agent_id")
             let known = try new.execution.map { try service.execution($0, for: tx.caller, tx) }
