@@ -14,6 +14,7 @@ from ._durable.waits import Decision, Handle, approve, ask, call, receive, sleep
 from ._events import AsyncEventStream, EventStream, Subscription
 from ._file import File
 from ._process import run
+from ._storable import storable
 from ._streams import AsyncStream, Stream
 from ._sync import Client
 from ._task import AsyncTask, Task, current_task
@@ -83,6 +84,7 @@ __all__ = [
     "sleep",
     "start",
     "step",
+    "storable",
     "uuid",
     "wait_for",
     "workflow",

@@ -38,6 +38,11 @@ def is_installed(path: str) -> bool:
     return path.startswith(_LIBRARY) or f"-packages{os.sep}" in path
 
 
+def is_of_library(kind: type) -> bool:
+    path = getattr(sys.modules.get(kind.__module__), "__dict__", {}).get("__file__")
+    return is_installed(path) if path else kind.__module__.partition(".")[0] in sys.stdlib_module_names
+
+
 def code_version(function: Any) -> str:
     package = (getattr(function, "__module__", None) or "").partition(".")[0]
     pending = [Path(path) for path in imported_files(package) if not path.startswith(_SDK)]

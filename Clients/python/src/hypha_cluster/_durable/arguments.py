@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 import pydantic
 
+from .._annotations import is_class
 from .._definition import Target
 from .._file import File
 from .._values import truncate
@@ -319,6 +320,10 @@ class Invocation:
         captured = dict(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
         captured |= {name: it for name, it in objects.closure_of(function).items() if name in caller.co_cellvars}
         return dict(sorted(captured.items())[:_MAX_CAPTURED])
+
+    def given_classes(self) -> tuple[type, ...]:
+        """The result may contain a class that is an argument, as with `response_format=Order`."""
+        return tuple(filter(is_class, (*self._args, *self._kwargs.values())))
 
     def call(self) -> Any:
         return self._function(*self._args, **self._kwargs)

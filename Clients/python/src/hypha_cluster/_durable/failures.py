@@ -1,7 +1,8 @@
 """Converts exceptions to the `error` of an entry, and back.
 
 The function never receives the exception that a step has raised, because a replay could not. It always receives one that
-was rebuilt from the record.
+was rebuilt from the record. That is an instance of a new subclass of the recorded classes, so that handlers match it. A
+record may name any loaded exception class, because neither its constructor, its setters nor its finalizer run.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any, NoReturn, TypeVar
 
+from .._storable import class_name, find_class
 from .._values import dump, present, truncate
 from ..errors import Cancelled, NonRetryableError, OperationFailed, StepFailed
-from . import libraries, results
+from . import libraries
 
 E = TypeVar("E", bound=BaseException)
 
@@ -169,7 +172,7 @@ def describe(error: BaseException, code: str) -> dict[str, Any]:
 def blueprint(error: Exception) -> dict[str, Any]:
     """The metadata from which `step_failure` rebuilds an exception."""
     bases = (it for it in type(error).__mro__ if issubclass(it, Exception) and not issubclass(it, StepFailed))
-    classes = [results.class_name(it) for it in bases if it not in StepFailed.__mro__]
+    classes = [class_name(it) for it in bases if it not in StepFailed.__mro__]
     fields, shapes = _attributes(error)
     # A default of the class must not pass for a value that was not recorded.
     hidden = [it for it in vars(error) if it not in fields and not it.startswith("_") and hasattr(type(error), it)]
@@ -184,17 +187,26 @@ def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> 
     failure = _instantiate(metadata.get("classes", ()), error.get("fields", {}))
     vars(failure).update(vars(OperationFailed(step, error)))
     for hidden in metadata.get("hidden", ()) - vars(failure).keys():
-        setattr(type(failure), hidden, property())
+        if not hidden.startswith("_"):
+            setattr(type(failure), hidden, property())
     name, message = error.get("type"), error["message"]
     text = vars(failure)["_text"] = "" if message == name else message.removeprefix(f"{name}: ")
-    object.__setattr__(failure, "args", (text,) if text else ())
+    _set_attribute(failure, "args", (text,) if text else ())
     for field, plain in error.get("fields", {}).items():
         with contextlib.suppress(AttributeError, TypeError, ValueError):
             if not field.startswith("_"):
                 shape = metadata.get("shapes", {}).get(field, {})
-                object.__setattr__(failure, field, libraries.decode_attribute(plain, shape))
+                _set_attribute(failure, field, libraries.decode_attribute(plain, shape))
     object.__setattr__(failure, "__cause__", _RecordedTraceback(f"in {step}\n{error.get('traceback', message)}"))
     return with_origin(failure, Origin(error, [step, *metadata.get("causes", ())], metadata.get("cleaned_up", False)))
+
+
+def _set_attribute(failure: StepFailed, name: str, value: Any) -> None:
+    """A property is replaced in the failure's own class, so that its setter does not run."""
+    inherited = inspect.getattr_static(type(failure), name, None)
+    if inspect.isdatadescriptor(inherited) and not isinstance(inherited, GetSetDescriptorType | MemberDescriptorType):
+        setattr(type(failure), name, None)
+    object.__setattr__(failure, name, value)
 
 
 def _instantiate(class_names: list[str], fields: dict[str, Any]) -> StepFailed:
@@ -211,21 +223,33 @@ def _instantiate(class_names: list[str], fields: dict[str, Any]) -> StepFailed:
 def _with_other_bases(bases: tuple[Any, ...], names: list[str]) -> tuple[Any, ...]:
     """A class may have the name of one of its several bases, as the HTTP errors of Pydantic AI do."""
     for name in names:
-        if not any(results.class_name(it) == name for base in bases for it in base.__mro__):
+        if not any(class_name(it) == name for base in bases for it in base.__mro__):
             bases += _exception_classes(name)
     return bases
 
 
 def _exception_classes(name: str) -> tuple[Any, ...]:
     """A class that a function defines exists once for each of its calls."""
-    found: list[Any] = [results.find_class(name)]
+    found: list[Any] = [find_class(name)]
     if found == [None]:
         found = [Exception]
         for kind in found:
             found += type.__subclasses__(kind)
-    matches = (it for it in found if results.class_name(it) == name and issubclass(it, Exception))
+    matches = (it for it in found if class_name(it) == name and issubclass(it, Exception))
     # These two would end the coroutine or the generator that they pass through.
     return tuple(dict.fromkeys(it for it in matches if not issubclass(it, StopIteration | StopAsyncIteration)))
+
+
+class _WithoutHooks:
+    """As the first base, it overrides the hooks of the recorded classes."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        pass
+
+    def __del__(self) -> None:
+        pass
 
 
 def _failure_class(bases: tuple[type, ...]) -> type[StepFailed]:
@@ -239,4 +263,5 @@ def _failure_class(bases: tuple[type, ...]) -> type[StepFailed]:
         )
 
     methods = {"__str__": text, "__repr__": lambda self: f"StepFailed({text(self)!r})", "__setattr__": object.__setattr__}
-    return type("StepFailed", (*bases, StepFailed), methods | {"__getattr__": missing, "__module__": StepFailed.__module__})
+    attributes = methods | {"__getattr__": missing, "__module__": StepFailed.__module__}
+    return type("StepFailed", (_WithoutHooks, *bases, StepFailed), attributes)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from types import FunctionType
 from typing import Any
 
+from .._storable import find_loaded
 from .objects import closure_of
 
 #: The most decorators without `functools.wraps` that are looked through.
@@ -36,7 +37,8 @@ def is_same(recorded: str, current: str) -> bool:
         return True
     (old_module, _, old_name), (module, _, name) = recorded.rpartition(":"), current.rpartition(":")
     definition = name.partition(".")[0]
-    return old_name == name and _find(old_module, definition) in (None, _find(module, definition))
+    old = find_loaded(old_module, definition)
+    return old_name == name and (old is None or old is find_loaded(module, definition))
 
 
 def _find(module: str, name: str) -> object:

@@ -6,6 +6,7 @@ The parts of a request or an input that may be credentials are recorded only if 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import json
 import re
 import sys
@@ -15,6 +16,7 @@ import httpx
 import pydantic
 from pydantic_core import PydanticCustomError
 
+from .._storable import class_name
 from .._values import present, truncate
 from . import results
 
@@ -37,13 +39,14 @@ def computed_attributes(error: BaseException, message: str) -> dict[str, Any]:
             shown = [it if f"input_value={it['input']!r}," in message else it | {"input": None} for it in problems]
             return {"title": error.title, "problems": shown}
     request = vars(error).get("_request")
-    return {"request": request} if results.class_name(type(request)) in _REQUESTS else {}
+    return {"request": request} if class_name(type(request)) in _REQUESTS else {}
 
 
 def allocate(kind: Any, fields: dict[str, Any]) -> Any:
-    """Creates an instance of a new subclass of an exception's class, and runs no `__init__`."""
+    """Creates an instance of a new subclass of an exception's class, and runs neither its `__new__` nor its `__init__`."""
     if not issubclass(kind, pydantic.ValidationError):
-        return kind.__bases__[0].__new__(kind)
+        built_in = next(it for it in kind.__mro__ if inspect.isbuiltin(vars(it).get("__new__")))
+        return built_in.__new__(kind)
     if "problems" not in fields:
         # An empty list must not pass for one that was too large to record.
         kind.errors = kind.error_count = kind.json = property()
@@ -57,7 +60,7 @@ def allocate(kind: Any, fields: dict[str, Any]) -> Any:
 
 def encode_attribute(value: Any, message: str) -> tuple[Any, dict[str, Any]]:
     """Like `results.encode`."""
-    name, library = results.class_name(type(value)), type(value).__module__
+    name, library = class_name(type(value)), type(value).__module__
     if isinstance(value, bytes):
         return value.decode("latin-1"), {"bytes": True}
     if name in _REQUESTS:
@@ -86,7 +89,9 @@ def decode_attribute(plain: Any, shape: dict[str, Any]) -> Any:
     if "bytes" in shape:
         return plain.encode("latin-1")
     if "request" in shape:
-        return library.Request(**plain)
+        return library.Request(plain["method"], plain["url"])
     if "response" in shape:
-        return library.Response(**plain | {"request": plain.get("request") and library.Request(**plain["request"])})
+        request = plain.get("request") and library.Request(plain["request"]["method"], plain["request"]["url"])
+        headers = {name: it for name, it in plain["headers"].items() if _HEADERS.fullmatch(name)}
+        return library.Response(plain["status_code"], headers=headers, text=plain.get("text"), request=request)
     return results.decode(plain, shape, Any)

@@ -25,7 +25,7 @@ from typing import Any
 
 import pydantic
 
-from .._version import is_installed
+from .._version import is_installed, is_of_library
 from .results import SCALARS, STANDARD_VALUES, fields_of
 
 PACKAGE = __name__.partition(".")[0] + "."
@@ -47,11 +47,6 @@ def callers(frame: FrameType | None) -> Iterator[FrameType]:
 
 def _module_variables(kind: type) -> dict[str, Any]:
     return getattr(sys.modules.get(kind.__module__), "__dict__", {})
-
-
-def is_of_library(kind: type) -> bool:
-    path = _module_variables(kind).get("__file__")
-    return is_installed(path) if path else kind.__module__.partition(".")[0] in sys.stdlib_module_names
 
 
 def _is_among(value: Any, variables: dict[str, Any]) -> bool:

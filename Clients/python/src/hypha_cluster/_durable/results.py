@@ -25,6 +25,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
+from .._storable import class_name, find_class, require_storable
 from .._values import (
     _fields,
     adapter,
@@ -69,19 +70,6 @@ def fields_of(value: Any) -> dict[str, Any] | None:
 
 def _is_model(kind: type) -> bool:
     return pydantic.BaseModel in kind.__mro__ or dataclasses.is_dataclass(kind)
-
-
-def class_name(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
-
-
-def find_class(name: str) -> type | None:
-    """This imports nothing, so a journal cannot make a worker run other code."""
-    module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for attribute in path.split("."):
-        found = getattr(found, attribute, None)
-    return found if isinstance(found, type) else None
 
 
 def return_type(function: Any) -> Any:
@@ -151,12 +139,12 @@ def is_decoded(plain: Any, metadata: dict[str, Any], annotation: Any) -> bool:
     return type(plain) in SCALARS and (annotation is Any or annotation is type(plain)) and "shape" not in metadata
 
 
-def decode(plain: Any, metadata: dict[str, Any], annotation: Any) -> Any:
-    """Raises ValueError."""
+def decode(plain: Any, metadata: dict[str, Any], annotation: Any, declared: tuple[Any, ...] = ()) -> Any:
+    """Raises ValueError. Besides the storable classes, the shape may name those in `annotation` and `declared`."""
     plain, shape = (plain["value"], plain["shape"]) if metadata.get("wrapped") else (plain, metadata.get("shape"))
     is_converted = metadata.get("untyped") or type(plain) is annotation
     value = plain if is_converted else from_plain(plain, annotation, extra="ignore")
-    return _restore(value, shape) if shape else value
+    return _restore(value, shape, (annotation, *declared)) if shape else value
 
 
 def _is_restorable(kind: type) -> bool:
@@ -216,27 +204,30 @@ def _instance(kind: Any, plain: Any) -> Any:
     return kind(plain) if issubclass(kind, PurePath) else from_plain(plain, _without_variables(kind), extra="ignore")
 
 
-def _restore(value: Any, shape: Shape) -> Any:
+def _restore(value: Any, shape: Shape, declared: tuple[Any, ...]) -> Any:
     kind = None
     if "class" in shape and type(value) in _JSON:
         if (kind := find_class(shape["class"])) is None or not _is_restorable(kind):
             raise ValueError(f"the class {shape['class']} cannot be found; annotate the return type of the step's function")
+        require_storable(kind, declared)
         if not issubclass(kind, _COLLECTIONS):
             kind, value = None, _instance(kind, value)
     if "zone" in shape and isinstance(value, datetime):
         return value.astimezone(ZoneInfo(shape["zone"]))
     if isinstance(value, pydantic.BaseModel):
         value.model_fields_set.difference_update(shape.get("unset", ()))
-        value = value.model_copy(update=to_plain(shape["excluded"])) if "excluded" in shape else value
+        if "excluded" in shape:
+            value = value.model_copy(update={"parsed_output": to_plain(shape["excluded"]["parsed_output"])})
     if "keys" in shape and isinstance(value, dict):
-        value = dict(zip(_restore(*shape["keys"]), value.values(), strict=True))
-    value = _restore_parts(value, shape["parts"]) if "parts" in shape else value
+        keys, key_shape = shape["keys"]
+        value = dict(zip(_restore(keys, key_shape, declared), value.values(), strict=True))
+    value = _restore_parts(value, shape["parts"], declared) if "parts" in shape else value
     return value if kind is None else _instance(kind, value)
 
 
-def _restore_parts(value: Any, shapes: dict[str, Shape]) -> Any:
+def _restore_parts(value: Any, shapes: dict[str, Shape], declared: tuple[Any, ...]) -> Any:
     def restore(key: object, part: Any) -> Any:
-        return _restore(part, shapes[str(key)]) if str(key) in shapes else part
+        return _restore(part, shapes[str(key)], declared) if str(key) in shapes else part
 
     if isinstance(value, dict):
         return {key: restore(key, part) for key, part in value.items()}

@@ -351,8 +351,8 @@ class Step:
         plain = record.entry.get("value") if pending.scope.frame.step else record.entry.pop("value", None)
         if results.is_decoded(plain, record.metadata, self._invocation.returns):
             return plain
-        decode = functools.partial(results.decode, metadata=record.metadata, annotation=self._invocation.returns)
-        return pending.convert(record, decode, plain)
+        returns, classes = self._invocation.returns, self._invocation.given_classes()
+        return pending.convert(record, lambda it: results.decode(it, record.metadata, returns, classes), plain)
 
 
 class _Options(TypedDict, total=False):

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar, overload
 from typing_extensions import TypedDict, Unpack
 
 from .._definition import Definition, Target
+from .._storable import storable
 from .._values import OMIT_UNSET, Duration, milliseconds, present, time_limit_ms, to_stable_plain
 from ..errors import CallFailed, OperationFailed, WaitTimedOut
 from ..models import Event
@@ -196,6 +197,7 @@ def start(target: Target[Any, Any] | str, input: Any, **options: Unpack[_CallOpt
 # People
 
 
+@storable
 @dataclass(frozen=True)
 class Decision:
     """The answer to `approve`. It is true if the request was approved."""

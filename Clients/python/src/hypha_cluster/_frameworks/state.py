@@ -13,6 +13,7 @@ import copy
 import enum
 import functools
 import inspect
+import logging
 import sys
 from collections.abc import Iterator
 from types import ModuleType, SimpleNamespace
@@ -21,8 +22,11 @@ from typing import Any, NamedTuple
 import pydantic
 
 from .._durable import objects, results
+from .._storable import UndeclaredClass
 from .._values import substitute
-from .._version import is_installed
+from .._version import is_installed, is_of_library
+
+logger = logging.getLogger("hypha_cluster")
 
 Change = dict[str, Any]
 #: These are compared with a copy, and refilled as a whole.
@@ -50,27 +54,52 @@ def _parts(value: Any, package: str) -> dict[Any, Any] | None:
         return dict(enumerate(value))
     if objects.is_opaque(value) or isinstance(value, enum.Enum) or inspect.isroutine(value):
         return None
-    is_own = not objects.is_of_library(kind) or kind.__module__.partition(".")[0] == package
+    is_own = not is_of_library(kind) or kind.__module__.partition(".")[0] == package
     if kind is not SimpleNamespace and not (is_own or results.fields_of(value) is not None):
         return None
     attributes = objects.attributes_of(value).items()
     return {name: it for name, it in attributes if not isinstance(getattr(kind, name, None), functools.cached_property)}
 
 
+class _Extent:
+    """Tells the parts of a context object from the external objects that it refers to."""
+
+    def __init__(self, root: Any) -> None:
+        self._root = root
+        self._globals = {id(it) for module in _application_modules(len(sys.modules)) for it in list(module.values())}
+        # The application may itself be installed.
+        is_plain = isinstance(root, (SimpleNamespace, *objects.COLLECTIONS))
+        self.package = "" if is_plain else type(root).__module__.partition(".")[0]
+
+    def excludes(self, value: Any) -> bool:
+        return type(value) in results.SCALARS or id(value) in self._globals or _is_service(value, self._root)
+
+    def find(self, path: list[Any]) -> Any:
+        """Raises LookupError unless a snapshot would watch the object at this path, which comes from stored data."""
+        target = self._root
+        for key in path:
+            target = self._open(target)[key]
+        self._open(target)
+        return target
+
+    def _open(self, value: Any) -> dict[Any, Any]:
+        if self.excludes(value) or (parts := {} if isinstance(value, _BAGS) else _parts(value, self.package)) is None:
+            raise LookupError(f"a {type(value).__name__} is not a part of the context")
+        return parts
+
+
 def _snapshot(root: Any) -> _Node:
-    skipped = {id(it) for module in _application_modules(len(sys.modules)) for it in list(module.values())}
-    # The application may itself be installed.
-    package = "" if isinstance(root, (SimpleNamespace, *objects.COLLECTIONS)) else type(root).__module__.partition(".")[0]
+    extent = _Extent(root)
     nodes: dict[int, _Node] = {}
     unopened: list[tuple[dict[Any, _Node], dict[Any, Any]]] = []
 
     def node(value: Any) -> _Node:
-        if type(value) in results.SCALARS or id(value) in skipped or _is_service(value, root):
+        if extent.excludes(value):
             return _Node(value)
         if isinstance(value, _BAGS):
             return _Node(value, content=copy.copy(value))
         if id(value) not in nodes:
-            if (parts := _parts(value, package)) is None:
+            if (parts := _parts(value, extent.package)) is None:
                 return _Node(value)
             nodes[id(value)] = _Node(value, children := dict[Any, _Node]())
             unopened.append((children, parts))
@@ -83,7 +112,7 @@ def _snapshot(root: Any) -> _Node:
 
 
 def _is_service(value: Any, root: Any = None) -> bool:
-    return objects.is_client(value) and (value is not root or objects.is_of_library(type(value)))
+    return objects.is_client(value) and (value is not root or is_of_library(type(value)))
 
 
 def _is_same(old: Any, new: Any) -> bool:
@@ -141,7 +170,9 @@ class State:
         place = ".".join(map(str, [type(self.root).__name__, *(path[:-1] if action == "splice" else path)]))
         try:
             plain, metadata = results.encode([path, value], Any)
-            results.decode(substitute(plain, lambda it: it), metadata, Any)
+            results.decode(substitute(plain, lambda it: it), metadata, Any, (type(self.root),))
+        except UndeclaredClass as error:
+            logger.warning("a replay will not be able to restore `%s`: %s", place, error)
         except Exception:
             return {"place": place, "action": "lost"}
         return {"place": place, "action": action, "data": plain} | metadata
@@ -149,15 +180,18 @@ class State:
     def restore(self, change: Change) -> bool:
         """False if the change has no JSON form, or does not fit the object."""
         try:
-            self._apply(change["action"], *results.decode(change["data"], change, Any))
+            path, value = results.decode(change["data"], change, Any, (type(self.root),))
+            self._apply(change["action"], path, value)
         except (LookupError, AttributeError, TypeError, ValueError):
             return False
         return True
 
     def _apply(self, action: str, path: list[Any], value: Any) -> None:
-        target = self.root
-        for key in path if action == "fill" else path[:-1]:
-            target = target[key] if isinstance(target, dict | list | tuple) else getattr(target, key)
+        target = _Extent(self.root).find(path if action == "fill" else path[:-1])
+        if isinstance(target, _BAGS) != (action == "fill") or isinstance(target, list) != (action == "splice"):
+            raise TypeError(f"cannot {action} a {type(target).__name__}")
+        if action in ("set", "delete") and not isinstance(target, dict):
+            _require_data_attribute(target, path[-1])
         if action == "fill":
             target.clear()
             (target.update if isinstance(target, set) else target.extend)(value)
@@ -169,6 +203,14 @@ class State:
             target[path[-1]] = value
         else:
             _assign(target, path[-1], value)
+
+
+def _require_data_attribute(target: Any, name: str) -> None:
+    """Stored data must not run a setter, hide a method, or replace a transient attribute."""
+    inherited = inspect.getattr_static(type(target), name, None)
+    is_code = hasattr(type(inherited), "__get__") and not inspect.ismemberdescriptor(inherited)
+    if is_code or name.startswith("__") or not objects.without_transient(target, {name: None}):
+        raise AttributeError(name)
 
 
 def _assign(target: Any, name: str, value: Any) -> None:

@@ -265,8 +265,8 @@ class FrameworkStep(Step):
         if places and not self._pending.is_accepted():
             self._engine.stop(
                 f"{name} has changed `{places[0]}`, which a replay cannot restore. Keep only plain data, dataclasses and "
-                "models there, or list the attribute in its class's `__transient__`. To continue without the change, "
-                "resume or retry with --accept",
+                "models there, declare their classes with storable(), or list the attribute in its class's "
+                "`__transient__`. To continue without the change, resume or retry with --accept",
                 name,
                 "mismatch",
             )

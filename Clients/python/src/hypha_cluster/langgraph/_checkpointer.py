@@ -9,7 +9,6 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata, CheckpointTuple, DeltaChannelHistory
-from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from .._client import AsyncClient
 from .._frameworks import block, cluster_client, on_io_loop
@@ -38,16 +37,16 @@ class Checkpointer(Saver):
 
     Args:
         client: By default that of the current task, or else one for HYPHA_NODES.
-        serde: A `JsonPlusSerializer` for the values that are neither JSON nor Pydantic models.
+        allow_pickle: Pickles the values that have no other form. Anyone who can write a thread can then run code here.
     """
 
-    def __init__(self, client: Client | AsyncClient | None = None, *, serde: SerializerProtocol | None = None) -> None:
-        super().__init__(Codec(serde))
+    def __init__(self, client: Client | AsyncClient | None = None, *, allow_pickle: bool = False) -> None:
+        super().__init__(Codec(allow_pickle))
         self._client = client
 
     def _bound(self) -> Checkpointer:
         """A copy for the I/O loop, which does not know the caller's task."""
-        return Checkpointer(cluster_client(self._client), serde=self.serde)
+        return Checkpointer(cluster_client(self._client), allow_pickle=self._codec.allows_pickle)
 
     async def _read(self, id: object, *, skips_orphans: bool = False) -> Tables:
         thread = Thread(str(id), self._client)

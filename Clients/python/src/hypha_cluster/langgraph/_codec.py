@@ -2,6 +2,9 @@
 
 LangGraph's serializer returns opaque bytes, in which an image could not move to a blob and a history could not share its
 messages with the previous one. So it receives only the types that this module does not know.
+
+Other agents may have written the data, so only storable classes are decoded. Encoding refuses the others too, so that a
+program learns of a missing declaration in its first run.
 """
 
 from __future__ import annotations
@@ -11,18 +14,18 @@ import dataclasses
 import hashlib
 import json
 import math
-import sys
-from collections.abc import Iterator
 from typing import Any
 
 from langchain_core.messages import BaseMessage
-from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.func import entrypoint
 from langgraph.types import Command, Interrupt, Overwrite, Send
 from pydantic import BaseModel
 
+from .._storable import UndeclaredClass, class_name, require_storable
 from ..errors import NonRetryableError
+from . import _msgpack
+from ._classes import stored_class
 
 _RECORDS: dict[str, Any] = {it.__name__: it for it in (Command, Interrupt, Overwrite, entrypoint.final)}
 _CONTAINERS = dict, list
@@ -44,31 +47,17 @@ def is_encoded_as(message: BaseMessage, plain: Any) -> bool:
     return type(plain) is dict and plain.get("value") == _message_fields(message) and plain.get("$") == "message"
 
 
-def subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
-    for kind in reversed(base.__subclasses__()):
-        yield kind
-        yield from subclasses(kind)
-
-
-def _model_class(name: str) -> type[BaseModel]:
-    """Stored data never causes an import. A script's module has another name when it is imported."""
-    module, _, path = name.partition(":")
-    if isinstance(kind := getattr(sys.modules.get(module), path, None), type) and issubclass(kind, BaseModel):
-        return kind
-    for kind in subclasses(BaseModel):
-        if kind.__qualname__ == path and (kind.__module__ == module or "__main__" in (module, kind.__module__)):
-            return kind
-    raise LookupError(f"the graph's stored state has an instance of {name}; import that class, or restore its name")
+def _model_class(name: str, base: type[BaseModel]) -> Any:
+    """Only messages are validated."""
+    if not issubclass(kind := stored_class(name, validates=base is BaseMessage), base):
+        raise ValueError(f"{name} is not a {base.__name__}")
+    return kind
 
 
 class Codec:
-    def __init__(self, serde: SerializerProtocol | None = None) -> None:
-        if serde is not None and not isinstance(serde, JsonPlusSerializer):
-            raise TypeError(
-                f"serde: expected a JsonPlusSerializer, found {type(serde).__name__}. Messages are stored as JSON; "
-                "to encrypt them, use the cluster's encryption at rest"
-            )
-        self.serde = serde or JsonPlusSerializer()
+    def __init__(self, allows_pickle: bool = False) -> None:
+        self.allows_pickle = allows_pickle
+        self.serde = JsonPlusSerializer(pickle_fallback=allows_pickle)
 
     def encode(self, value: Any) -> Any:
         kind = type(value)
@@ -96,10 +85,13 @@ class Codec:
         return self._serialize(value)
 
     def _encode_model(self, model: BaseModel) -> Any:
-        name, fields = f"{type(model).__module__}:{type(model).__qualname__}", vars(model) | (model.model_extra or {})
+        try:
+            require_storable(type(model), validates=isinstance(model, BaseMessage))
+        except UndeclaredClass as error:
+            raise NonRetryableError(str(error)) from None
+        name, fields = class_name(type(model)), vars(model) | (model.model_extra or {})
         if isinstance(model, BaseMessage):
-            given = {key: self.encode(it) for key, it in _message_fields(model).items()}
-            return {"$": "message", "class": name, "value": given}
+            return {"$": "message", "class": name, "value": self.encode(_message_fields(model))}
         return {"$": "model", "class": name, "value": self.encode(fields), "set": sorted(model.model_fields_set)}
 
     def _serialize(self, value: Any) -> Any:
@@ -107,7 +99,11 @@ class Codec:
             if "<locals>" in type(value).__qualname__ and not isinstance(value, BaseException):
                 raise TypeError("its class is defined inside a function")
             format, data = self.serde.dumps_typed(value)
-        except TypeError as error:
+            if format == "msgpack":
+                _msgpack.check(data)
+        except UndeclaredClass as error:
+            raise NonRetryableError(str(error)) from None
+        except (TypeError, ValueError) as error:
             raise NonRetryableError(
                 f"a value of the type {type(value).__name__} cannot be stored: {error}. Keep plain data, dataclasses and "
                 "Pydantic models in a graph's state, and pass other objects in context="
@@ -115,22 +111,37 @@ class Codec:
         return {"$": "serde", "format": format, "value": base64.b64encode(data).decode()}
 
     def decode(self, plain: Any) -> Any:
+        """Raises NonRetryableError."""
+        try:
+            return self._decode(plain)
+        except (LookupError, TypeError, ValueError) as error:
+            raise NonRetryableError(f"a stored value of a graph cannot be read: {error}") from None
+
+    def _decode(self, plain: Any) -> Any:
         if type(plain) is list:
-            return [self.decode(it) for it in plain]
+            return [self._decode(it) for it in plain]
         if type(plain) is not dict:
             return plain
         if (tag := plain.get("$")) is None:
-            return {key: self.decode(it) if type(it) in _CONTAINERS else it for key, it in plain.items()}
-        value = self.decode(plain["value"])
+            return {key: self._decode(it) if type(it) in _CONTAINERS else it for key, it in plain.items()}
+        value = self._decode(plain["value"])
         match tag:
             case "message":
-                return _model_class(plain["class"])(**value)
+                return _model_class(plain["class"], BaseMessage)(**value)
             case "model":
-                return _model_class(plain["class"]).model_construct(set(plain["set"]), **value)
+                return _model_class(plain["class"], BaseModel).model_construct(set(plain["set"]), **value)
             case "serde":
-                return self.serde.loads_typed((plain["format"], base64.b64decode(value)))
+                return self._deserialize(plain["format"], base64.b64decode(value))
             case "Send":
                 return Send(**value)
             case "int" | "float" | "dict" | "tuple":
                 return {"int": int, "float": float, "dict": dict, "tuple": tuple}[tag](value)
         return _RECORDS[tag](**value)
+
+    def _deserialize(self, format: str, data: bytes) -> Any:
+        if format == "msgpack":
+            return _msgpack.load(data)
+        if format in ("bytes", "bytearray") or (format == "pickle" and self.allows_pickle):
+            return self.serde.loads_typed((format, data))
+        advice = "; if you trust all its writers, use Checkpointer(allow_pickle=True)" if format == "pickle" else ""
+        raise ValueError(f"its format {format} could run code{advice}")

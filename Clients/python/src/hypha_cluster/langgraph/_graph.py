@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar, cast
 from langchain_core.runnables import RunnableConfig, RunnableSerializable
 from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import CONFIG_KEY_CHECKPOINTER, START
 from langgraph.errors import NodeCancelledError
 from langgraph.graph.state import CompiledStateGraph
@@ -26,6 +27,7 @@ from .._values import Duration
 from ..errors import Cancelled, StepFailed
 from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
+from ._classes import declare_schemas
 from ._internals import INTERRUPT, copy_tool_node, intercept_tools, is_inside_graph
 from ._messages import with_completions, with_message_ids
 from ._steps import PLACE, Node, Place, Subgraph, arun_tool, run_tool, with_checkpoints
@@ -62,13 +64,16 @@ def durable(
         raise ValueError(f"interrupts: expected inbox or return, found {interrupts!r}")
     check_options(retry, approvers)
     saver = graph.checkpointer
+    if isinstance(saver, InMemorySaver) and not isinstance(saver.serde, JsonPlusSerializer):
+        raise TypeError(f"a durable graph stores JSON, and would not use {type(saver.serde).__name__}; remove serde=")
     if isinstance(saver, InMemorySaver | bool | None):
-        saver = Checkpointer(serde=getattr(saver, "serde", None))
+        saver = Checkpointer()
     if not isinstance(saver, Checkpointer):
         raise TypeError(
             f"a durable graph keeps its threads in the cluster, and would not see those of {type(saver).__name__}; "
             "compile it with hypha_cluster.langgraph.Checkpointer()"
         )
+    declare_schemas(graph)
     result = _instrumented(graph)
     result = _copy_as(_durable_class(result.__class__), result)
     result._options = Options(name or graph.get_name(), interrupts, approvers, approval_timeout, retry, saver)

@@ -89,6 +89,10 @@ def is_snapshot(value: Any) -> bool:
     return type(value).__name__ == "_DeltaSnapshot"
 
 
+def snapshot_of(value: Any) -> Any:
+    return _find("checkpoint.serde.types:_DeltaSnapshot")(value)
+
+
 def snapshot_value(value: Any) -> Any:
     return value.value if is_snapshot(value) else value
 

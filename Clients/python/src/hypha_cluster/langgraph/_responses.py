@@ -18,7 +18,7 @@ from langchain_core.messages import AIMessageChunk
 from langchain_core.outputs import ChatGenerationChunk, ChatResult, Generation
 
 from .._durable.signals import drive
-from ._codec import subclasses
+from ._classes import subclasses
 from ._internals import chunks_to_events
 
 

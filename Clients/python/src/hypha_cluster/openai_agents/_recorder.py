@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn, TypeVar, cast
@@ -17,7 +18,10 @@ from .._durable import results
 from .._durable.retry import Retry
 from .._durable.spans import SpanType
 from .._frameworks import AgentRun, Span
+from .._storable import UndeclaredClass
 from .._values import to_plain
+
+logger = logging.getLogger("hypha_cluster")
 
 T = TypeVar("T")
 
@@ -118,7 +122,7 @@ class _Text:
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
             f"a replay has only the text of the result of {vars(self).get('_source')}, and not its `{name}`; return plain "
-            "data, or a dataclass or Pydantic model that is defined outside of functions"
+            "data, or a dataclass or Pydantic model that is defined outside of functions and declared with storable()"
         )
 
 
@@ -129,16 +133,20 @@ def _encode(value: Any) -> dict[str, Any]:
             plain, form = results.encode(value, Any)
             if not form:
                 return {"output": plain}
-            results.decode(to_plain(plain), form, Any)
+            try:
+                results.decode(to_plain(plain), form, Any)
+            except UndeclaredClass as error:
+                logger.warning("a replay will have only the text of a result: %s", error)
+                return {"output": plain, "form": form, "text": str(value)}
             return {"output": plain, "form": form}
     return {"text": str(value)}
 
 
 def _decode(record: dict[str, Any], source: str) -> Any:
-    if "text" in record:
+    if "output" not in record:
         return _Text(record["text"], source)
     try:
         return results.decode(record["output"], record["form"], Any) if "form" in record else record["output"]
     except ValueError:
-        # A deployment has changed its class.
-        return _Text(str(record["output"]), source)
+        # A deployment has changed its class, or that is not declared.
+        return _Text(record.get("text", str(record["output"])), source)

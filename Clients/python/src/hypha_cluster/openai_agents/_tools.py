@@ -17,11 +17,15 @@ from agents.tool_context import ToolContext
 
 from .._durable.spans import Outcome
 from .._frameworks import TOOL_BEGUN, TOOL_FINISHED, Span, Turn
+from .._storable import declare
 from .._values import present
 from . import _internals
 from ._guardrails import durable_guardrails
 from ._recorder import Recorder, current, recorded, recording, resolved
 from ._sessions import saving_sessions
+
+declare(agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
+declare(agents.ShellResult, agents.ApplyPatchResult)
 
 #: For the tools whose exceptions the SDK always reports to the model.
 _handled_tool = functools.partial(recorded, "tool", is_handled=lambda _: True)
