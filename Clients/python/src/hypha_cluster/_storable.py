@@ -49,7 +49,10 @@ _SAFE_CLASSES = frozenset(
 _SAFE_MODULES = (f"{__package__}.models.", "openai.types.", "anthropic.types.")
 _NEUTRAL_BASES = frozenset({object, Generic, abc.ABC, pydantic.BaseModel, pydantic.RootModel})
 #: The methods that run when an instance is created or dropped.
-_HOOKS = ("__new__", "__init__", "__post_init__", "__setattr__", "__del__", "model_post_init", "model_construct", "_make")
+_HOOKS = (
+    *("__new__", "__init__", "__post_init__", "__setattr__", "__del__"),
+    *("model_post_init", "model_construct", "_make", "_missing_"),
+)
 _SCHEMA_HOOK = "__get_pydantic_core_schema__"
 
 _declared: weakref.WeakSet[type] = weakref.WeakSet()

@@ -13,10 +13,10 @@ import agents
 import pytest
 from agents import GuardrailFunctionOutput, RunContextWrapper, SQLiteSession, function_tool, handoff
 from agents.mcp import MCPServerStdio
-from hypha_cluster import Retry, Worker, agent, approve, idempotency_key, now, step, workflow
+from hypha_cluster import Retry, Worker, agent, approve, idempotency_key, now, step, storable, workflow
 from hypha_cluster._frameworks import TOOL_BEGUN, TOOL_FINISHED
 from hypha_cluster.errors import Cancelled, ExecutionFailed
-from hypha_cluster.openai_agents import Agent, HyphaSession, Runner
+from hypha_cluster.openai_agents import Agent, HyphaSession, Runner, _recorder
 from hypha_cluster.testing import LocalCluster, eventually
 from openai import AsyncOpenAI, DefaultAsyncHttpxClient
 from openai_agents_model import Provider
@@ -692,3 +692,19 @@ def test_a_compaction_of_a_wrapped_session_runs_once(world):
     session = agents.OpenAIResponsesCompactionSession("s", inner, client=world.openai, should_trigger_compaction=should_compact)
     world.replayed(reply(support(), session=session))
     assert (history(inner), effects) == (["Help", "message"], ["compaction"])
+
+
+@dataclass
+class Receipt:
+    total: int
+
+    def __post_init__(self):
+        effects.append("created")
+
+
+def test_a_replay_has_only_the_text_of_a_result_until_its_class_is_declared(caplog):
+    record = _recorder._encode(receipt := Receipt(5))
+    effects.clear()
+    assert str(_recorder._decode(record, "pay")) == str(receipt) and effects == [] and "storable(Receipt)" in caplog.text
+    storable(Receipt)
+    assert _recorder._decode(record, "pay") == receipt
