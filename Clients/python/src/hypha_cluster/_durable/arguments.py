@@ -22,37 +22,24 @@ from typing import Any, NamedTuple
 
 import pydantic
 
-from .._annotations import is_class
+from .._annotations import is_class, is_named_tuple
 from .._definition import Target
 from .._file import File
-from .._values import truncate
 from . import objects
+from .previews import NamedItems, preview, secret_positions, without_secrets
 from .results import SCALARS, STANDARD_VALUES, fields_of, return_type
 
 _ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
-_MAX_PREVIEW_BYTES = 256
 #: The most captured variables whose digests are recorded.
 _MAX_CAPTURED = 12
 #: The most attributes of objects that have digests of their own.
 _MAX_ATTRIBUTES = 16
 _NO_HOLDINGS = objects.Holdings([], None, {})
 _sorted_json = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False).encode
-_readable_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
 
 def digest(form: Any) -> str:
     return hashlib.sha256(_sorted_json(form).encode()).hexdigest()[:20]
-
-
-def shorten(text: str) -> str:
-    if text.isascii() and len(text) <= _MAX_PREVIEW_BYTES - 3:
-        return text
-    short = truncate(text[:_MAX_PREVIEW_BYTES], _MAX_PREVIEW_BYTES - 3)
-    return short if len(short) == len(text) else f"{short}…"
-
-
-def preview(name: str, forms: Sequence[Any]) -> str:
-    return shorten(f"{name}({_readable_json(forms)[1:-1]})")
 
 
 def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = ()) -> Any:
@@ -73,6 +60,8 @@ def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = 
         return str(value)
     if isinstance(value, bytes | bytearray | memoryview | File):
         return f"<{(value if isinstance(value, File) else File.from_bytes(bytes(value))).digest}>"
+    if is_named_tuple(type(value)):
+        return NamedItems(map(inner, value), value._fields)
     if isinstance(value, Sequence):
         return list(map(inner, value))
     if isinstance(value, Set):
@@ -331,13 +320,17 @@ class Invocation:
     def _forms(self) -> list[Any]:
         return [canonical(it) for it in (*self._args, *([self._kwargs] if self._kwargs else []))]
 
+    def _secret_positions(self) -> list[int]:
+        return secret_positions(self._function, len(self._args), self._kwargs)
+
     def summary(self, name: str) -> tuple[str | None, str, dict[str, str]]:
         """The digest and the preview of the arguments, and the digests of the captured variables."""
+        secrets = self._secret_positions()
         if not self.is_compared:
-            return None, preview(name, [canonical(it, False) for it in self._args]), {}
+            return None, preview(name, [canonical(it, False) for it in self._args], secrets), {}
         if not self.has_state:
             forms = [*self._args, self._kwargs] if self._kwargs else list(self._args)
-            return digest(forms), preview(name, forms), {}
+            return digest(forms), preview(name, forms, secrets), {}
         for value in (*self._args, *self._kwargs.values()):
             if hasattr(type(value), "__next__") and (inspect.isgenerator(value) or not hasattr(value, "close")):
                 raise TypeError(f"step({name}): a replay cannot compare an iterator; pass a list")
@@ -347,7 +340,7 @@ class Invocation:
         captured = self._identity | {name: digest(self._form(it))[:12] for name, it in self._variables.items()}
         for _, label, digests in self._objects.values():
             captured |= {f"{label}.{attribute}": it for attribute, it in digests.items()}
-        return digest(forms), preview(name, forms), captured
+        return digest(forms), preview(name, forms, secrets), captured
 
     def _find_objects(self) -> None:
         room = _MAX_ATTRIBUTES
@@ -431,7 +424,7 @@ class Invocation:
         return is_private
 
     def stored_arguments(self) -> Any:
-        return self._forms() if self._options.get("store_arguments") else None
+        return without_secrets(self._forms(), self._secret_positions()) if self._options.get("store_arguments") else None
 
     def _mutable_state(self) -> dict[str, str]:
         """The digests of the data through which the step could act on its caller, each with a description."""

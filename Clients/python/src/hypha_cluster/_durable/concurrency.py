@@ -9,11 +9,12 @@ from typing import Any, Literal, TypeVar, overload
 
 from ..errors import Cancelled
 from .activity import State
-from .arguments import digest, shorten
+from .arguments import digest
 from .engine import Region
 from .jobs import Group, Job
 from .operation import Operation
 from .pending import Pending, Request
+from .previews import shorten
 from .scope import Key, Names
 from .siblings import Siblings
 from .signals import on_loop

@@ -386,7 +386,7 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
         compare: False lets a replay have other arguments than the recorded ones.
         retry: By default there is one try, or `Retry()` if the function raises `RetryAfter`.
         timeout: The limit of one try, not counting its waits. A plain function stops when its blocking call returns.
-        store_arguments: Stores all arguments for people to read, instead of a short preview.
+        store_arguments: Stores the whole arguments for people to read, instead of a short preview. Both hide secrets.
     """
     if isinstance(function, Target):
         raise TypeError(f"{function.name} runs at a worker of its own; use call({function.name}, …)")

@@ -14,11 +14,12 @@ from .._storable import storable
 from .._values import OMIT_UNSET, Duration, milliseconds, present, time_limit_ms, to_stable_plain
 from ..errors import CallFailed, OperationFailed, WaitTimedOut
 from ..models import Event
-from .arguments import canonical, digest, preview, shorten
+from .arguments import canonical, digest
 from .failures import Origin, with_origin
 from .history import Record
 from .operation import Operation
 from .pending import Pending, Request
+from .previews import preview, shorten
 from .retry import Retry
 from .scope import Key, require_scope
 from .steps import step

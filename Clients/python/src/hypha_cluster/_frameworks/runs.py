@@ -16,11 +16,12 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from .._durable import objects, results, stacks, waits
-from .._durable.arguments import canonical, digest, preview
+from .._durable.arguments import canonical, digest
 from .._durable.history import Record
 from .._durable.loops import watch_loop
 from .._durable.operation import Operation, note_reaction, noting_cleanup
 from .._durable.pending import Pending, Request
+from .._durable.previews import preview
 from .._durable.retry import Retry
 from .._durable.scope import Key, Names, Scope, current_scope, entering, escape
 from .._durable.signals import current_owner, running_loop
