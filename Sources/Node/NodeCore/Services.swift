@@ -39,7 +39,7 @@ enum Services {
         Blobs.self,
         Graph.self,
         Batch.self,
-        Retention.self,
+        Retention.self, WorkErasures.self,
         SoormaRegistry.self,
         SoormaMemory.self,
         SoormaPlans.self,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import requests
 
-from support.callers import Client, secret
+from support.callers import Client, nats_api, secret
 from support.cluster import poll
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference/access.md"
@@ -127,8 +127,8 @@ def test_every_deletion_and_change_of_rights_or_credits_is_audited(secured):
     audited("DELETE", "/compat/aethermind/api/logs", "logs.cleared", {})
 
     for name in "ada", "bob":
-        audited("PUT", f"/api/agents/{name}/prompt", "prompt.set", {"agent_id": name}, {"model": "m", "system_prompt": CONTENT})
-    audited("DELETE", "/api/agents/ada/prompt", "prompt.deleted", {"agent_id": "ada"})
+        audited("PUT", f"/api/prompt-agents/{name}", "prompt.set", {"agent_id": name}, {"model": "m", "system_prompt": CONTENT})
+    audited("DELETE", "/api/prompt-agents/ada", "prompt.deleted", {"agent_id": "ada"})
     audited("DELETE", "/compat/aethermind/api/agents/bob", "prompt.deleted", {"id": "bob"})
     root.ok("PUT", "/api/agents/cy/attention/d", {})
     audited("DELETE", "/api/agents/cy/attention/d", "dialogue.deleted", {"agent_id": "cy", "dialogue_id": "d"})
@@ -169,7 +169,9 @@ def test_every_deletion_and_change_of_rights_or_credits_is_audited(secured):
 
 def test_an_agent_is_audited_only_for_the_data_of_others(secured):
     cluster = secured()
-    ada, bob = cluster.agent("ada"), cluster.agent("bob")
+    ada, bob = cluster.client("ada"), cluster.client("bob")
+    for client in ada, bob:
+        client.ok("PUT", f"/api/agents/{client.name}", {})
     cluster.operator.ok("POST", "/api/accounts/ada/grants", {"amount": 5})
     auditor = Auditor(cluster.operator)
 
@@ -183,7 +185,7 @@ def test_an_agent_is_audited_only_for_the_data_of_others(secured):
 
     write(ada, *"abc")
     delete_three(ada)
-    ada.ok("POST", "/api/chats", {"id": "mine", "open": True})
+    ada.ok("POST", "/api/chats", {"id": "mine"})
     bob.ok("PUT", "/api/chats/mine/members/bob", {})
     bob.ok("DELETE", "/api/chats/mine/members/bob")
     ada.ok("POST", "/api/chats", {"id": "alone"})
@@ -226,10 +228,9 @@ def test_a_forwarded_or_repeated_request_has_one_entry_with_its_caller(secured):
     assert sorted(entry[:2] for entry in found) == [("boss", "context.deleted")] * 3 + [("boss", "credits.granted")]
 
 
-def test_a_tool_of_mcp_is_audited_like_its_route(shared):
+def test_a_request_over_nats_is_audited_like_its_route(shared):
     shared.operator.ok("PUT", "/api/context/tools/k", {"value": CONTENT})
     eve = shared.agent("eve")
     auditor = Auditor(shared.operator)
-    call = {"name": "forget", "arguments": {"namespace": "tools", "key": "k"}}
-    eve.ok("POST", "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": call})
+    nats_api(eve.nats(), {"method": "DELETE", "path": "/api/context/tools/k"})
     assert auditor.summary() == [("eve", "context.deleted", {"namespace": "tools", "key": "k"})]

@@ -84,6 +84,12 @@ extension Mailboxes {
         return page
     }
 
+    /// The `run_id` of a stored message.
+    package static func run(ofMessage json: RawSpan) -> Name? {
+        guard let value = (try? MessageFields(json))?[.runID], value.kind == .string else { return nil }
+        return Name(canonical: json.extracting(value.inner))
+    }
+
     /// Whether a message's `run_id` equals `run`, which is canonical JSON text.
     private static func isOf(_ run: [UInt8], _ json: RawSpan) -> Bool {
         guard let value = (try? MessageFields(json))?[.runID], value.kind == .string else { return false }

@@ -103,11 +103,22 @@ extension Tasks {
             // The index can be behind the documents.
             guard let summary = try summary(of: task, tx), isWanted(task, summary, tx) else { continue }
             if tx.needsAudit(toDelete: DocumentKind.task.name(task)) { audited.append(task.text) }
-            try tx.deleteFinished(DocumentKind.task.name(task))
+            try delete(task, summary, &tx)
             index.note(task, nil)
             count += 1
         }
         return .ok(DeletedWork(count: count, hasMore: false))
+    }
+
+    /// Deletes a task with its events and those of its descendants. The source deletes the descendants themselves.
+    private func delete(_ task: Name, _ summary: TaskSummary, _ tx: inout Transaction) throws(NodeError) {
+        let document = DocumentKind.task.name(task)
+        let owner = Owner(tx.documents.owner(of: document))
+        var erasures = source?.erasures(below: task, tx) ?? []
+        let agents = Set([summary.createdBy, summary.agent] + erasures.flatMap { $0.agents ?? [] })
+        if let own = WorkErasure(of: document, agents: agents, tx) { erasures.append(own) }
+        try tx.deleteFinished(document)
+        for erasure in erasures { try erasure.save(for: owner, &tx) }
     }
 
     /// Reads no blob, so that a task with lost details can be deleted too.

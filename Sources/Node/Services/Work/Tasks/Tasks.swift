@@ -40,7 +40,7 @@ package struct Tasks: Service {
         Reconciler<Self>(\.attachments, decide: { _, key, _, tx in try Attachments.reconcile(key, &tx) }),
     ]
     /// The topic of `TaskEvent`s.
-    static let topic = "hypha.tasks"
+    package static let topic = "hypha.tasks"
 
     package var source: (any WorkSource)?
     /// It also has the ids of offered tasks, which have no document of their own.

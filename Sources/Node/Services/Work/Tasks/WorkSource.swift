@@ -86,6 +86,9 @@ package protocol WorkSource: Sendable {
     /// Whether any child of a posted task is still kept.
     func hasChildren(_ task: Name) -> Bool
 
+    /// The records that delete the events of the executions below a posted task.
+    func erasures(below task: Name, _ tx: borrowing Transaction) -> [WorkErasure]
+
     /// An execution below a posted task that cannot be deleted yet.
     func descendantInUse(of task: Name, _ tx: borrowing Transaction) -> Name?
 

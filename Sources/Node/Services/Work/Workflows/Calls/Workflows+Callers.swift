@@ -40,7 +40,7 @@ extension Workflows {
         return tx.documents.fieldCount(of: name) == 1 && (try? MovedDetails(of: name, tx)) != nil
     }
 
-    private static func document(ofCaller task: Name) -> String {
+    static func document(ofCaller task: Name) -> String {
         task.executionAndPart.map { DocumentKind.execution.name($0.execution) } ?? DocumentKind.task.name(task)
     }
 

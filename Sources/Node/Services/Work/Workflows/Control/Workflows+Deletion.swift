@@ -12,7 +12,10 @@ extension Workflows {
     static let deletionRoutes: [Route<Self>] = [
         Route(
             .delete, "/api/executions/{id}", "Delete a finished execution and its descendants",
-            about: "Its id can then be started again. Only its starter or a caller with `manage task` may delete it.",
+            about: """
+                Their log lines, events, output and messages are deleted shortly afterwards. The id can then be started \
+                again. Only its starter or a caller with `manage task` may delete it.
+                """,
             tag: tag, needs: [.start()], traits: deletes,
             statuses: [
                 404: "There is no such execution.", 409: "It has a parent, or it or a descendant has not ended.",
@@ -72,15 +75,30 @@ extension Workflows {
     private mutating func deleteForCaller(_ roots: [Name], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
         var audited: [String] = []
         defer { if !audited.isEmpty { tx.audit("execution.deleted", ["ids": .texts(audited)] as JSONValue) } }
-        return try delete(trees: roots, &tx) { id, tx in
-            if tx.needsAudit(toDelete: DocumentKind.execution.name(id)) { audited.append(id.text) }
+        return try delete(trees: roots, &tx) { service, id, tx in
+            let document = DocumentKind.execution.name(id)
+            let (erasure, owner) = (service.erasure(of: id, tx), Owner(tx.documents.owner(of: document)))
+            if tx.needsAudit(toDelete: document) { audited.append(id.text) }
+            try tx.deleteFinished(document)
+            try erasure?.save(for: owner, &tx)
         }
+    }
+
+    /// The record that deletes an execution's events. The agents of its calls send messages under its id too.
+    func erasure(of id: Name, _ tx: borrowing Transaction) -> WorkErasure? {
+        guard let entry = index.all[id] else { return nil }
+        let members = index.family(of: id)
+        tx.meter.charge(steps: members.count)
+        let workers = members.flatMap { index.all[$0]?.outcomes.map(\.key) ?? [] }
+        return WorkErasure(of: DocumentKind.execution.name(id), agents: Set(workers + [entry.author]), tx)
     }
 
     /// Deletes children before their parents, so that a repeated request finds the rest of a large tree.
     mutating func delete(
         trees roots: [Name], _ tx: inout Transaction,
-        beforeEach: (Name, inout Transaction) throws -> Void = { _, _ in }
+        deleteOne: (borrowing Self, Name, inout Transaction) throws -> Void = {
+            try $2.deleteFinished(DocumentKind.execution.name($1))
+        }
     ) throws(NodeError) -> DeletedWork {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         var count = 0
@@ -89,8 +107,7 @@ extension Workflows {
             for (_, id) in members.sorted(by: >) {
                 let isFull = count == DeletedWork.maximumCount || count > 0 && tx.meter.isOver(slice)
                 guard !isFull, !isReopened(id, tx) else { return DeletedWork(count: count, hasMore: true) }
-                do { try beforeEach(id, &tx) } catch { throw NodeError(error) }
-                try tx.deleteFinished(DocumentKind.execution.name(id))
+                do { try deleteOne(self, id, &tx) } catch { throw NodeError(error) }
                 count += 1
             }
         }

@@ -284,6 +284,11 @@ struct StepSource: WorkSource {
         workflows.service.index.calls[ExecutionIndex.parentKey(ofCaller: task)] != nil
     }
 
+    func erasures(below task: Name, _ tx: borrowing Transaction) -> [WorkErasure] {
+        let members = workflows.service.index.family(of: ExecutionIndex.parentKey(ofCaller: task))
+        return members.sorted().compactMap { workflows.service.erasure(of: $0, tx) }
+    }
+
     func descendantInUse(of task: Name, _ tx: borrowing Transaction) -> Name? {
         hasChildren(task) ? workflows.service.memberInUse(ofTree: ExecutionIndex.parentKey(ofCaller: task), tx) : nil
     }
