@@ -695,7 +695,7 @@ def test_a_compaction_of_a_wrapped_session_runs_once(world):
 
 
 @dataclass
-class Receipt:
+class Invoice:
     total: int
 
     def __post_init__(self):
@@ -703,8 +703,8 @@ class Receipt:
 
 
 def test_a_replay_has_only_the_text_of_a_result_until_its_class_is_declared(caplog):
-    record = _recorder._encode(receipt := Receipt(5))
+    record = _recorder._encode(invoice := Invoice(5))
     effects.clear()
-    assert str(_recorder._decode(record, "pay")) == str(receipt) and effects == [] and "storable(Receipt)" in caplog.text
-    storable(Receipt)
-    assert _recorder._decode(record, "pay") == receipt
+    assert str(_recorder._decode(record, "pay")) == str(invoice) and effects == [] and "storable(Invoice)" in caplog.text
+    storable(Invoice)
+    assert _recorder._decode(record, "pay") == invoice
