@@ -147,7 +147,7 @@ def test_links_from_outside_the_site_resolve():
 
 def test_every_security_claim_names_tests_that_exist():
     model = (ROOT / "SECURITY.md").read_text().partition("## Threat model")[2]
-    claims = re.findall(r"^\| (?!protection \|).*", model, re.MULTILINE)
+    claims = re.findall(r"^\| (?!protection \||what one agent writes \|).*", model, re.MULTILINE)
     assert claims
     for claim in claims:
         tests = re.findall(r'\]\((Tests/\S+) "(test_\w+)"\)', claim)
