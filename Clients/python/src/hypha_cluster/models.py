@@ -333,6 +333,8 @@ class Step(_Model):
     execution_id: str | None = None
     started_at: datetime
     recorded_at: datetime
+    #: The agent that wrote its status, or that began a wait.
+    written_by: str | None = None
     #: It ran on the losing side of a partition.
     superseded: bool = False
     #: The run of the function that has recorded it; 0 if a fork has copied it.

@@ -27,7 +27,7 @@ extension JournalLine {
     }
 
     fileprivate func draft(_ entries: [JournalEntry]) throws(NodeError) -> JournalDraft {
-        try JournalDraft(entries, after: self) { _ in false }
+        try JournalDraft(entries, by: "ada", after: self) { _ in false }
     }
 
     fileprivate func refusal(of entries: [JournalEntry]) -> NodeError? {

@@ -158,6 +158,7 @@ function stepDetail(step, { fork, retry, showsMessages }) {
       Agent: span.agent && line(span.agent, 60),
       Started: clock(step.started_at),
       "Recorded in": step.run === 0 ? "the original execution" : `run ${step.run}`,
+      "Written by": step.written_by && line(step.written_by, 60),
       Tokens: tokens && separated([`${count(tokens.prompt_tokens)} in`, span.cached_tokens && `${line(span.cached_tokens, 12)} cached`, `${count(tokens.completion_tokens)} out`]),
       Cost: costOf(step),
       Arguments: step.preview,

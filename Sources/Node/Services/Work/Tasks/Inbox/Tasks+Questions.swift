@@ -32,7 +32,8 @@ extension Tasks {
     mutating func ask(_ question: JSONValue, under claim: TaskClaim, in state: TaskState, _ tx: inout Transaction)
         throws(NodeError)
     {
-        let entry = JournalEntry(reporting: question, in: state.record.line, token: claim.firstToken)
+        var entry = JournalEntry(reporting: question, in: state.record.line, token: claim.firstToken)
+        entry.author = claim.agent
         try JournalDraft.checkRoom(for: entry, after: state.record.line)
         try source?.reserve([.set(field: TaskField.journal.prefix, value: entry.encoded())], for: state.id, tx)
         try Self.append([Self.endOfReportedQuestion(in: state), entry].compactMap { $0 }, to: state, &tx)

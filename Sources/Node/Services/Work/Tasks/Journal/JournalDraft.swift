@@ -20,6 +20,7 @@ struct JournalDraft {
     private static let maximumMetadataBytes = 4 << 10
 
     let line: JournalLine
+    private let author: Name
     private(set) var entries: [JournalEntry] = []
     /// The indices of the entries that begin a wait.
     private(set) var beginnings: [Int] = []
@@ -33,8 +34,10 @@ struct JournalDraft {
     /// Checks a worker's entries, each against the line and the entries before it.
     ///
     /// - Throws: 400 or 413, with the entry as the error's field.
-    init(_ given: [JournalEntry], after line: JournalLine, isRunning: (_ child: Name) -> Bool) throws(NodeError) {
-        (self.line, weight) = (line, Self.usedRoom(of: line))
+    init(_ given: [JournalEntry], by author: Name, after line: JournalLine, isRunning: (_ child: Name) -> Bool)
+        throws(NodeError)
+    {
+        (self.line, self.author, weight) = (line, author, Self.usedRoom(of: line))
         for (at, entry) in given.enumerated() {
             do throws(NodeError) {
                 try Self.checkFields(of: entry)
@@ -74,6 +77,7 @@ struct JournalDraft {
 
     private mutating func add(_ entry: JournalEntry) throws(NodeError) {
         var (entry, known) = (entry, changed[entry.name] ?? line.operations[entry.name]?.entry)
+        entry.author = author
         if !entry.kind.isOperation || known?.status == .reset { known = nil }
         if entry.kind.isOperation { try Self.checkTransition(from: known, to: entry) }
         if known == nil, entry.kind.isWait, entry.status == .open {
@@ -95,7 +99,7 @@ struct JournalDraft {
     /// The root of the next line keeps the latest attempt's settings, so a cancellation can still be cleaned up.
     private mutating func restart(with input: JSONValue?, _ isRunning: (_ child: Name) -> Bool) {
         var entry = JournalEntry("restart", .restart, .completed)
-        (entry.input, entry.value) = (input, .number(line.restarts + 1))
+        (entry.input, entry.value, entry.author) = (input, .number(line.restarts + 1), author)
         (entry.timeoutMs, entry.version) = (line.attempt?.timeoutMs, line.attempt?.version)
         entry.carryOver(from: line, isRunning: isRunning)
         entries = [entry]
@@ -144,6 +148,7 @@ struct JournalDraft {
         try refuse("kind", if: kind == .accept, "only the node writes it; resume the execution with accept")
         try refuse("status", if: !kind.isOperation && status != .completed, "expected completed for this kind")
         try refuse("status", if: kind == .marker && status == .open, "a marker is never open")
+        try refuse("written_by", if: entry.author != nil, "only the node sets it")
         try refuse("execution_id", if: entry.child != nil, "only the node sets it")
         try refuse("consumed", if: !entry.consumed.isEmpty, "only the node sets it")
         try refuse("events", if: !entry.events.isEmpty, "only the node sets it")

@@ -47,6 +47,9 @@ package struct JournalEntry: Equatable, JSONRecord {
     package var timeoutMs: UInt64?
     package var isCleanup = false, isShielded = false, isDetached = false
     package var version: Name?, topic: Name?
+    /// The agent that held the task and sent the entry. Nil for the node's own entries, and for those that a node of
+    /// release 0.3.0 has recorded. It is stored with each entry, so that a fork's copy keeps it.
+    package var author: Name?
     package var child: Name?
     package var consumed: [Name] = []
     /// The events that a call has delivered. For a restart, those of all earlier journals.
@@ -72,6 +75,8 @@ package struct JournalEntry: Equatable, JSONRecord {
         .field("detached", \.isDetached, .bool, "The call may outlive its caller.").omitting(json: "false"),
         .ifSet("version", \.version, .name(bytes: 1...64), "The version of an `attempt`'s code."),
         .ifSet("topic", \.topic, .name, "The topic of the messages that a `receive` takes."),
+        .ifSet(
+            "written_by", \.author, .anyName, "The agent that wrote it. The node sets it, except on its own entries."),
         .ifSet("execution_id", \.child, .anyName, "The child of a call. The node sets it."),
         .field("consumed", \.consumed, .list(of: .anyName), "The events or messages that ended it. The node sets them.")
             .omitting(json: "[]"),
@@ -91,7 +96,10 @@ package struct JournalEntry: Equatable, JSONRecord {
     }
 
     /// Applies a later entry of the same operation. Unset fields keep their values, but a new status clears the outcome.
+    ///
+    /// The author is the agent that wrote the status. A wait that the node has ended keeps the agent that began it.
     mutating func update(with later: JournalEntry) {
+        if later.status != status || status == .open { author = later.author ?? (kind.isWait ? author : nil) }
         if later.status != status { (status, value, error, consumed, events) = (later.status, nil, nil, [], []) }
         arguments = later.arguments ?? arguments
         preview = later.preview ?? preview

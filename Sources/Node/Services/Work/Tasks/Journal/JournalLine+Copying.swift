@@ -29,7 +29,7 @@ extension JournalLine {
             if entry.kind == .restart { found.append(entry) }
             if entry.kind == .attempt, entry.version != version {
                 var attempt = JournalEntry(entry.name, .attempt, .completed)
-                (attempt.version, version) = (entry.version, entry.version)
+                (attempt.version, attempt.author, version) = (entry.version, entry.author, entry.version)
                 found.append(attempt)
             }
             // The entries before an operation's position have been reset.

@@ -107,7 +107,7 @@ extension Tasks {
             journalCounters.changed += 1
             throw .journalChanged(state)
         }
-        var draft = try JournalDraft(request.body.entries.map(\.entry), after: line) {
+        var draft = try JournalDraft(request.body.entries.map(\.entry), by: claim.agent, after: line) {
             source?.endedChildren(among: [$0], tx).isEmpty ?? false
         }
         if draft.isRestart {

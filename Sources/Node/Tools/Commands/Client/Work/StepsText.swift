@@ -29,7 +29,7 @@ extension ClientOptions {
         let steps = RecordedStep.nested(items.map(RecordedStep.init).filter { !$0.isBookkeeping })
         guard !steps.isEmpty else { return "" }
         var table = Table(
-            ["OPERATION", "AGENT", "KIND", "STATUS", "MS", "TOKENS", "USD", "NOTES", "ARGUMENTS", "RESULT"],
+            ["OPERATION", "AGENT", "KIND", "STATUS", "MS", "TOKENS", "USD", "BY", "NOTES", "ARGUMENTS", "RESULT"],
             rightAligned: [4, 5, 6])
         for step in steps { table.add(step.cells) }
         guard showsPrompts else { return table.text }
@@ -52,7 +52,8 @@ private struct RecordedStep {
     var cells: [String] {
         [
             name, cell(span["agent"]), cell(.string(kind)), status, duration,
-            cell(item["token_usage"]?["total_tokens"]), costText(of: item), notes, cell(item["preview"]),
+            cell(item["token_usage"]?["total_tokens"]), costText(of: item), cell(item["written_by"]), notes,
+            cell(item["preview"]),
             (item["error"]?["message"] ?? span["error"]).map { "error: " + cell($0) } ?? cell(toolResult),
         ]
     }
