@@ -132,7 +132,7 @@ def _load(path: Path) -> dict[Definition[Any, Any], list[str]]:
     spec.loader.exec_module(module)
     definitions = sorted((it for it in Definition._instances if it._module == name), key=lambda it: it.name)
     if not definitions:
-        return dict.fromkeys(compat._agents_of(module, os.environ["HYPHA_AGENT"]), _POWERHOUSE_GRANTS)
+        return dict.fromkeys(compat._agents_of(module, path.name.partition(".")[0]), _POWERHOUSE_GRANTS)
     return {it: _grants(it, module) for it in definitions}
 
 
@@ -157,7 +157,11 @@ def main() -> None:
             definition.timeout_ms = settings["timeout_ms"] or definition.timeout_ms
     # The runner limits the time for draining.
     worker = Worker(*definitions, drain_timeout=float("inf"))
-    runner.send(agents=[it.name for it in definitions], grants={it.name: grants for it, grants in definitions.items()})
+    runner.send(
+        agents=[it.name for it in definitions],
+        grants={it.name: grants for it, grants in definitions.items()},
+        capabilities={it.name: list(it.capabilities) for it in definitions},
+    )
     if not (line := runner.input.readline()):
         os._exit(0)
     admission = json.loads(line)

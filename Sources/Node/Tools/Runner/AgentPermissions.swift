@@ -1,4 +1,5 @@
 import CLISupport
+import JSON
 
 /// The roles and grants of an agent's token (docs/reference/runner.md).
 struct AgentPermissions: Hashable, Sendable {
@@ -11,11 +12,31 @@ struct AgentPermissions: Hashable, Sendable {
         "read blob >", "write blob >",
     ])
 
+    private static let workflowGrants = ["define task {me}", "manage task {me}"]
+
     /// The grants to learn in these scopes, to take part in these chats, and to find the other agents.
     static func swarm(scopes: Set<String>, chats: Set<String>) -> Self {
         let resources = scopes.map { "scope \($0)" } + chats.map { "chat \($0)" }
         guard !resources.isEmpty else { return Self() }
         return Self(grants: Set(resources.flatMap { ["read \($0)", "write \($0)"] } + ["read agent >"]))
+    }
+
+    /// The grants to offer exactly these capabilities, and to take their tasks.
+    static func offering(_ capabilities: [String]) -> Self {
+        Self(grants: Set(capabilities.map { CapabilityGrant.text(for: Name($0)) }))
+    }
+
+    /// For a cluster that has not finished its upgrade from 0.3.0, where every agent may offer all capabilities.
+    var withoutCapabilities: Self {
+        Self(roles: roles, grants: grants.filter { $0.split(separator: " ").dropLast().last != "capability" })
+    }
+
+    var definesWorkflow: Bool { !grants.isDisjoint(with: Self.workflowGrants) }
+
+    /// As in a file's settings; empty if there are none.
+    var settingsText: String {
+        [("role", roles), ("can", grants)].filter { !$1.isEmpty }
+            .map { "\($0)=\($1.sorted().joined(separator: ", "))" }.joined(separator: " ")
     }
 
     func union(_ other: Self) -> Self { Self(roles: roles.union(other.roles), grants: grants.union(other.grants)) }
@@ -24,7 +45,7 @@ struct AgentPermissions: Hashable, Sendable {
     /// include neither the cluster's settings nor the names and workflows of others.
     static func inferred(_ grants: [String]) throws(Problem) -> Self {
         let allowed = ["read task ", "start task ", "read agent ", "write agent "]
-        let exact = ["define task {me}", "manage task {me}", "read context >", "write context >"]
+        let exact = workflowGrants + ["read context >", "write context >"]
         if let other = grants.first(where: { !exact.contains($0) && !allowed.contains(where: $0.hasPrefix) }) {
             throw Problem("the process has requested `\(other)`; declare that with `# hypha: can=` in its file")
         }

@@ -30,10 +30,13 @@ struct AgentProgram: Equatable, Sendable {
     /// The permissions that its file declares.
     var permissions = AgentPermissions()
 
+    var file: String { Self.fileName(of: path) }
+    var isWorkflow: Bool { if case .workflow = kind { true } else { false } }
+
+    static func fileName(of path: String) -> String { String(path.split(separator: "/").last ?? "") }
+
     /// The name of a file up to its first dot.
-    static func name(ofFile path: String) -> String {
-        String((path.split(separator: "/").last ?? "").prefix { $0 != "." })
-    }
+    static func name(ofFile path: String) -> String { String(fileName(of: path).prefix { $0 != "." }) }
 
     /// Reads a file. One `.mcp.json` can describe several agents, each of which may be invalid.
     ///
@@ -58,10 +61,11 @@ struct AgentProgram: Equatable, Sendable {
                 try MCPServer.expand(headers, variables)
             }
             let card = try AgentCardFile(file: given.overwritten(by: .members(["headers": headers])).encoded())
+            let skills = try offerable(card.skills.map(\.id))
             return [
                 .success(
                     AgentProgram(
-                        name: name, path: path, kind: .remote(card.endpoint), capabilities: card.skills.map(\.id),
+                        name: name, path: path, kind: .remote(card.endpoint), capabilities: skills,
                         description: card.description, maximum: card.maximum, clusterMaximum: card.clusterMaximum))
             ]
         }
@@ -76,6 +80,12 @@ struct AgentProgram: Equatable, Sendable {
             }
             .mapError { Problem("\(name): \($0)") }
         }
+    }
+
+    /// The runner registers these capabilities with its own token, which may also be that of a gateway.
+    private static func offerable(_ capabilities: [String]) throws(Problem) -> [String] {
+        guard capabilities.contains("llm") else { return capabilities }
+        throw Problem("the capability llm is that of model gateways; rename it")
     }
 
     /// Reads a program and its `SettingsComment`.
@@ -95,7 +105,7 @@ struct AgentProgram: Equatable, Sendable {
         }
         return AgentProgram(
             name: name(ofFile: path), path: path, kind: kind,
-            capabilities: (settings.capabilities ?? "").split(separator: ",").map { String($0) },
+            capabilities: try offerable((settings.capabilities ?? "").split(separator: ",").map { String($0) }),
             description: settings.description ?? "", maximum: settings.maximum,
             timeoutMs: settings.timeoutMs.map { Int($0) }, clusterMaximum: settings.clusterMaximum,
             permissions: settings.permissions)

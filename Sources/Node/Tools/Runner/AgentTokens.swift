@@ -75,22 +75,37 @@ actor AgentTokens {
 
     private func create(_ key: Key) async throws -> Token {
         let nowMs = WallClock.milliseconds()
-        let body: JSONValue = [
-            "subject": .string(key.agent), "roles": .texts(key.permissions.roles.sorted()),
-            "grants": .texts(key.permissions.grants.sorted()), "renewable": false,
-            "expires_at": .number(Int(nowMs + Self.lifetimeMs)),
-        ]
+        let (fallback, untilMs) = (key.permissions.withoutCapabilities, nowMs + Self.lifetimeMs)
         let created: JSONValue
         do {
-            created = try await cluster.request(.post, "/api/access/tokens?ack=peer", body: body, retry: .idempotent)
-        } catch let error as APIError where error.status == 403 {
-            throw Problem(
-                "cannot create a token for \(key.agent): \(error.message); or share your own with --env HYPHA_TOKEN")
+            created = try await request(key, untilMs: untilMs)
+        } catch let error as APIError where fallback != key.permissions && Self.knowsNoCapabilities(error) {
+            log(key.agent, "may offer any capability, until the cluster's upgrade is finished and the runner restarts")
+            created = try await request(Key(agent: key.agent, permissions: fallback), untilMs: untilMs)
+        }
+        if let missing = created["ineffective_grants"]?.elements, !missing.isEmpty {
+            let grants = missing.map { "`\($0.plain)`" }.joined(separator: ", ")
+            log(key.agent, "the runner's token lacks \(grants), and so does this agent; \(Problem.adviceForRunner)")
         }
         guard let id = created["id"]?.string, let secret = created["token"]?.string else {
             throw Problem("the node's response has no token")
         }
         return Token(id: id, secret: secret, renewAtMs: nowMs + Self.lifetimeMs / 2)
+    }
+
+    private func request(_ key: Key, untilMs: UInt64) async throws -> JSONValue {
+        let body: JSONValue = [
+            "subject": .string(key.agent), "roles": .texts(key.permissions.roles.sorted()),
+            "grants": .texts(key.permissions.grants.sorted()), "renewable": false, "expires_at": .number(Int(untilMs)),
+        ]
+        do {
+            return try await cluster.request(.post, "/api/access/tokens?ack=peer", body: body, retry: .idempotent)
+        } catch let error as APIError where error.status == 403 { throw Problem(runnerLacks: error) }
+    }
+
+    /// A node of release 0.3.0 takes the grant for a mistake.
+    private static func knowsNoCapabilities(_ error: APIError) -> Bool {
+        error.has(.upgradeUnfinished) || error.status == 400 && error.message.contains("unknown kind capability")
     }
 
     private func renew(_ key: Key) async {
@@ -111,5 +126,16 @@ actor AgentTokens {
     private func setExpiry(of token: Token, inMs ms: UInt64) async throws {
         try await cluster.request(
             .patch, "/api/access/tokens/\(token.id)", body: ["expires_at": .number(Int(WallClock.milliseconds() + ms))])
+    }
+}
+
+extension Problem {
+    fileprivate static let adviceForRunner = "add that to the runner's role with `hypha role set`"
+
+    /// A node has refused a request with which the runner prepares an agent's token.
+    init(runnerLacks error: APIError) {
+        self.init(
+            "the runner's token is not sufficient: \(error.cause ?? error.message); \(Self.adviceForRunner), or share its "
+                + "token with the agents through --env HYPHA_TOKEN")
     }
 }

@@ -60,8 +60,15 @@ final class Deployment: Sendable {
         if let ms = program.timeoutMs, ms > AgentProgram.defaultTimeoutMs {
             log("its timeout cannot extend that of a task; give its steps a timeout_ms, which is 5 minutes by default")
         }
+        let declared = program.permissions.union(.offering(program.capabilities)).settingsText
+        if context.registry != nil, !declared.isEmpty { log("its file declares \(declared)") }
         switch program.kind {
-        case .once: await keepServing { try await self.work(handler: TaskProcess(self).perform) }
+        case .once:
+            await keepServing {
+                // The schedules that its earlier tasks have put run only while the agent has a token.
+                _ = try await self.context.token(for: self.program.name, in: self, verifies: true)
+                try await self.work(handler: TaskProcess(self).perform)
+            }
         case .serve: await keepServing { try await ServingProgram(self).run() }
         case .mcp(let server): await keepServing { try await MCPAgent(self, server).run() }
         // A remote task may take hours, and holds no process here. Only the task's own timeout applies.
@@ -93,20 +100,20 @@ final class Deployment: Sendable {
 
     private func keepServing(_ body: () async throws -> Void) async {
         await keepRunning {
-            try context.reserve(program.name, for: program.path)
+            try await context.claim(agent: program.name, for: program.path)
             do { try await body() } catch is RetiredError {
                 context.noteRetirement(of: program.name, in: program.path)
             } catch {
-                if !draining.isFulfilled { await report(problem: describe(error)) }
+                if !draining.isFulfilled { await report(problem: describe(error), as: program.name) }
                 throw error
             }
         }
     }
 
-    func report(problem: String) async {
-        guard predecessors.withLock({ $0.isEmpty }), !context.isRetired(program.name) else { return }
+    func report(problem: String, as agent: String) async {
+        guard predecessors.withLock({ $0.isEmpty }), !context.isRetired(agent) else { return }
         try? await context.register(
-            program.name, capabilities: .texts(program.capabilities), description: program.description,
+            agent, capabilities: .texts(program.capabilities), description: program.description,
             clusterMaximum: program.clusterMaximum, problem: problem)
     }
 
@@ -159,6 +166,9 @@ final class Deployment: Sendable {
         let path: Client.Path = "/api/workflows/\(program.name)"
         try await race(draining.value) { [self] in
             while true {
+                try await context.registry?.claim(.workflow, program.name, for: program.path) {
+                    $0.overwritten(by: ["name": ""]).means(definition.overwritten(by: ["name": ""]))
+                }
                 do {
                     log(try await context.cluster.request(.put, path, body: definition)["message"]?.plain ?? "")
                 } catch let error as APIError where error.status == 400 { return log(describe(error)) }

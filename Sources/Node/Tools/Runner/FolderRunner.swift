@@ -38,7 +38,10 @@ package struct FolderRunner {
         repeat {
             if let problem = context.credentialProblem.withLock({ $0 }) { throw problem }
             let changes = try folder.changes()
-            for change in changes { context.forgetRetirements(in: "\(folder.path)/\(change.file)") }
+            for change in changes {
+                context.forgetRetirements(in: "\(folder.path)/\(change.file)")
+                context.names.noteChange(of: change.file, exists: change.version != nil)
+            }
             // The gateway comes first, so that agents start with its address.
             let (gateway, others) = (
                 changes.filter { $0.file == AgentFolder.gatewayFile },
@@ -58,7 +61,7 @@ package struct FolderRunner {
 
     /// Drains the deployments of a file. Those of a Python file that take tasks are returned instead.
     private mutating func retire(_ file: String) -> [Deployment] {
-        context.releaseNames(of: "\(folder.path)/\(file)")
+        context.names.release(namesOf: "\(folder.path)/\(file)")
         let deployments = current.removeValue(forKey: file) ?? []
         draining += deployments
         let working = deployments.flatMap { $0.handOver() }
@@ -69,6 +72,11 @@ package struct FolderRunner {
 
     private mutating func deploy(_ programs: [AgentProgram], of file: String, replacing working: [Deployment]) {
         let isPython = programs.first?.kind == .python
+        if !isPython, !programs.isEmpty {
+            context.names.noteDefinitions(
+                of: file, agents: programs.filter { !$0.isWorkflow }.map(\.name),
+                workflows: programs.filter(\.isWorkflow).map(\.name))
+        }
         for old in working {
             old.isStale.store(true, ordering: .relaxed)
             if !isPython { old.drain() }

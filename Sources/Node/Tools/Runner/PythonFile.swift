@@ -12,7 +12,7 @@ import Transport
 /// | message | sender | meaning |
 /// |---|---|---|
 /// | `{"files": […]}` | process | It has imported these files. |
-/// | `{"agents": […], "grants": {AGENT: […]}}` | process | The file defines these agents, which need these grants. |
+/// | `{"agents": […], "grants": {AGENT: […]}, "capabilities": {AGENT: […]}}` | process | The file defines these agents. Only the first such message counts, which precedes all tasks. |
 /// | `{"tokens": {AGENT: TOKEN}, "retired": […]}` | runner | It may start to take tasks, except for the retired agents. |
 /// | `{"retired": AGENT}` | process | A client has retired this agent. |
 /// | `{"began": ID, "agent": …, "token": …}`, `{"ended": ID, "agent": …}` | process | It holds a task, or no longer does. |
@@ -36,6 +36,8 @@ final class PythonFile: Sendable {
         /// The version of each imported file when it was first reported.
         var imports: [String: FileVersion?] = [:]
         var startedNs = 0
+        /// The agent as which the process acts outside its tasks, and under which its problems are shown.
+        var name: String?
         /// The seconds since the last message; nil while the process loads, which may take long.
         var silence: Int?
         /// The `began` messages, by agent and task.
@@ -50,10 +52,27 @@ final class PythonFile: Sendable {
     func run() async {
         let watcher = Task { try await watchImports() }
         defer { watcher.cancel() }
-        await deployment.keepRunning(onFailure: deployment.report) {
+        await deployment.keepRunning(onFailure: report) {
             // A replaced version that exits must not load the new code.
             if !deployment.isStale.load(ordering: .relaxed) { try await runProcess() }
         }
+    }
+
+    private func report(problem: String) async {
+        if let name = state.withLock({ $0.name }) { await deployment.report(problem: problem, as: name) }
+    }
+
+    /// The file's name without its extension, unless another owns that agent. Many folders have an `app.py`, so that is
+    /// no reason to refuse the file.
+    private func chooseName() async throws -> String {
+        let program = deployment.program
+        let isFree = try await deployment.context.registry?.mayAct(as: program.name, in: program.path) ?? true
+        let name = isFree ? program.name : "\(program.name).py"
+        if !isFree {
+            deployment.log("acts as \(name) outside its tasks, because the agent \(program.name) has another owner")
+        }
+        state.withLock { $0.name = name }
+        return name
     }
 
     private func runProcess() async throws {
@@ -63,7 +82,8 @@ final class PythonFile: Sendable {
             "cluster_concurrency": program.clusterMaximum.map { .number($0) } ?? .null,
             "timeout_ms": program.timeoutMs.map { .number($0) } ?? .null,
         ]
-        let environment = try await context.environment(for: deployment)
+        let name = try await chooseName()
+        let environment = try await context.environment(for: deployment, as: name)
         state.withLock { ($0.startedNs, $0.silence) = (Self.nowNs, nil) }
         // Without -B, a cached module could hide a change within the same second.
         let process = try Subprocess(
@@ -86,11 +106,12 @@ final class PythonFile: Sendable {
             // A module without agents exits at once.
             guard exit.status == .exited(0), !agents.isFulfilled else { throw Problem(reason) }
             deployment.drainPredecessors()
-            await removeProblem(keepsAgent: false)
+            context.names.noteDefinitions(of: program.file, agents: [], workflows: [])
+            await removeProblem(of: name, keepsAgent: false)
             try await deployment.draining.value()
         } _: { [self] in
             try await race(deployment.draining.value) { [self] in
-                try await admit(agents.value(), to: process)
+                try await admit(agents.value(), to: process, named: name)
                 try await deployment.draining.value()
             }
             process.closeInput()
@@ -108,14 +129,25 @@ final class PythonFile: Sendable {
         process.stop()
     }
 
-    private func admit(_ definitions: JSONValue, to process: Subprocess) async throws {
+    private func admit(_ definitions: JSONValue, to process: Subprocess, named name: String) async throws {
         let (program, context) = (deployment.program, deployment.context)
-        let agents = definitions["agents"]?.elements?.compactMap(\.string) ?? []
+        func texts(_ list: JSONValue?) -> [String] { list?.elements?.compactMap(\.string) ?? [] }
+        let agents = texts(definitions["agents"])
+        let permissions = try agents.map { agent in
+            try AgentPermissions.inferred(texts(definitions["grants"]?[agent]))
+                .union(.offering(texts(definitions["capabilities"]?[agent])))
+        }
+        let workflows = zip(agents, permissions).filter { $1.definesWorkflow }.map(\.0)
+        context.names.noteDefinitions(of: program.file, agents: agents, workflows: workflows)
+        for agent in agents { try await context.claim(agent: agent, for: program.path) }
+        for workflow in workflows {
+            try await context.registry?.claim(.workflow, workflow, for: program.path) { stored in
+                let steps = stored["steps"]?.elements ?? []
+                return steps.count == 1 && steps[0]["id"] == "run" && steps[0]["agent_id"]?.string == workflow
+            }
+        }
         var tokens: [(key: String, value: JSONValue)] = []
-        for agent in agents {
-            try context.reserve(agent, for: program.path)
-            let inferred = try AgentPermissions.inferred(
-                definitions["grants"]?[agent]?.elements?.compactMap(\.string) ?? [])
+        for (agent, inferred) in zip(agents, permissions) {
             if let token = try await context.token(for: agent, in: deployment, adding: inferred, verifies: true) {
                 tokens.append((agent, .string(token)))
             }
@@ -123,16 +155,16 @@ final class PythonFile: Sendable {
         process.send(["tokens": .object(tokens), "retired": .texts(agents.filter(context.isRetired))])
         deployment.hasLoaded.store(true, ordering: .relaxed)
         deployment.drainPredecessors()
-        await removeProblem(keepsAgent: agents.contains(program.name))
+        await removeProblem(of: name, keepsAgent: agents.contains(name))
     }
 
     /// A file that fails to load is shown as a failed agent with the file's name, until it loads.
     ///
     /// - Parameter keepsAgent: Whether the file defines an agent with that name.
-    private func removeProblem(keepsAgent: Bool) async {
+    private func removeProblem(of name: String, keepsAgent: Bool) async {
         var client = deployment.context.cluster
-        client.agent = deployment.program.name
-        let path: Client.Path = "/api/agents/\(deployment.program.name)"
+        client.agent = name
+        let path: Client.Path = "/api/agents/\(name)"
         guard let manifest = try? await client.request(.get, path), RunnerContext.showsProblem(manifest) else { return }
         if keepsAgent {
             _ = try? await client.request(.patch, path, body: RunnerContext.state(problem: nil))

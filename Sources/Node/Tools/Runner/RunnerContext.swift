@@ -15,6 +15,8 @@ package struct RunnerOptions: Sendable {
     package var variables: [String] = []
     /// The roles and grants that all agents receive, besides those that their files declare.
     package var roles: [String] = [], grants: [String] = []
+    /// The agents and workflows that the folder's files may take from their owners.
+    package var takenOver: [String] = []
     /// The interpreter; empty for the default.
     package var python = ""
     package var drainMs: UInt64 = 30_000
@@ -45,8 +47,9 @@ final class RunnerContext: Sendable {
     let minimalEnvironment: [String: String]
     let gateway: Mutex<String?>
     private let passedVariables: [String: String]
-    /// The file that defines each agent.
-    private let owners = Mutex<[String: String]>([:])
+    let names = FolderNames()
+    /// Nil if the agents get no tokens of their own. Then they can act under the same names as the runner.
+    let registry: NameRegistry?
     /// The file of each agent that a client has retired. The agent is not started again until that file changes.
     private let retired = Mutex<[String: String]>([:])
 
@@ -71,6 +74,9 @@ final class RunnerContext: Sendable {
         minimalEnvironment = variables.filter { Self.inheritedVariables.contains($0.key) || $0.key.hasPrefix("LC_") }
         commonPermissions = AgentPermissions(roles: Set(options.roles), grants: Set(options.grants)).union(.minimal)
         tokens = token == nil ? nil : AgentTokens(cluster, log: Self.log)
+        registry =
+            token == nil || passed["HYPHA_TOKEN"] != nil
+            ? nil : NameRegistry(cluster: cluster, folder: names, takenOver: Set(options.takenOver))
         credential = token.map { RunnerCredential($0, nodes: options.nodes) }
         gateway = Mutex(options.gateway.isEmpty ? nil : options.gateway)
         python = Self.interpreter(options.python)
@@ -108,7 +114,9 @@ final class RunnerContext: Sendable {
         for agent: String, in deployment: Deployment, adding inferred: AgentPermissions = .init(), verifies: Bool
     ) async throws -> String? {
         if let shared = passedVariables["HYPHA_TOKEN"] { return shared }
-        let permissions = commonPermissions.union(deployment.program.permissions).union(inferred)
+        let program = deployment.program
+        let permissions = commonPermissions.union(program.permissions).union(.offering(program.capabilities))
+            .union(inferred)
         return try await tokens?.token(for: agent, permissions, in: deployment, verifies: verifies)
     }
 
@@ -121,8 +129,12 @@ final class RunnerContext: Sendable {
     }
 
     /// The environment of an agent's program. With `task`, its model calls count toward that attempt.
-    func environment(for deployment: Deployment, task: AssignedTask? = nil) async throws -> [String: String] {
-        let agent = deployment.program.name
+    ///
+    /// - Parameter agent: By default that of the program's name.
+    func environment(for deployment: Deployment, as agent: String? = nil, task: AssignedTask? = nil) async throws
+        -> [String: String]
+    {
+        let agent = agent ?? deployment.program.name
         var variables = minimalEnvironment.merging(passedVariables) { $1 }
         variables["PYTHONUNBUFFERED"] = "1"
         // Scripts read and write files with `hypha blob`.
@@ -148,16 +160,11 @@ final class RunnerContext: Sendable {
         return variables
     }
 
-    /// Refuses a name that another file uses.
-    func reserve(_ agent: String, for file: String) throws(Problem) {
-        let owner = owners.withLock { owners in
-            owners[agent] = owners[agent] ?? file
-            return owners[agent] ?? file
-        }
-        guard owner == file else { throw Problem("\(owner) already defines the agent \(agent); rename one of them") }
+    /// Refuses an agent's name that belongs to another file, runner or client.
+    func claim(agent: String, for path: String) async throws {
+        guard let registry else { return try names.reserve(agent, for: path) }
+        try await registry.claim(.agent, agent, for: path)
     }
-
-    func releaseNames(of file: String) { owners.withLock { $0 = $0.filter { $0.value != file } } }
 
     func noteRetirement(of agent: String, in file: String) {
         retired.withLock { $0[agent] = file }
@@ -170,13 +177,15 @@ final class RunnerContext: Sendable {
 
     /// Registers an agent with the fields that its file declares, and keeps the others. A problem shows in its manifest
     /// until the next registration without one.
+    ///
+    /// - Parameter token: The credential for the request, instead of the runner's.
     func register(
         _ agent: String, capabilities: JSONValue, description: String = "", clusterMaximum: Int?,
-        problem: String? = nil
+        problem: String? = nil, token: String? = nil
     )
         async throws
     {
-        var client = cluster
+        var client = token.map { Client.forUser(cluster.nodes, token: $0) } ?? cluster
         client.agent = agent
         if problem != nil { client.retryTimeout = .zero }
         let fields = JSONValue.members([

@@ -40,6 +40,21 @@ final class ServingProgram: Sendable {
             clusterMaximum: deployment.program.clusterMaximum)
     }
 
+    /// Registers the fields of a `ready` message with the agent's own token, so that the program cannot give itself
+    /// capabilities beyond its file's.
+    private func announce(_ fields: JSONValue) async throws {
+        let (program, context, known) = (deployment.program, deployment.context, manifest.withLock { $0 })
+        let capabilities = fields["capabilities"]?.elements?.compactMap(\.string) ?? known.capabilities
+        let description = fields["description"]?.string ?? known.description
+        try await context.register(
+            program.name, capabilities: .texts(capabilities), description: description,
+            clusterMaximum: program.clusterMaximum,
+            token: context.token(for: program.name, in: deployment, verifies: false))
+        manifest.withLock { $0 = (capabilities, description) }
+        // The worker's own registration may have overwritten this one meanwhile.
+        try await register()
+    }
+
     private func perform(_ task: AssignedTask, _ connection: RPCConnection, _ process: Subprocess) async throws
         -> JSONValue
     {
@@ -78,13 +93,7 @@ final class ServingProgram: Sendable {
         do {
             switch method {
             case "ready":
-                manifest.withLock {
-                    $0 = (
-                        params["capabilities"]?.elements?.compactMap(\.string) ?? $0.capabilities,
-                        params["description"]?.string ?? $0.description
-                    )
-                }
-                try blockingWait(register)
+                try blockingWait { try await self.announce(params) }
             case "log", "output", "checkpoint", "ask": try forward(method, params)
             default: throw Problem("unknown notification; the known ones are ready, log, output, checkpoint and ask")
             }

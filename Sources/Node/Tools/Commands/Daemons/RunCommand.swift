@@ -33,6 +33,9 @@ package struct RunCommand: Command {
             .list(
                 "can", "GRANT,…", \.options.grants, "Grants for all agents, besides those in their files",
                 variable: false, Read.text),
+            .list(
+                "take-over", "NAME,…", \.options.takenOver, "Agents and workflows to take from their owners",
+                variable: false, Read.text),
             .value(
                 "python", "PROGRAM", \.options.python, "The interpreter for Python files",
                 default: "python3 beside hypha, or in PATH", variable: false, Read.text),
