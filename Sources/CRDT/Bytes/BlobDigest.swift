@@ -112,19 +112,3 @@ package struct BlobDigest: Hashable, Comparable, Sendable, CustomStringConvertib
         }
     }
 }
-
-extension DocumentMap {
-    /// A field that refers to a blob has been written, or has lost that value.
-    package enum ReferenceChange: Equatable, Sendable {
-        case added(BlobDigest, at: HybridTimestamp)
-        case removed(BlobDigest)
-    }
-
-    /// Records the references of a field's value as added, or as removed if `sign` is -1.
-    mutating func noteReferences(of register: Register, sign: Int) {
-        guard referenceChanges != nil, !register.isRemoved else { return }
-        for digest in texts.value(register.text, { BlobDigest.references(in: $0) }) {
-            referenceChanges?.append(sign > 0 ? .added(digest, at: register.stamp) : .removed(digest))
-        }
-    }
-}

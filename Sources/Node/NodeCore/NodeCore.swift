@@ -683,8 +683,8 @@ package struct NodeCore: ~Copyable, Sendable {
             }
             try engine.check(command.signature.needs)
             engine.currentRequest.beginWrite()
-            if mayRefer { try engine.admitReferences(in: bytes, now: reaction.now) }
             engine.currentRequest.isHandlingClient = !command.signature.traits.frees
+            if mayRefer { try engine.admitReferences(in: bytes, now: reaction.now) }
             let call = Call(client: .command(session, ref: ref), startedAt: reaction.now)
             try services.run(command.handler, RequestParameters(), .command(command), call, bytes, &engine, &reaction)
         } catch {

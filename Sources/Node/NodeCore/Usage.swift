@@ -90,14 +90,15 @@ extension NodeCore {
             let (caller, host) = (core.engine.currentRequest.caller, request.attachment as? HostUsage)
             if let owner = query.owner, owner != caller.owner.name { try core.engine.check([.read(.cluster, "usage")]) }
             let only = caller.may(.read, .cluster, "usage") ? query.owner : caller.owner.name
-            let amounts = UsageReport(core.engine, storeBytes: host?.storeBytes ?? 0).amounts
+            let report = UsageReport(core.engine, storeBytes: host?.storeBytes ?? 0)
+            let amounts = report.amounts
             let owners = amounts.filter { only == nil || $0.key == only }
                 .map { UsageRow(name: $0.key, amount: $0.value.values.reduce(UsageReport.Amount(), +)) }
                 .sorted(by: UsageRow.isOrdered).prefix(query.largest)
             return .ok(
                 NodeUsage(
                     node: core.engine.settings.name,
-                    kinds: UsageRow.rows(amounts.values.reduce(into: [:]) { $0.merge($1, uniquingKeysWith: +) }),
+                    kinds: UsageRow.rows(report.kinds),
                     owners: owners.map { OwnerUsage(total: $0, kinds: UsageRow.rows(amounts[$0.name] ?? [:])) },
                     ownerCount: amounts.count,
                     tenants: caller.isOperator && caller.isAuthenticated ? UsageRow.rows(host?.tenants ?? [:]) : [],

@@ -51,10 +51,10 @@ struct BlobDigestTests {
             return map.referenceChanges
         }
         let set = DocumentMap.Change.set(field: "f", value: Array(#"{"$blob":"\#(Self.digest)"}"#.utf8))
-        #expect(try apply([.create, set], at: 2) == [.added(Self.digest, at: stamp(2))])
+        #expect(try apply([.create, set], at: 2) == [.added(Self.digest, by: nil, at: stamp(2))])
         #expect(try apply([set], at: 1) == [])
-        #expect(try apply([.unset(field: "f")], at: 3) == [.removed(Self.digest)])
-        #expect(try apply([set], at: 4) == [.added(Self.digest, at: stamp(4))])
-        #expect(try apply([.remove], at: 5) == [.removed(Self.digest)])
+        #expect(try apply([.unset(field: "f")], at: 3) == [.removed(Self.digest, by: nil)])
+        #expect(try apply([set], at: 4) == [.added(Self.digest, by: nil, at: stamp(4))])
+        #expect(try apply([.remove], at: 5) == [.removed(Self.digest, by: nil)])
     }
 }

@@ -53,8 +53,8 @@ extension DataReport {
             return file
         }
         file.entries = segment.eventCount
-        blobReferences.formUnion(segment.blobs)
-        requiredBlobs.formUnion(segment.blobs)
+        blobReferences.formUnion(segment.blobs.map(\.digest))
+        requiredBlobs.formUnion(segment.blobs.map(\.digest))
         missingHistory = missingHistory.subtracting(segment.covered)
         for chunk in segment.blocks.map(\.chunk) + segment.indexChunks {
             let offset = segment.bodyOffset + chunk.lowerBound

@@ -204,6 +204,7 @@ extension Archive {
     }
 
     /// Rewrites a segment in which a deleted event may keep a blob alive. The event can be tiny, and its blob a gigabyte.
+    /// A segment that does not name the keepers of its blobs is rewritten too.
     ///
     /// The least recently written segment goes first, so one in which events expire all the time cannot starve the others.
     private mutating func releaseBlobs(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
@@ -215,7 +216,7 @@ extension Archive {
                 tally.firstReference.map { $0.time <= cutoffs[rule].time || $0.wallMs < cutoffs[rule].wallMs } ?? false
             }
         }
-        let due = segments.indices.filter { hasDeletedReference(segments[$0]) }
+        let due = segments.indices.filter { !segments[$0].namesKeepers || hasDeletedReference(segments[$0]) }
         guard let at = due.min(by: { segments[$0].number < segments[$1].number }) else { return false }
         mayReleaseBlobs = false
         try rewrite([at], &files)

@@ -62,7 +62,11 @@ extension Archive {
     {
         let lookups = ArchiveSegment.lookups(query.key)?.sorted { $0.hash < $1.hash }
         let candidates = segments.indices.filter { at in
-            (lookups?.contains { segments[at].mayContain($0) } ?? true) && !query.seen.covers(segments[at].covered.ends)
+            if case .blob(let digest) = query.key, !segments[at].blobs.contains(where: { $0.digest == digest }) {
+                return false
+            }
+            let mayMatch = lookups?.contains { segments[at].mayContain($0) } ?? true
+            return mayMatch && !query.seen.covers(segments[at].covered.ends)
         }
         let limits = Limits(events: count, foundBytes: 4 << 20, readBytes: 64 << 20)
         return try merge(candidates, after: query.start, isAscending: query.isAscending, limits, &files) {

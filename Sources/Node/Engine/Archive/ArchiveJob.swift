@@ -151,7 +151,7 @@ package struct ArchiveContents: Sendable {
     /// For each segment: the owners of its events.
     var shares: [[SegmentShare]] = []
     /// By the number of a segment: the blobs that its events refer to, if there are any.
-    var blobs: [UInt64: [BlobDigest]] = [:]
+    var blobs: [UInt64: [KeptBlob]] = [:]
     /// Since the node started: the damaged segments found, and the events dropped at the size limit.
     package var damagedSegments = 0, droppedEvents = 0
     /// The size of the events that queue groups hold, by group and by rule.

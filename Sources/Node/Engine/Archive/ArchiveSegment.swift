@@ -65,8 +65,10 @@ struct ArchiveSegment: Sendable {
     var replaces: [UInt64] = []
     private(set) var eventCount = 0
     private(set) var shares: [SegmentShare] = []
-    /// The distinct blobs that its events refer to, in order.
-    private(set) var blobs: [BlobDigest] = []
+    /// The blobs that its events refer to, in order, once for each keeper.
+    private(set) var blobs: [KeptBlob] = []
+    /// False for a file of 0.3.0 with blobs. Those are charged to the operator until maintenance has rewritten it.
+    private(set) var namesKeepers = true
     private(set) var blocks: [Block] = []
     private var buckets: [Range<Int>] = []
     private(set) var topics = 0..<0
@@ -99,7 +101,7 @@ struct ArchiveSegment: Sendable {
         var times: ClosedRange<UInt64> = 0...UInt64.max
     }
 
-    /// Nil for a filter, which the index cannot serve.
+    /// Nil for a filter or a blob, which the index cannot serve.
     static func lookups(_ key: SearchKey) -> [Lookup]? {
         func hash(of address: [UInt8], _ kind: EventKind) -> UInt64 {
             XXH64.hash(address.span.bytes, seed: UInt64(kind.rawValue))
@@ -109,7 +111,7 @@ struct ArchiveSegment: Sendable {
         case .address(let kind, let text): return [Lookup(hash: hash(of: text, kind))]
         case .addresses(let kind, let times): return times.map { Lookup(hash: hash(of: $0.key, kind), times: $0.value) }
         case .correlation(let text), .trace(let text): return [Lookup(hash: XXH64.hash(text.span.bytes, seed: .max))]
-        case .filter: return nil
+        case .filter, .blob: return nil
         case .any(let keys):
             let all = keys.compactMap(lookups)
             return all.count == keys.count ? all.flatMap { $0 } : nil
@@ -173,7 +175,7 @@ struct ArchiveSegment: Sendable {
                 add(XXH64.hash(json.span.bytes.extracting(id), seed: .max))
             }
             let references = event.blobs
-            blobs += references
+            blobs += references.map { KeptBlob(digest: $0, keeper: Owner(writer: event.writer)) }
             let tally = TopicTally(bytes: 0, of: event, refersToBlobs: !references.isEmpty)
             let place = cache.value(kind, address) {
                 if let known = places[.address(kind, address.array)] { return known }
@@ -276,8 +278,11 @@ struct ArchiveSegment: Sendable {
         out.append(varint: UInt64(shares.count))
         for share in shares { share.encode(into: &out) }
         out.append(varint: UInt64(blobs.count))
-        for digest in blobs { out += digest.bytes }
-        return out + filter
+        for blob in blobs { out += blob.digest.bytes }
+        out += filter
+        // 0.3.0 ignores the bytes after the filter.
+        for blob in blobs { out.append(text: blob.keeper.key.text) }
+        return out
     }
 
     // MARK: - Reading
@@ -344,8 +349,14 @@ struct ArchiveSegment: Sendable {
         for _ in 0..<(try cursor.count(bytes, limit: SegmentShare.maximumPerSegment)) {
             shares.append(try SegmentShare(&cursor, bytes))
         }
-        for _ in 0..<(try count(&cursor)) { blobs.append(try BlobDigest(&cursor, bytes)) }
+        var digests: [BlobDigest] = []
+        for _ in 0..<(try count(&cursor)) { digests.append(try BlobDigest(&cursor, bytes)) }
         filter = bytes.extracting(try cursor.take(filterBytes)).array
+        namesKeepers = digests.isEmpty || cursor.remaining > 0
+        for digest in digests {
+            let key = namesKeepers ? try cursor.text(bytes, limit: DocumentMap.maximumNameBytes) : ""
+            blobs.append(KeptBlob(digest: digest, keeper: Owner(key: Name(key))))
+        }
     }
 
     static func topics(in encoded: [UInt8]) throws(DecodeError) -> [Topic] {

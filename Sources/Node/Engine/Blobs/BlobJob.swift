@@ -144,6 +144,8 @@ package enum BlobNotice: Sendable {
     case ready(BlobDigest)
     /// A blob that had a reference has got another one.
     case referenced(BlobDigest)
+    /// A result that refers to a blob was refused (`BlobView.hasRefusedResult`).
+    case refused(BlobDigest)
 }
 
 extension NodeError {

@@ -47,7 +47,7 @@ package struct BlobStore: Sendable {
     var collector = BlobCollector()
     private var scrub: BlobScrub
     var demands = BlobDemands()
-    var referrers = BlobReferrers()
+    var recentWrites = RecentBlobWrites()
     var copies = CopyRequests()
     var comparison = BacklogComparison()
     /// The blobs whose references or file have changed since they were reconciled.
@@ -129,9 +129,10 @@ package struct BlobStore: Sendable {
     // MARK: - References
 
     /// Counts a reference. `stamp` is that of the write, or `.never` if it is old and unknown.
-    package mutating func addReference(to digest: BlobDigest, at stamp: HybridTimestamp) {
+    package mutating func addReference(to digest: BlobDigest, of owner: Owner, at stamp: HybridTimestamp) {
         let old = table[digest]
-        update(digest) { ($0.references, $0.lastReference) = ($0.references + 1, max($0.lastReference, stamp)) }
+        table.countReference(to: digest, of: owner, sign: 1)
+        update(digest) { $0.lastReference = max($0.lastReference, stamp) }
         collector.noteReference(digest, at: stamp, isLatest: old.lastReference < stamp)
         guard old.lastReference < stamp, listing == .done else { return }
         // The writer may have uploaded the blob again.
@@ -140,8 +141,11 @@ package struct BlobStore: Sendable {
         if old.references > 0 { notices.append(.referenced(digest)) }
     }
 
-    /// - Precondition: The reference was added.
-    package mutating func removeReference(to digest: BlobDigest) { update(digest) { $0.references -= 1 } }
+    /// - Precondition: The reference was added for this owner.
+    package mutating func removeReference(to digest: BlobDigest, of owner: Owner) {
+        table.countReference(to: digest, of: owner, sign: -1)
+        update(digest)
+    }
 
     /// Deletes this node's file at once if nothing refers to it, or if its present references go within a minute.
     package mutating func erase(_ digest: BlobDigest) {

@@ -34,8 +34,10 @@ extension Engine {
     mutating func countDocumentReferences() {
         guard dryRun == nil, let changes = documents.referenceChanges, !changes.isEmpty else { return }
         documents.referenceChanges = []
-        for case .added(let digest, let stamp) in changes { blobs.addReference(to: digest, at: stamp) }
-        for case .removed(let digest) in changes { blobs.removeReference(to: digest) }
+        for case .added(let digest, let owner, let stamp) in changes {
+            blobs.addReference(to: digest, of: Owner(owner), at: stamp)
+        }
+        for case .removed(let digest, let owner) in changes { blobs.removeReference(to: digest, of: Owner(owner)) }
     }
 
     /// Takes the result of an `Effect.blob`.
@@ -108,8 +110,8 @@ extension Engine {
     /// Accepts the references in the body of a client's write, whose acknowledgement level then covers their blobs.
     /// `fetchBlobs` has already looked for the missing ones.
     ///
-    /// - Throws: 400 for a malformed reference, 403 without the grant, 422 for an unknown blob, and 503 if this node
-    ///   cannot get one.
+    /// - Throws: 400 for a malformed reference, 403 without the grant, 422 for an unknown blob, 503 if this node
+    ///   cannot get one, and 507 if they exceed the caller's share.
     @inline(never) package mutating func admitReferences(in body: RawSpan, now: Instant) throws(NodeError) {
         let digests = try ReferenceScan.digests(in: body)
         guard !digests.isEmpty else { return }
@@ -126,15 +128,19 @@ extension Engine {
         }
         if let value = try? JSONValue(request: body) { try checkSizes(in: value) }
         let (owner, atMs) = (currentRequest.caller.owner, max(cluster.stampMs(now), cluster.hybrid.last >> 16))
+        if currentRequest.isHandlingClient { try checkShare(of: owner, toKeep: digests, isEnding: false) }
         for digest in digests {
             blobs.pin(digest, now: now)
-            blobs.referrers.note(owner, of: digest, atMs: atMs)
+            blobs.recentWrites.note(owner, of: digest, atMs: atMs)
         }
         currentRequest.blobs += digests
     }
 
     /// Accepts the references in a put. They may differ from those in the request's body: a handler may copy stored ones.
-    mutating func admit(referencesOfPut digests: [BlobDigest]) throws(NodeError) {
+    mutating func admit(referencesOfPut digests: [BlobDigest], for owner: Owner) throws(NodeError) {
+        guard !digests.isEmpty else { return }
+        // Only the first write of a request is checked, so that a request is never refused halfway.
+        if !cluster.hasWrittenInRequest { try checkShare(of: owner, toKeepResult: digests) }
         for digest in digests {
             guard !currentRequest.isHandlingClient || blobs.holds(digest) || blobs.table[digest].references > 0 else {
                 throw NodeError(.unknownBlob, NodeError.noBlob(digest).message, field: "$blob")

@@ -1,5 +1,14 @@
 import CRDT
 import Gossip
+import JSON
+
+/// A blob, and the owner of one or more events that refer to it.
+struct KeptBlob: Hashable, Comparable, Sendable {
+    let digest: BlobDigest
+    let keeper: Owner
+
+    static func < (a: Self, b: Self) -> Bool { (a.digest, a.keeper) < (b.digest, b.keeper) }
+}
 
 /// The blobs that events refer to, by the event's place: a position in memory, or a segment of the archive.
 ///
@@ -7,26 +16,35 @@ import Gossip
 /// nothing the second time, so the counts cannot become unbalanced. An event that moves to the archive leaves no gap,
 /// because the log evicts it only after the core has learned of its segment.
 struct EventBlobs: Sendable {
-    private var byPosition: [Int: [BlobDigest]] = [:]
+    private var byPosition: [Int: [KeptBlob]] = [:]
     /// The positions with references that the log has not evicted, in ascending order.
     private var inLog: ArraySlice<Int> = []
-    private var bySegment: [UInt64: [BlobDigest]] = [:]
+    private var bySegment: [UInt64: [KeptBlob]] = [:]
 
-    subscript(position: Int) -> [BlobDigest] { byPosition[position] ?? [] }
+    subscript(position: Int) -> [BlobDigest] { byPosition[position]?.map(\.digest) ?? [] }
+
+    /// The events in memory that refer to a blob, in ascending order.
+    func positions(referringTo digest: BlobDigest) -> [Int] {
+        byPosition.filter { $0.value.contains { $0.digest == digest } }.keys.sorted()
+    }
 
     /// For each blob, the number of events in memory that refer to it.
-    var countsInMemory: [BlobDigest: Int] { byPosition.values.joined().reduce(into: [:]) { $0[$1, default: 0] += 1 } }
+    var countsInMemory: [BlobDigest: Int] {
+        byPosition.values.joined().reduce(into: [:]) { $0[$1.digest, default: 0] += 1 }
+    }
 
     /// Counts the references of the newest event.
-    mutating func add(_ digests: [BlobDigest], at position: Int, _ stamp: HybridTimestamp, to store: inout BlobStore) {
-        guard !digests.isEmpty, byPosition[position] == nil else { return }
-        byPosition[position] = digests
+    mutating func add(_ blobs: [KeptBlob], at position: Int, _ stamp: HybridTimestamp, to store: inout BlobStore) {
+        guard !blobs.isEmpty, byPosition[position] == nil else { return }
+        byPosition[position] = blobs
         inLog.append(position)
-        for digest in digests { store.addReference(to: digest, at: stamp) }
+        for blob in blobs { store.addReference(to: blob.digest, of: blob.keeper, at: stamp) }
     }
 
     mutating func release(_ position: Int, from store: inout BlobStore) {
-        for digest in byPosition.removeValue(forKey: position) ?? [] { store.removeReference(to: digest) }
+        for blob in byPosition.removeValue(forKey: position) ?? [] {
+            store.removeReference(to: blob.digest, of: blob.keeper)
+        }
     }
 
     /// Releases the events that the log has evicted and not kept.
@@ -40,13 +58,13 @@ struct EventBlobs: Sendable {
     }
 
     /// Adopts the archive's current segments. New ones count first, so a blob keeps a reference during a rewrite.
-    mutating func follow(segments: [UInt64: [BlobDigest]], in store: inout BlobStore) {
+    mutating func follow(segments: [UInt64: [KeptBlob]], in store: inout BlobStore) {
         let old = exchange(&bySegment, with: segments)
-        for (_, digests) in segments.filter({ old[$0.key] == nil }).sorted(by: { $0.key < $1.key }) {
-            for digest in digests { store.addReference(to: digest, at: .never) }
+        for (_, blobs) in segments.filter({ old[$0.key] == nil }).sorted(by: { $0.key < $1.key }) {
+            for blob in blobs { store.addReference(to: blob.digest, of: blob.keeper, at: .never) }
         }
-        for (_, digests) in old.filter({ segments[$0.key] == nil }).sorted(by: { $0.key < $1.key }) {
-            for digest in digests { store.removeReference(to: digest) }
+        for (_, blobs) in old.filter({ segments[$0.key] == nil }).sorted(by: { $0.key < $1.key }) {
+            for blob in blobs { store.removeReference(to: blob.digest, of: blob.keeper) }
         }
     }
 }
@@ -71,6 +89,39 @@ extension Engine {
         guard !index.isDeleted(position) else { return eraseBlobs(digests) }
         // The store has to see the reference of an upload before that of the event which follows it.
         countDocumentReferences()
-        history.blobs.add(digests, at: position, cluster.log.stamp(at: position), to: &blobs)
+        let keeper = Owner(writer: cluster.log.writer(at: position))
+        let kept = digests.map { KeptBlob(digest: $0, keeper: keeper) }
+        history.blobs.add(kept, at: position, cluster.log.stamp(at: position), to: &blobs)
+    }
+
+    /// The name that the entry of the event in `scratch` records instead of the caller's; nil if the event refers to no
+    /// blob, or the caller's name identifies its keeper. Every node and the archive derive the keeper from this name.
+    @inline(never) func keeperNameOfNewEvent() -> String? {
+        let caller = currentRequest.caller.owner
+        guard let keeper = currentRequest.blobKeeper ?? (caller == .anonymous ? caller : nil),
+            keeper.key.text.utf8.count <= LogEntry.maximumByBytes,
+            !BlobDigest.references(in: scratch.span.bytes).isEmpty
+        else { return nil }
+        return keeper.key.text
+    }
+}
+
+extension Transaction {
+    /// Charges the blobs of the events that `work` publishes to `keeper` instead of the caller.
+    package mutating func chargingBlobs<Result>(
+        to keeper: Owner, _ work: (inout Transaction) throws -> Result
+    ) throws(NodeError) -> Result {
+        let before = exchange(&engine.currentRequest.blobKeeper, with: keeper)
+        defer { engine.currentRequest.blobKeeper = before }
+        do { return try work(&self) } catch { throw NodeError(error) }
+    }
+
+    /// The owner that is charged for the blobs of an event that this node holds.
+    package func blobKeeper(of event: FoundEvent) -> Owner {
+        switch event.source {
+        case .memory(let position):
+            engine.holds(position) ? Owner(writer: engine.cluster.log.writer(at: position)) : .operator
+        case .archive(let archived): Owner(writer: archived.writer)
+        }
     }
 }

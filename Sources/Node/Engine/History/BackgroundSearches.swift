@@ -179,7 +179,8 @@ extension Engine {
         sendSearch(isCopying ? .partialPage : .page, ticket, to: peer, &reaction, page.encode)
     }
 
-    private func memoryPage(_ query: ArchiveQuery) -> ArchivePage {
+    /// The result of a query among the events in memory, without checking any grant.
+    func memoryPage(_ query: ArchiveQuery) -> ArchivePage {
         let keys = candidates(for: query.key).map { StampOrder.Key(stamp: cluster.log.stamp(at: $0), position: $0) }
         let ahead = keys.filter { key in query.start.map { query.isOrdered($0, key.stamp) } ?? true }
         var (page, bytes) = (ArchivePage(), 0)
@@ -278,6 +279,7 @@ extension SearchKey {
         case .correlation(let text): append(.correlation, .bus, text)
         case .trace(let text): append(.trace, .bus, text)
         case .filter(let filter): append(.pattern, filter.kind, filter.address?.text ?? [])
+        case .blob: for kind in EventKind.allCases { append(.pattern, kind, []) }
         case .addresses(let kind, let times):
             for text in times.keys.sorted(by: { $0.lexicographicallyPrecedes($1) }) { append(.address, kind, text) }
         case .any(let keys): for key in keys { key.encode(into: &out) }

@@ -12,6 +12,8 @@ package enum SearchKey: Hashable, Sendable {
     /// Like `correlation`, and also the `trace_id` of a bus event.
     case trace([UInt8])
     case filter(Filter)
+    /// The events that refer to a blob.
+    case blob(BlobDigest)
     /// Several addresses, each within its own range of hybrid times.
     case addresses(EventKind, [[UInt8]: ClosedRange<UInt64>])
     /// The events that match any of up to `maximumAlternatives` keys. A request that needs several keys must use this, because
@@ -28,6 +30,7 @@ package enum SearchKey: Hashable, Sendable {
         case .trace(let text):
             json.extracting(view.trace).isEqual(to: text) || json.extracting(view.correlation).isEqual(to: text)
         case .filter(let filter): filter.lists(view, json)
+        case .blob(let digest): BlobDigest.references(in: json).contains(digest)
         case .addresses(let kind, let times):
             view.kind == kind && times[json.extracting(view.address).array]?.contains(time) == true
         case .any(let keys): keys.contains { $0.matches(view, json, at: time) }
@@ -227,6 +230,7 @@ extension Engine {
         case .filter(let filter):
             meter.charge(steps: cluster.log.heldEntries / 16)
             return index.positions(from: 0, wanting: [filter]).filter(index.isCanonical)
+        case .blob(let digest): return history.blobs.positions(referringTo: digest).filter(index.isCanonical)
         case .addresses(let kind, let times): return candidates(for: .any(times.keys.map { .address(kind, $0) }))
         case .any(let keys): return Set(keys.flatMap { candidates(for: $0) }).sorted()
         }

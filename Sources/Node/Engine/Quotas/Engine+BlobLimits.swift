@@ -22,15 +22,16 @@ extension CountLimit {
     package static let blobs = CountLimit("blobs", 2_000_000, remedy: Engine.blobRemedy)
 }
 
-/// The limits on blobs. A blob counts for its uploader while something refers to it. Like the memory, `--blob-bytes` is
-/// shared at two levels: a tenant is one owner of it, and its callers share the tenant's part.
+/// The limits on blobs. A blob counts for each of its keepers (`BlobTable`). Like the memory, `--blob-bytes` is shared at
+/// two levels: a tenant is one owner of it, and its callers share the tenant's part.
 extension Engine {
     static let blobBytesName = "blob_bytes"
     fileprivate static let blobRemedy =
-        "delete unused uploads with DELETE /api/blobs/{digest}, or the values, events and finished work that refer to blobs"
-        + "; messages, even received ones, keep their blobs until they expire, or until `hypha retention purge` names "
-        + "'hypha.direct_messages.>' or 'hypha.chats.>'"
-    private static let blobBytesRemedy = "start the nodes with a larger --blob-bytes, or \(blobRemedy)"
+        "delete finished tasks and executions (`hypha task delete`, `hypha execution delete`), values that refer to blobs, "
+        + "or unused uploads with DELETE /api/blobs/{digest}; events and messages, even received ones, keep their blobs "
+        + "until they expire, or until `hypha retention purge` names their topic, 'hypha.direct_messages.>' or "
+        + "'hypha.chats.>'"
+    private static let blobBytesRemedy = "\(blobRemedy); or start the nodes with a larger --blob-bytes"
 
     package var blobBytes: Int { blobs.table.live.bytes }
     package var blobGarbageBytes: Int { blobs.table.garbage.bytes }
@@ -40,7 +41,7 @@ extension Engine {
         blobs.table[digest].hasFile && blobs.table[digest].references > 0
     }
 
-    fileprivate func blobSpace(_ pending: PendingBlobs) -> (used: Int, limit: Int) {
+    private func blobSpace(_ pending: PendingBlobs) -> (used: Int, limit: Int) {
         let (own, others) = (blobBytes + pending.bytes.total, max(pending.neighbourBytes, quotas.neighbourBlobBytes))
         guard settings.tenant != nil else { return (own + others, settings.blobs.totalBytes) }
         return (own, Quota(settings.blobs.totalBytes).maximumShare(besides: others))
@@ -57,7 +58,7 @@ extension Engine {
                 "a blob may have at most \(settings.blobs.maximumBytes) bytes; split the file, or start the nodes with a "
                     + "larger --blob-size")
         }
-        let stored = blobs.table.liveByOwner[owner] ?? BlobUsage()
+        let stored = blobs.table.charges[owner] ?? BlobUsage()
         try checkCapacity(
             .blobs, for: owner, held: stored.count + pending.counts[owner],
             total: blobs.table.live.count + pending.counts.total)
@@ -68,15 +69,66 @@ extension Engine {
         guard let reason = quotas.check(quota, Self.blobBytesName, for: owner, held: held, total: used + before) else {
             return try checkGarbage(adding: before, for: owner, pending)
         }
-        let unit = "bytes for blobs" + (settings.tenant.map { " of the tenant \($0)" } ?? "")
         throw refusal(
             Self.blobBytesName,
-            "with this blob, \(quota.describe(reason, to: owner, unit: unit)); \(Self.blobBytesRemedy)")
+            "with this blob, \(quota.describe(reason, to: owner, unit: blobBytesUnit)); \(Self.blobBytesRemedy)")
+    }
+
+    private var blobBytesUnit: String { "bytes for blobs" + (settings.tenant.map { " of the tenant \($0)" } ?? "") }
+
+    /// Refuses new work of an owner that has no room left for its files and its details.
+    fileprivate mutating func checkBlobCapacity(forWorkOf owner: Owner) throws(NodeError) {
+        let (held, (used, limit)) = (blobs.table.charges[owner] ?? BlobUsage(), blobSpace(PendingBlobs()))
+        try checkCapacity(.blobs, for: owner, held: held.count, total: blobs.table.live.count)
+        let quota = Quota(limit)
+        guard let reason = quotas.check(quota, Self.blobBytesName, for: owner, held: held.bytes, total: used) else {
+            return try checkGarbage(adding: 0, for: owner, PendingBlobs())
+        }
+        throw refusal(
+            Self.blobBytesName,
+            "\(quota.describe(reason, to: owner, unit: blobBytesUnit)), which include finished work and its results; "
+                + Self.blobBytesRemedy)
+    }
+
+    /// Refuses references that would take an owner beyond its share. The blobs that it already keeps are free.
+    ///
+    /// - Parameter isEnding: Whether the write completes accepted work, which may use one and a half times the share.
+    ///   The share shrinks near the limit, so this still leaves room for other owners.
+    mutating func checkShare(of owner: Owner, toKeep digests: [BlobDigest], isEnding: Bool) throws(NodeError) {
+        guard !owner.isOperator, !digests.isEmpty else { return }
+        let added = Set(digests).map { blobs.table[$0] }.filter { !blobs.table.isKeeper(owner, of: $0) }
+        guard !added.isEmpty else { return }
+        let (held, (used, limit)) = (blobs.table.charges[owner] ?? BlobUsage(), blobSpace(PendingBlobs()))
+        func share(of limit: Int, used: Int) -> Int {
+            // The blobs are already stored, so a full node need not refuse an owner's first ones.
+            let share = Quota(limit).allowance(total: held.count == 0 ? 0 : used)
+            return isEnding ? share + share / 2 : share
+        }
+        let bytes = added.reduce(held.bytes) { $0 + BlobInfo.chargedBytes(forSize: $1.size) }
+        let subject = "with the blobs in this write, \(owner.name.shown)\(isEnding ? ", who owns this work," : "")"
+        if case let maximum = share(of: limit, used: used), bytes > maximum {
+            throw refusal(
+                Self.blobBytesName,
+                "\(subject) would exceed its share of \(maximum) \(blobBytesUnit); \(Self.blobBytesRemedy)")
+        }
+        let maximum = share(of: CountLimit.blobs.value(settings), used: blobs.table.live.count)
+        guard held.count + added.count > maximum else { return }
+        throw refusal(
+            CountLimit.blobs.name,
+            "\(subject) would exceed its share of \(maximum) blobs; \(CountLimit.blobs.remedy(settings))")
+    }
+
+    /// Limits the blobs that a caller stores for accepted work, which may be that of another owner. The node only copies
+    /// references that are already stored, and an operator's new requests, such as imports, have no share.
+    mutating func checkShare(of owner: Owner, toKeepResult digests: [BlobDigest]) throws(NodeError) {
+        let caller = currentRequest.caller
+        guard !caller.isNode, !(caller.isOperator && currentRequest.isHandlingClient) else { return }
+        try checkShare(of: owner, toKeep: digests, isEnding: true)
     }
 
     /// Limits the files that wait for an absent member, which would otherwise take the disk from the log and the
     /// archive. With the referenced blobs, they may take one and a half times `--blob-bytes`, shared in the same way.
-    fileprivate mutating func checkGarbage(adding bytes: Int, for owner: Owner, _ pending: PendingBlobs)
+    private mutating func checkGarbage(adding bytes: Int, for owner: Owner, _ pending: PendingBlobs)
         throws(NodeError)
     {
         guard blobGarbageBytes + pending.neighbourGarbageBytes > 0, !awayMembers.isEmpty else { return }
@@ -85,7 +137,7 @@ extension Engine {
         let others = max(pending.neighbourBytes, quotas.neighbourBlobBytes) + pending.neighbourGarbageBytes
         let (quota, used) =
             settings.tenant == nil ? (whole, own + others) : (Quota(whole.maximumShare(besides: others)), own)
-        let stored = (blobs.table.liveByOwner[owner]?.bytes ?? 0) + (blobs.table.garbageByOwner[owner]?.bytes ?? 0)
+        let stored = (blobs.table.charges[owner]?.bytes ?? 0) + (blobs.table.garbageByOwner[owner]?.bytes ?? 0)
         let held = stored + pending.bytes[owner] + bytes
         guard let reason = quota.refusal(to: owner, held: held, total: used) else { return }
         throw refusal(
@@ -105,12 +157,9 @@ extension Engine {
 }
 
 extension Transaction {
-    /// The part of `--blob-bytes` that this core's callers share.
-    package var blobSpace: (used: Int, limit: Int) { engine.blobSpace(PendingBlobs()) }
-
-    /// Throws 507 if the files that wait for an absent member leave an owner no room for blobs.
-    package func checkBlobGarbage(of owner: Owner) throws(NodeError) {
-        try engine.checkGarbage(adding: 0, for: owner, PendingBlobs())
+    /// Refuses new work with 507 if its owner has no room left for the blobs of its results and its details.
+    package func checkCapacity(forDetailsOf owner: Owner) throws(NodeError) {
+        try engine.checkBlobCapacity(forWorkOf: owner)
     }
 
     /// Throws 413 or 507 unless the caller may upload a blob. An upload may be a worker's result, so its document has the

@@ -27,6 +27,8 @@ package struct UsageReport: Sendable {
 
     /// By `Owner.name`, and then by kind.
     package private(set) var amounts: [Name: [String: Amount]] = [:]
+    /// All owners together, by kind. A blob counts once here, although each of its keepers is charged for it.
+    package private(set) var kinds: [String: Amount] = [:]
 
     /// - Parameter storeBytes: The size of the write-ahead log and the snapshots, which only the server can measure.
     package init(_ engine: borrowing Engine, storeBytes: Int) {
@@ -51,11 +53,14 @@ package struct UsageReport: Sendable {
         for share in (engine.history.archive?.contents?.shares ?? []).joined() {
             add(Amount(count: share.count, diskBytes: share.bytes), "archived-event", share.owner)
         }
-        for (owner, used) in engine.blobs.table.liveByOwner {
+        for (owner, used) in engine.blobs.table.charges {
             add(Amount(count: used.count, diskBytes: used.bytes), "blob", owner.name)
         }
         let garbage = engine.blobs.table.garbage
         add(Amount(count: garbage.count, diskBytes: garbage.bytes), "unreferenced-blob", Owner.operator.name)
+        kinds = amounts.values.reduce(into: [:]) { $0.merge($1, uniquingKeysWith: +) }
+        let live = engine.blobs.table.live
+        if live.count > 0 { kinds["blob"] = Amount(count: live.count, diskBytes: live.bytes) }
     }
 
     /// The sum of a core's documents, signals, log and files, which takes constant time.
@@ -115,7 +120,8 @@ extension ReplicatedLog {
 extension Owner {
     /// The owner of a log entry. Entries do not record roles, so an operator with a token appears under its own name.
     init(writer: [UInt8]) {
-        self =
-            writer.isEmpty ? .operator : Owner(subject: String(decoding: writer, as: UTF8.self), isAuthenticated: true)
+        let subject = String(decoding: writer, as: UTF8.self)
+        let isOperator = writer.isEmpty || Name(subject) == Owner.operator.name
+        self = isOperator ? .operator : Owner(subject: subject, isAuthenticated: true)
     }
 }

@@ -12,6 +12,8 @@ package struct RequestState: Sendable {
     package var partialDenial: NodeError?
     /// The blobs that the request refers to, in its body or in its puts. Its acknowledgement level covers them.
     var blobs: [BlobDigest] = []
+    /// The owner of the blobs in new events, if that is not the caller (`Transaction.chargingBlobs`).
+    var blobKeeper: Owner?
     /// The text of the trace context that new events keep (`EventWriter.keep`).
     var traceparent: [UInt8]?
     /// Set during `Transaction.observingWrites`.

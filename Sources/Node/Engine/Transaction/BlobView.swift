@@ -24,14 +24,11 @@ package struct BlobView: ~Copyable, EngineView {
         since = hasClient ? start : Instant(milliseconds: start.milliseconds - min(start.milliseconds, Self.missMs))
     }
 
-    /// The blobs that this node has or refers to, and their sums by uploader.
+    /// The blobs that this node has or refers to, and their keepers.
     package var table: BlobTable { engine.blobs.table }
 
     /// Whether `table` has all files. It lacks them for a moment after a start.
     package var isListed: Bool { engine.blobs.listing == .done }
-
-    /// The referenced blobs that an owner has uploaded.
-    package func usage(of owner: Owner) -> BlobUsage { table.liveByOwner[owner] ?? BlobUsage() }
 
     /// Returns a blob once this node has an intact file of it.
     ///

@@ -132,8 +132,9 @@ struct Dispatcher: Sendable {
                 try job.invocation.run(body, &tx)
             }
         } catch {
-            guard engine.takeArchiveWait() else { throw error }
-            return .awaitingArchive
+            if engine.takeArchiveWait() { return .awaitingArchive }
+            if job.traits.frees { engine.noteRefusal(error, ofResult: body) }
+            throw error
         }
     }
 

@@ -128,17 +128,4 @@ extension Transaction {
         let stamps = fields.map(\.stamp) + (moved.map { [$0.lastWrite] } ?? [])
         return (stamps.max(), fields.byteCount + (moved?.byteCount ?? 0))
     }
-
-    /// Refuses new work with 507 if its owner has no room left for the details.
-    package func checkCapacity(forDetailsOf owner: Owner) throws(NodeError) {
-        let (quota, held) = (Quota(blobSpace.limit), blobs.usage(of: owner).bytes)
-        guard
-            let reason = refusal(
-                to: owner, held: held, total: blobSpace.used, under: quota, level: "blob_bytes")
-        else { return try checkBlobGarbage(of: owner) }
-        throw NodeError(
-            .limitReached,
-            "\(quota.describe(reason, to: owner, unit: "bytes for blobs")), which include finished work; delete "
-                + "finished tasks, executions or files, or start the nodes with a larger --blob-bytes")
-    }
 }

@@ -31,7 +31,7 @@ package enum Commands {
     package static let sharedData: [any Command.Type] = [
         ContextListCommand.self, ContextGetCommand.self, ContextSetCommand.self, ContextDeleteCommand.self,
         ContextClearCommand.self, BlobPutCommand.self, BlobGetCommand.self, BlobListCommand.self,
-        BlobDeleteCommand.self,
+        BlobShowCommand.self, BlobDeleteCommand.self,
     ]
     package static let retention: [any Command.Type] = [
         RetentionListCommand.self, RetentionSetCommand.self, RetentionRemoveCommand.self, RetentionPurgeCommand.self,

@@ -79,7 +79,7 @@ struct ArchiveTests {
             var archive = world.archive
             let result = archive.perform(ArchiveJob(ticket: 1, .maintain(scrubs: true), context), &world.files)
             world.archive = archive
-            return result.contents?.blobs.values.flatMap { $0 }
+            return result.contents?.blobs.values.flatMap { $0.map(\.digest) }
         }
         #expect(maintain() == [1, 40].map(ArchiveWorld.blob))
         if isDropped {
@@ -98,8 +98,9 @@ struct ArchiveTests {
     @Test("a blob is counted once for each place of its event, however often a place is reported")
     func countedBlobs() {
         var (places, store, blob) = (EventBlobs(), BlobStore(hasFiles: false, seed: 1), ArchiveWorld.blob(1))
-        places.add([blob], at: 7, .never, to: &store)
-        for number: UInt64 in [1, 1, 2] { places.follow(segments: [number: [blob]], in: &store) }
+        let kept = KeptBlob(digest: blob, keeper: .anonymous)
+        places.add([kept], at: 7, .never, to: &store)
+        for number: UInt64 in [1, 1, 2] { places.follow(segments: [number: [kept]], in: &store) }
         #expect(store.table[blob].references == 2)
         for _ in 0..<2 { places.release(7, from: &store) }
         #expect(store.table[blob].references == 1)

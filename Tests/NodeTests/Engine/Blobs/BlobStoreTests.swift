@@ -26,7 +26,7 @@ private final class Bench {
 
     func refer() {
         time += 1
-        store.addReference(to: Self.blob.digest, at: HybridTimestamp(time: time, replica: ReplicaID(2)))
+        store.addReference(to: Self.blob.digest, of: .anonymous, at: HybridTimestamp(time: time, replica: ReplicaID(2)))
     }
 
     /// Returns the fetches and removals that follow.
@@ -69,7 +69,7 @@ struct BlobStoreTests {
         #expect(node.run(afterMs: 250) == ["fetch from 2"])
         #expect(node.run(.fetched(digest, .success(Bench.blob))) == [])
         #expect(!node.store.isBehind)
-        #expect(node.store.table.liveByOwner[.anonymous]?.bytes == 10_000)
+        #expect(node.store.table.charges[.anonymous]?.bytes == 10_000)
         #expect(node.run(.damaged(digest)) == ["fetch from 2"])
     }
 
@@ -203,7 +203,7 @@ struct BlobStoreTests {
         let node = Bench(hasFile: true)
         node.context.conditions.settledMs = 51
         node.refer()
-        node.store.removeReference(to: digest)
+        node.store.removeReference(to: digest, of: .anonymous)
         #expect(node.run(afterMs: 1_000) == [])
         #expect(node.run(afterMs: 1_000) == ["remove"])
     }
@@ -224,7 +224,7 @@ struct BlobStoreTests {
         node.store.erase(digest)
         #expect(node.run() == [])
         node.store.pin(digest, now: node.context.now)
-        node.store.removeReference(to: digest)
+        node.store.removeReference(to: digest, of: .anonymous)
         #expect(node.run() == [])
         #expect(node.run(afterMs: 15_000) == ["remove"])
     }

@@ -49,9 +49,9 @@ extension Engine {
                 "\(field.shown) would be nested more than \(JSONScanner.maximumStoredDepth) levels deep; "
                     + "use flatter data")
         }
-        for case .set(_, let value) in changes {
-            try admit(referencesOfPut: BlobDigest.references(in: value.span.bytes))
-        }
+        var references: [BlobDigest] = []
+        for case .set(_, let value) in changes { references += BlobDigest.references(in: value.span.bytes) }
+        try admit(referencesOfPut: references, for: owner)
         if var observed = currentRequest.observedWrites {
             observed.note(changes, to: document, in: documents)
             currentRequest.observedWrites = observed

@@ -172,7 +172,9 @@ extension Engine {
     private mutating func write(
         _ view: EventView, isNew: Bool, at stamp: HybridTimestamp, _ reaction: inout Reaction
     ) -> Int {
-        let position = write(view.kind.entryKind, time: stamp.time, &reaction)
+        let mayRefer = view.mayReferToBlobs(scratch.span.bytes)
+        let writer = mayRefer ? keeperNameOfNewEvent() : nil
+        let position = write(view.kind.entryKind, time: stamp.time, by: writer, &reaction)
         // The JSON is the last part of the entry, which gives its offset.
         let record = cluster.log.record(at: position)
         let json = exchange(&scratch, with: [])
@@ -183,7 +185,7 @@ extension Engine {
         } else {
             outcome = index.insert(view, json.span.bytes, jsonOffset: offset, stamp: stamp, log: cluster.log)
         }
-        if view.mayReferToBlobs(json.span.bytes) { countReferences(ofEventAt: position) }
+        if mayRefer { countReferences(ofEventAt: position) }
         scratch = consume json
         apply(view, at: position, outcome, &reaction)
         return position

@@ -34,6 +34,10 @@ extension Engine {
             ] + (correlation.map { [("correlation_id", .string($0))] } ?? [])
                 + (replies.map { [("response_topic", .string($0))] } ?? []) + more
         ).encoded()
+        if purpose == .content {
+            let keeper = currentRequest.blobKeeper ?? currentRequest.caller.owner
+            try checkShare(of: keeper, toKeepResult: BlobDigest.references(in: event.span.bytes))
+        }
         let draft = try BusDraft(BusFields(event.span.bytes, isStored: true), event.span.bytes)
         let position = try writeEvent(draft, event.span.bytes, id: id, &reaction)
         counters.announced += 1

@@ -41,7 +41,12 @@ extension Queues {
                 ]
                 let text = letter.encoded()
                 tx.meter.beginUnit()
-                do throws(NodeError) { try tx.posting.publish(deadLetter: text.span.bytes, id: letterID) } catch {
+                let keeper = tx.blobKeeper(of: failed)
+                do throws(NodeError) {
+                    try tx.chargingBlobs(to: keeper) {
+                        try $0.posting.publish(deadLetter: text.span.bytes, id: letterID)
+                    }
+                } catch {
                     return error
                 }
                 return nil

@@ -25,7 +25,24 @@ extension Blobs {
             tag: tag, needs: [.manage("blobs")]
         ) { (_, page: Page<BlobDigest>, tx) in
             let entries = tx.blobs.table.page(after: page.cursor, limit: page.lookahead)
-            return try page.response(of: entries, tx.meter, position: \.digest) { ListedBlob(entry: $0) }
+            return try page.response(of: entries, tx.meter, position: \.digest) {
+                ListedBlob(
+                    entry: $0, keepers: tx.blobs.table.keepers(of: $0).prefix(ListedBlob.maximumKeepers).map(\.name))
+            }
+        },
+        Route(
+            .get, "/api/blobs/{digest}/referrers", "List the referrers of a blob",
+            about:
+                "The stored fields that refer to the blob, by name, and then the events, newest first. It includes "
+                + "finished work and this node's archive.",
+            tag: tag, needs: [.manage("blobs")], statuses: [404: "There is no such blob."]
+        ) { (_, input: Referrers, tx) -> Response<[ListedReferrer]> in
+            let (page, digest) = (input.page, input.blob.digest)
+            try checkExists(digest, tx)
+            let (found, next) = try tx.referrers(of: digest, after: page.cursor, count: page.lookahead)
+            return try page.response(of: found, tx.meter, stoppedAt: next, position: { $0.position }) {
+                ListedReferrer(referrer: $0)
+            }
         },
         Route(
             .get, "/api/blobs/{digest}", "Download a blob",
@@ -87,6 +104,12 @@ private struct Named: JSONRecord {
     ]
 }
 
+private struct Referrers: JSONRecord {
+    var blob = Named(), page = Page<BlobReferrer.Position>()
+
+    static let fields: [JSONField<Self>] = [.inline(\.blob), .inline(\.page)]
+}
+
 /// The server evaluates the headers.
 private struct Download: JSONRecord {
     var blob = Named(), range: String?, ifRange: String?, ifMatch: String?, ifNoneMatch: String?
@@ -111,7 +134,9 @@ private struct UploadedBlob: JSONView {
 }
 
 private struct ListedBlob: JSONView {
-    let entry: BlobTable.Entry
+    static let maximumKeepers = 100
+
+    let entry: BlobTable.Entry, keepers: [Name]
 
     private var file: BlobInfo? { entry.hasFile ? entry.info : nil }
 
@@ -123,6 +148,24 @@ private struct ListedBlob: JSONView {
         .computed(
             "reference_count", { Int($0.entry.references) }, .count, "The fields, events and uploads that refer to it."),
         .computed("stored", { $0.entry.file == .intact }, .bool, "Whether this node has an intact copy."),
+        .computed("charged_to", \.keepers, .list(of: .anyName), "The owners of its referrers; the first 100 by name."),
+    ]
+}
+
+private struct ListedReferrer: JSONView {
+    let referrer: BlobReferrer
+
+    static let schemaName: String? = "BlobReferrer"
+    static let fields: [JSONField<Self>] = [
+        .computed(
+            "kind", \.referrer.kind, .text,
+            "`event`, `direct-message`, `chat-message`, or a kind of document, such as `task`, `execution`, `context` or "
+                + "`upload`."),
+        .computed("name", \.referrer.name, .anyName, "The id of the event, task or execution, or the document's name."),
+        .computed(
+            "place", \.referrer.place, .anyName,
+            "The topic, scope, receiver or chat of an event, or the field of a document, such as a context key."),
+        .computed("owner", \.referrer.owner.name, .anyName, "The owner that is charged for the blob."),
     ]
 }
 

@@ -8,8 +8,9 @@ import ServiceKit
 ///
 /// A blob lives while something refers to it, so an upload simply writes a reference: a field with the uploader's name in
 /// the document `upload/DIGEST`. The field expires after `--blob-grace`, or as soon as the uploader stores a reference,
-/// because it would otherwise outlive an erasure of that write. Other callers' references do not end it, since they may
-/// be gone before the uploader writes its own. An expiry names the write that it ends, so it cannot end a concurrent
+/// because it would otherwise outlive an erasure of that write. It also expires when a result with the reference is
+/// refused, so that a poster cannot fill a worker's share with those. Other callers' references do not end it, since they
+/// may be gone before the uploader writes its own. An expiry names the write that it ends, so it cannot end a concurrent
 /// upload of the same bytes.
 package struct Blobs: Service {
     private static let kind = DocumentKind(rawValue: "upload")
@@ -29,10 +30,11 @@ package struct Blobs: Service {
     ]
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        guard case .blobs(.referenced(let digest)) = occurrence, tx.documents.exists(Self.document(digest)) else {
-            return
+        switch occurrence {
+        case .blobs(.referenced(let digest)), .blobs(.refused(let digest)):
+            if tx.documents.exists(Self.document(digest)) { uploads.recheck(Name(digest.description)) }
+        default: break
         }
-        uploads.recheck(Name(digest.description))
     }
 
     private static func document(_ digest: BlobDigest) -> String { kind.name(Name(digest.description)) }
@@ -54,8 +56,12 @@ package struct Blobs: Service {
         let fields = tx.documents.fields(of: kind.name(key))
         guard let digest = BlobDigest(key.text), let last = fields.map(\.stamp).max() else { return .onChange }
         // Only the node that has admitted a write knows its caller, so this needs no coordinator.
-        let used = fields.filter { tx.blobs.isReferrer(Name($0.name), of: digest, since: $0.stamp) }
-        if !used.isEmpty, tx.blobs.table[digest].lastReference > last {
+        let hasNewReference = tx.blobs.table[digest].lastReference > last
+        let used = fields.filter {
+            if tx.blobs.hasRefusedResult(of: Name($0.name), with: digest, since: $0.stamp) { return true }
+            return hasNewReference && tx.blobs.isReferrer(Name($0.name), of: digest, since: $0.stamp)
+        }
+        if !used.isEmpty {
             try end(used, of: digest, &tx)
             return .onChange
         }
@@ -81,14 +87,17 @@ package struct Blobs: Service {
         }
     }
 
+    static func checkExists(_ digest: BlobDigest, _ tx: borrowing Transaction) throws(NodeError) {
+        guard case let blob = tx.blobs.table[digest], !blob.hasFile, blob.references == 0 else { return }
+        throw .notFound("there is no blob \(digest); it was never uploaded, or has been deleted")
+    }
+
     // MARK: - Deleting
 
     /// Ends the grace period of a blob that nothing else refers to, and deletes it at all nodes.
     static func delete(_ digest: BlobDigest, _ tx: inout Transaction) throws(NodeError) {
         let (blob, uploads) = (tx.blobs.table[digest], tx.documents.fields(of: document(digest)))
-        guard blob.hasFile || blob.references > 0 else {
-            throw .notFound("there is no blob \(digest); it was never uploaded, or has been deleted")
-        }
+        try checkExists(digest, tx)
         let (owner, isManager) = (tx.caller.owner, tx.may(.manage, .cluster, "blobs"))
         let ending = uploads.filter { isManager || Name($0.name) == owner.name }
         guard isManager || !ending.isEmpty || blob.owner == owner else {
@@ -97,7 +106,7 @@ package struct Blobs: Service {
         guard blob.references <= ending.count else {
             throw .conflict(
                 "a stored value, an event or another caller's upload refers to the blob \(digest); delete that, and the "
-                    + "blob is deleted with it")
+                    + "blob is deleted with it. An operator can list them with `hypha blob show \(digest)`")
         }
         try end(ending, of: digest, &tx)
         tx.blobs.eraseEverywhere([digest])

@@ -50,13 +50,16 @@ extension Tasks {
         var fields = fields
         if let incarnation = output.incarnation { fields.append(incarnation.eventField) }
         let data = JSONValue.object([("task_id", .name(task)), ("token", output.token.json)] + fields)
-        let event = try tx.publish(
-            topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
-            subject: output.subject, as: .content, data)
+        let event = try tx.chargingBlobs(to: Owner(tx.documents.owner(of: output.document))) {
+            try $0.publish(
+                topic: Tasks.topic(of: task, .output), type, source: output.agent, correlation: task,
+                subject: output.subject, as: .content, data)
+        }
         Attachments.add(event, with: data, to: output.document, created: output.created, &tx)
     }
 
-    /// The first piece is published at once; those that follow soon are collected.
+    /// The first piece is published at once; those that follow soon are collected. A piece that refers to a blob never
+    /// waits, so that its agent gets the error if the owner of the task has no room for it.
     mutating func add(
         _ piece: JSONValue, to task: Name, like empty: OutputBuffer, _ tx: inout Transaction
     ) throws(NodeError) {
@@ -64,7 +67,7 @@ extension Tasks {
         var output = outputs[task] ?? empty
         output.pieces.append(piece)
         output.bytes += piece.encoded().count
-        if output.due <= tx.now || output.bytes > OutputBuffer.maximumBytes {
+        if output.due <= tx.now || output.bytes > OutputBuffer.maximumBytes || piece.hasBlobReference {
             try publish("chunk", task, output.fields, like: output, &tx)
             output = empty.next(after: tx.now)
         }

@@ -100,14 +100,42 @@ struct BlobListCommand: AsyncCommand {
     func execute() async throws {
         let blobs = try await settings.client().items("/api/blobs").items
         guard !settings.options.json else { return printOutput(blobs.map(line).joined()) }
-        var table = Table(["BLOB", "BYTES", "REFERENCES", "OWNER"], rightAligned: [1, 2])
+        var table = Table(["BLOB", "BYTES", "REFERENCES", "UPLOADER", "CHARGED TO"], rightAligned: [1, 2])
         // `cell` would shorten the digest.
         for blob in blobs {
             table.add([
                 blob["digest"]?.plain ?? "", cell(blob["size"]), cell(blob["reference_count"]), cell(blob["owner"]),
+                cell(blob["charged_to"]),
             ])
         }
         printOutput(blobs.isEmpty ? "no blobs\n" : table.text)
+    }
+}
+
+struct BlobShowCommand: AsyncCommand {
+    var settings = OperatorOptions()
+    var blob = ""
+
+    static let page = HelpPage(
+        name: "blob show", summary: "Show the values, work and events that refer to a blob, and their owners.",
+        detail: """
+            Each owner is charged for the blob until its referrers are deleted. PLACE is the field of a document, such as
+            a context key, or the topic, scope, receiver or chat of an event.
+            """,
+        examples: [("blob show sha256:9f86…", "why is this blob still stored?")])
+    static var operands: [Operand<Self>] { [blobOperand(\.blob)] }
+    static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
+
+    func execute() async throws {
+        let blob = try Self.reference(blob)
+        let referrers = try await settings.client().items(Client.Path(encoded: blob.path + "/referrers")).items
+        guard !settings.options.json else { return printOutput(referrers.map(line).joined()) }
+        var table = Table(["KIND", "NAME", "PLACE", "OWNER"])
+        // `cell` would shorten the names that a deletion needs.
+        for referrer in referrers {
+            table.add(["kind", "name", "place", "owner"].map { printable(referrer[$0]?.plain ?? "") })
+        }
+        printOutput(referrers.isEmpty ? "nothing refers to this blob; it awaits deletion\n" : table.text)
     }
 }
 

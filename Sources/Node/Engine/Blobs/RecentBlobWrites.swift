@@ -1,0 +1,50 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The callers whose recent writes at this node have referred to blobs. A stored reference may belong to another
+/// owner than its writer, and a write may be applied later or by another node, so it is attributed by its time.
+struct RecentBlobWrites: Sendable {
+    fileprivate struct Key: Hashable, Sendable { let digest: BlobDigest, owner: Name }
+
+    /// When the last such write was admitted, on the hybrid logical clock.
+    private var admittedAtMs = Cache<Key, UInt64>(maximumCount: 4_096)
+    /// The hybrid time at which the last result with such a reference was refused.
+    fileprivate var refusedAt = Cache<Key, UInt64>(maximumCount: 4_096)
+
+    mutating func note(_ owner: Owner, of digest: BlobDigest, atMs: UInt64) {
+        admittedAtMs[Key(digest: digest, owner: owner.name)] = atMs
+    }
+
+    fileprivate func includes(_ owner: Name, of blob: BlobTable.Entry, since stamp: HybridTimestamp) -> Bool {
+        guard let atMs = admittedAtMs[Key(digest: blob.digest, owner: owner)] else { return false }
+        return stamp.milliseconds <= atMs && blob.lastReference.milliseconds <= atMs + BlobStore.pinMs
+    }
+}
+
+extension BlobView {
+    /// Whether an owner has sent this node a write that refers to a blob, since `stamp` and in time to account for the
+    /// blob's latest reference. False if the node has forgotten it.
+    package func isReferrer(_ owner: Name, of digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
+        engine.blobs.recentWrites.includes(owner, of: table[digest], since: stamp)
+    }
+
+    /// Whether this node has refused a result of an owner that refers to a blob, after it had applied the write `stamp`.
+    package func hasRefusedResult(of owner: Name, with digest: BlobDigest, since stamp: HybridTimestamp) -> Bool {
+        engine.blobs.recentWrites.refusedAt[.init(digest: digest, owner: owner)].map { stamp.time <= $0 } ?? false
+    }
+}
+
+extension Engine {
+    /// Takes note of the error of a request that completes work. If the work's owner has caused it, by deleting or
+    /// cancelling the work or by filling its share, the caller's uploads must not stay in the caller's share.
+    package mutating func noteRefusal(_ error: NodeError, ofResult body: RawSpan) {
+        guard [404, 409, 507].contains(error.status) else { return }
+        let owner = currentRequest.caller.owner
+        for digest in BlobDigest.references(in: body) where blobs.table.isKeeper(owner, of: blobs.table[digest]) {
+            blobs.recentWrites.refusedAt[.init(digest: digest, owner: owner.name)] = cluster.hybrid.last
+            blobs.notices.append(.refused(digest))
+            blobs.schedule()
+        }
+    }
+}
