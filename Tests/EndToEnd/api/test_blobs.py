@@ -175,7 +175,8 @@ def test_blobs_need_their_grants(shared):
     other.denied("GET", path_of(data))
     other.denied("PUT", "/api/context/a/b", {"value": reference})
     ada.denied("GET", "/api/blobs")
-    assert {"digest": digest_of(data), "size": 100, "owner": "ada", "reference_count": 1, "stored": True} in shared.operator.ok("GET", "/api/blobs")
+    listed = {"digest": digest_of(data), "size": 100, "owner": "ada", "reference_count": 1, "stored": True, "charged_to": ["ada"]}
+    assert listed in shared.operator.ok("GET", "/api/blobs")
     bob.denied("DELETE", path_of(data))
     upload(node, data, bob.headers)
     assert bob.request("DELETE", path_of(data)).status_code == 409

@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 
 from support import environments
+from support.blob_requests import digest_of
 from support.cluster import ROOT, poll
 from support.readers import EventStream
 
 COUNT = 5
 STEPS = {"steps": [{"id": "a", "agent_id": "worker"}]}
 # The values of path parameters and required query parameters.
-PLACES = {"scope": "s", "topic": "t", "trace_id": "c", "correlation_id": "c", "agent_id": "a0", "id": "chat0", "namespace": "n0"}
+PLACES = {"scope": "s", "topic": "t", "trace_id": "c", "correlation_id": "c", "agent_id": "a0", "id": "chat0", "namespace": "n0",
+          "digest": digest_of(b"[0]")}
 # These need a cluster key or a crash. Their items have no order but their names, like those of /api/access/roles.
 EMPTY = {"/api/access/tenants", "/api/cluster/keys", "/api/quarantine"}
 
@@ -61,6 +63,8 @@ def fill(node):
         ok(node, "PUT", f"/api/workflows/w{n}", STEPS)
         ok(node, "PUT", f"/api/schedules/s{n}", {"workflow": "w0", "every_ms": 86_400_000})
         ok(node, "POST", "/api/blobs", [n])
+        ok(node, "PUT", f"/api/context/files{n}/a", {"value": {"$blob": PLACES["digest"]}})
+        node.emit({"topic": "files", "type": "x", "source": "a0", "data": {"$blob": PLACES["digest"]}})
         ok(node, "POST", "/api/logs", {"message": "m"})
         ok(node, "POST", "/api/workflows/w0/execute?wait_ms=0", {"id": f"e{n}"})
         [step] = ok(node, "POST", "/api/tasks/claim", {"agent_id": "worker", "wait_ms": 10_000})

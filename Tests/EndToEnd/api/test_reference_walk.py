@@ -122,6 +122,7 @@ def blobs(walk):
     digest = walk("POST", "/api/blobs", body="walk", media_type="application/octet-stream")["$blob"]
     assert walk("GET", "/api/blobs/{digest}", digest) == '"walk"'
     assert digest in {blob["digest"] for blob in walk("GET", "/api/blobs")}
+    assert [referrer["kind"] for referrer in walk("GET", "/api/blobs/{digest}/referrers", digest)] == ["upload"]
     walk("DELETE", "/api/blobs/{digest}", digest)
 
 
