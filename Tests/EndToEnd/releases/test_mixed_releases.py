@@ -4,6 +4,7 @@ import pytest
 
 from support import rankings, releases
 from support.agents import places
+from support.callers import Client, Secured
 from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.nats_wire import Wire, with_nats
@@ -101,3 +102,39 @@ def test_an_agent_that_connected_before_the_upgrade_was_finished_is_missed_after
         succeeded(hypha("upgrade", "finish", "--node", new.url))
         poll(lambda: new.post("/api/chats/lab/speaker/request", waiting).ok, 20, "a request can wait")
     poll(lambda: call(old, "GET", "/api/chats/lab/speaker")["current_speaker"] == "bob", 45, "ada has lost the turn")
+
+
+def test_tokens_from_before_the_upgrade_was_finished_keep_all_capabilities(tmp_path):
+    old, new = cluster = Secured(tmp_path, 2, durable=True)
+    current, old.command[0] = old.command[0], releases.previous_binary()
+    grants = ["act agent {me}", "read task >", "write task >"]
+
+    def create(name: str, **fields) -> Client:
+        made = call(new, "POST", "/api/access/tokens?ack=2", {"subject": name, **fields})
+        return Client(new, made["token"], name=name)
+
+    def claim(client: Client):
+        """Claims a task that the other node coordinates."""
+        client.ok("PUT", f"/api/agents/{client.name}?ack=2", {"capabilities": ["payments"]})
+        task = call(old, "POST", "/api/tasks?ack=2", {"description": "d", "created_by": client.name, "skills_required": ["payments"]})
+        client.ok("POST", f"/api/tasks/{task['id']}/claim", {})
+
+    try:
+        cluster.start()
+        earlier = [cluster.client("ada", *grants).at(new), create("bob", grants=grants), create("cy", roles=["agent"])]
+        for client in earlier:
+            claim(client)
+        for method, path, body in ("POST", "tokens", {"subject": "dan"}), ("PUT", "roles/payer", {}):
+            refusal = new.request(method, f"/api/access/{path}", json=body | {"grants": ["work capability payments"]})
+            assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
+
+        old.end()
+        old.command[0] = current
+        settle([old.start(), new])
+        succeeded(hypha("upgrade", "finish", "--node", new.url, HYPHA_TOKEN=cluster.operator.token))
+        poll(lambda: all(node.get("/api/rankings/dates").ok for node in cluster), 20, "both nodes have finished the upgrade")
+        for client in earlier:
+            claim(client)
+        create("dan", grants=grants).denied("PUT", "/api/agents/dan", {"capabilities": ["payments"]})
+    finally:
+        cluster.stop()

@@ -49,4 +49,11 @@ struct BridgedEventTests {
             #expect(!filter.includes(event), "\(text)")
         }
     }
+
+    @Test("of a routing scope cross only if the filter names that scope")
+    func routingScopes() throws {
+        let event = try Self.value(#"{"scope":"paths.sums"}"#)
+        #expect(!BridgeFilter(topics: [], scopes: [">", "*.sums"]).includes(event))
+        #expect(BridgeFilter(topics: [], scopes: ["paths.>"]).includes(event))
+    }
 }

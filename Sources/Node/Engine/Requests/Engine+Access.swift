@@ -72,7 +72,7 @@ extension Engine {
         }
     }
 
-    private func lacking(_ grant: String) -> NodeError {
+    func lacking(_ grant: String) -> NodeError {
         let name = currentRequest.caller.rights.subject
         guard currentRequest.caller.isAuthenticated else {
             return NodeError(.unauthenticated, "this request needs the grant `\(grant)`, and has no credential")
@@ -127,9 +127,8 @@ extension Engine {
         let isDenied = grants.all.contains {
             $0.isDenial && $0.verb == .write && $0.kind == kind && $0.pattern.overlaps(pattern)
         }
-        guard !isDenied, grants.allows(.write, kind, all: pattern) || grants.allows(.relay, kind, all: pattern) else {
-            return false
-        }
+        let isGranted = [Grant.Verb.write, .relay].contains { grants.allows($0, kind, allUnreserved: pattern) }
+        guard !isDenied, isGranted else { return false }
         return kind == .scope
             || declarations.reports.allSatisfy {
                 !$0.isOpen || !pattern.overlaps($0.topics)

@@ -128,8 +128,8 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 
 /// All grants of a caller. Anything that is not granted is refused, and `not` is stronger than any other grant.
 ///
-/// Some namespaces of shared context are reserved: they are private to one agent. A pattern that
-/// starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
+/// Some names are reserved: the namespaces of shared context that are private to one agent, and for writers the scopes by
+/// which nodes route tasks. A pattern that starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
 /// `read context >` excludes `agent.ada`, and `read context agent.>` includes it. Denials match every name.
 package struct Grants: Sendable {
     /// The namespaces that belong to one agent each.
@@ -138,6 +138,9 @@ package struct Grants: Sendable {
     static let agentNamespaceTopics = AddressPattern(
         SystemTopic.contextPrefix.utf8.split(separator: UInt8(ascii: ".")).map { .text(Array($0)) }
             + agentNamespaces.segments)
+
+    /// The scopes in which nodes record the outcomes of tasks (`RoutingScope`).
+    private static let routingScopes = AddressPattern([.text(Array(RoutingScope.firstSegment.utf8)), .tail])
 
     /// The granted, denied and reserved names for one verb and kind.
     private struct Rule: Sendable {
@@ -178,6 +181,7 @@ package struct Grants: Sendable {
             rules[Self.place(grant.verb, grant.kind)].add(grant.pattern, isDenial: grant.isDenial)
         }
         for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
+        for verb in [Grant.Verb.write, .relay] { rules[Self.place(verb, .scope)].reserved = [Self.routingScopes] }
 
         for at in rules.indices {
             let isOpen = rules[at].allows(all: .everything)
@@ -202,13 +206,17 @@ package struct Grants: Sendable {
         return implied
     }
 
-    /// The tasks that the caller may be given; nil for all.
-    package var workScope: WorkScope? {
-        let rule = rules[Self.place(.work, .task)]
-        guard !rule.isOpen else { return nil }
-        return WorkScope(
-            grants: rule.granted.map { Grant(.work, .task, $0) }
-                + rule.denied.map { Grant(.work, .task, $0, isDenial: true) })
+    /// The `work` grants of some kinds; nil if they allow everything.
+    package func workScope(for kinds: [Grant.Kind]) -> WorkScope? {
+        var grants: [Grant] = []
+        for kind in kinds {
+            let rule = rules[Self.place(.work, kind)]
+            guard !rule.isOpen else { continue }
+            let denied = rule.granted.isEmpty ? [.everything] : rule.denied
+            grants +=
+                rule.granted.map { Grant(.work, kind, $0) } + denied.map { Grant(.work, kind, $0, isDenial: true) }
+        }
+        return WorkScope(grants: grants)
     }
 
     /// The grants that decide which events the caller sees; nil if it sees all. Subscribers with equal results can
@@ -238,6 +246,13 @@ package struct Grants: Sendable {
     /// Whether all names that match a pattern are granted.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, all pattern: AddressPattern) -> Bool {
         rules[Self.place(verb, kind)].allows(all: pattern)
+    }
+
+    /// Whether all names that match a pattern are granted, apart from the reserved ones.
+    func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, allUnreserved pattern: AddressPattern) -> Bool {
+        var rule = rules[Self.place(verb, kind)]
+        rule.reserved = []
+        return rule.allows(all: pattern)
     }
 
     /// Whether anything of a kind is granted.

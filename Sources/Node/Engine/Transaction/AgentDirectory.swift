@@ -142,13 +142,15 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return fields.map { Name($0.name.dropping(bytes: CapabilityField.prefix.utf8.count)) }
     }
 
-    /// A capability, and those that include it directly or transitively.
-    package func capabilities(including name: Name) -> [Name] {
+    /// A capability, and those that include it directly or transitively. With `byOperators`, only the relations that
+    /// operators have declared count.
+    package func capabilities(including name: Name, byOperators: Bool = false) -> [Name] {
         var (found, seen, at) = ([name], Set([name]), 0)
         while at < found.count, found.count < Self.maximumIncluding {
-            for other in capabilities(directlyIncluding: found[at])
-            where found.count <= Self.maximumIncluding && seen.insert(other).inserted {
-                found.append(other)
+            let included = found[at]
+            for other in capabilities(directlyIncluding: included)
+            where !byOperators || isOperators(relationOf: other, to: included) {
+                if found.count <= Self.maximumIncluding, seen.insert(other).inserted { found.append(other) }
             }
             at += 1
         }

@@ -68,10 +68,11 @@ package struct Reputation: Equatable, Sendable {
     package var score: Int64 { total.value }
     package subscript(merit: Merit) -> UInt64 { counts[merit]?.value ?? 0 }
 
-    /// The smoothed share of positive merits, from 0 to 1. It is 0.5 for an agent without any.
-    package var quality: Double {
+    /// The smoothed share of positive merits in tasks, from 0 to 1. It is 0.5 for an agent without any. Merits in chats do
+    /// not count, because an agent can earn any number of them in a chat of its own.
+    package var qualityInTasks: Double {
         func sum(_ isGood: Bool) -> Double {
-            Double(Merit.allCases.filter { $0.isGood == isGood }.reduce(0) { $0 + self[$1] })
+            Double(Merit.allCases.filter { $0.kind == .task && $0.isGood == isGood }.reduce(0) { $0 + self[$1] })
         }
         return (sum(true) + 1) / (sum(true) + sum(false) + 2)
     }

@@ -18,6 +18,8 @@ package struct BridgeFilter: Sendable {
         let isSEMP = event["scope"] != nil
         guard let address = event[isSEMP ? "scope" : "topic"]?.string else { return false }
         let bytes = Array(address.utf8)
-        return (isSEMP ? scopes : topics).contains { AddressPattern(Array($0.utf8))?.matches(bytes.span.bytes) == true }
+        var patterns = isSEMP ? scopes : topics
+        if isSEMP, RoutingScope.isNamed(by: address) { patterns = patterns.filter(RoutingScope.isNamed) }
+        return patterns.contains { AddressPattern(Array($0.utf8))?.matches(bytes.span.bytes) == true }
     }
 }

@@ -31,7 +31,7 @@ struct GrantTests {
         let some = Grants(try texts.map { try Grant($0) })
         let verbs = [Grant.Verb.define, .start, .work, .manage].filter { allows(some, $0, .task, "a.b") }
         #expect(verbs.map(\.rawValue).joined(separator: " ") == expected)
-        let isInScope = some.workScope?.includes("a.b") ?? true
+        let isInScope = some.workScope(for: [.task])?.includes("a.b") ?? true
         #expect(isInScope == verbs.contains(.work))
     }
 

@@ -83,7 +83,10 @@ extension Agents {
         ) { try $0.listCapabilities($1, $2) },
         Route(
             .put, "/api/capabilities/{name}", "Set the capabilities that a capability includes",
-            about: "Replaces the list. Agents with this capability are also found for the included ones.",
+            about: """
+                Replaces the list. Agents with this capability are also found for the included ones. The caller needs \
+                `work capability` for all of them, and only an operator can change an operator's list.
+                """,
             tag: tag, needs: [.write(.cluster, "registry")],
             statuses: [200: "The capability.", 507: "The limit of relations is reached."],
             audit: .unlessOwn("capability.set", with: ["includes"])

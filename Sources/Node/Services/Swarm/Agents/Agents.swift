@@ -128,6 +128,7 @@ package struct Agents: Service {
     ) throws(NodeError) -> (AgentView, Reply) {
         let (agent, list) = (changes.agent, try changes.finished())
         if changes.resultsInGateway(tx) { try tx.agents.checkMayBeGateway() }
+        try tx.agents.checkMayWork(for: changes.offered)
         let name = DocumentKind.agent.name(agent)
         if let old = changes.view {
             guard !list.isEmpty else { return (old, Reply(status: 200)) }

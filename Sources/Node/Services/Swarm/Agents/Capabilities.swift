@@ -119,16 +119,30 @@ extension Agents {
             includedIn: tx.agents.capabilities(directlyIncluding: name), agents: agents)
     }
 
+    /// Refuses a change of an operator's list, or one that would move the work of a capability that is not the caller's.
+    private static func checkMayRelate(
+        _ name: Name, from before: [Name], to wanted: [Name], _ tx: borrowing Transaction
+    ) throws(NodeError) {
+        guard !before.contains(where: { tx.agents.isOperators(relationOf: name, to: $0) }) else {
+            throw .forbidden(
+                "an operator has set the capabilities that \(name.shown) includes; ask an operator to change them, or "
+                    + "choose another name")
+        }
+        if ([name] + wanted).contains(AgentDirectory.gatewaySkill) { try tx.agents.checkMayBeGateway() }
+        try tx.agents.checkMayWork(for: [name] + before + wanted)
+    }
+
     /// Replaces the set of capabilities that a capability includes.
     mutating func relate(_ relations: CapabilityRelations, _ tx: inout Transaction) throws(NodeError) -> Response<
         Capability
     > {
         let name = relations.name
         let wanted = relations.includes.filter { $0 != name }
-        if wanted.contains(AgentDirectory.gatewaySkill) { try tx.agents.checkMayBeGateway() }
         let field = CapabilityField.within(name)
         let graph = tx.agents.capabilityGraph
         let before = Set(graph[name] ?? [])
+        let isOperator = tx.caller.isOperator
+        if !isOperator, before != Set(wanted) { try Self.checkMayRelate(name, from: before.sorted(), to: wanted, tx) }
         if wanted.count > before.count {
             func held() -> Int {
                 graph.reduce(0) { sum, entry in
@@ -146,7 +160,9 @@ extension Agents {
         for other in before.subtracting(wanted).sorted() {
             stamp = try tx.put(DocumentKind.capability.name(other), [.unset(field: field)])
         }
-        for other in wanted where !before.contains(other) {
+        // An operator also takes over the relations that an agent has declared.
+        for other in wanted
+        where !before.contains(other) || isOperator && !tx.agents.isOperators(relationOf: name, to: other) {
             stamp = try tx.putOrCreate(
                 DocumentKind.capability.name(other), [.set(field: field, value: AgentView.isMember)])
         }

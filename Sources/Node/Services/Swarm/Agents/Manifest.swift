@@ -102,6 +102,8 @@ package struct AgentChanges {
     /// The stored state; nil for a new agent.
     package let view: AgentView?
     private var list: [DocumentMap.Change] = []
+    /// The capabilities and resources that the request offers, whether or not they are stored already.
+    private(set) var offered: [Name] = []
 
     package init(of agent: Name, _ tx: borrowing Transaction) {
         self.agent = agent
@@ -153,6 +155,7 @@ package struct AgentChanges {
 
     /// Replaces the elements of a set or the fields of an object.
     private mutating func replace(_ field: AgentField, with new: [AgentView.Member]) {
+        if field == .capability || field == .resource { offered += new.map(\.name) }
         let (old, kept) = (known(field), Set(new.map(\.name)))
         for (name, _) in view?[field] ?? [] where !kept.contains(name) {
             list.append(.unset(field: field.name(name)))

@@ -173,6 +173,8 @@ extension Tasks {
         }
         let agent = state.agent(representedBy: sender, token: report.body.token?.rawValue)
         if !state.record.wasGiven(to: agent) { try check([.read], task, tx) }
+        // A gateway works for a prompt agent, whose capabilities are not its own.
+        if agent == sender { try tx.agents.checkMayWork(for: state.terms.skills) }
         var token: FencingToken {
             get throws(NodeError) {
                 guard let token = report.body.token else {

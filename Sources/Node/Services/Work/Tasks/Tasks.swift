@@ -224,7 +224,11 @@ package struct Tasks: Service {
         if state.offer == nil { try tx.agents.check(agent) }
         try state.record.allowedAgents?.check(agent, for: state.id)
         var decider = Self.decider(of: state, decides: true, &tx)
-        if state.offer == nil || state.claimed?.agent != agent { try Self.checkSkills(of: agent, state.terms, tx) }
+        if state.offer == nil || state.claimed?.agent != agent {
+            try Self.checkSkills(of: agent, state.terms, tx)
+        } else {
+            try tx.agents.checkMayWork(for: state.terms.skills)
+        }
         if state.isAvailable, let offer = state.offer {
             guard !offer.isDispatched, offer.refusal == nil, state.need(tx).fits(agent, tx) else {
                 throw .forbidden("the execution of task \(state.id.shown) may not assign it to \(agent.shown)")
@@ -281,8 +285,9 @@ package struct Tasks: Service {
             "\(agent.shown) may not \(verb) task \(terms.id.shown); only its poster, \(terms.createdBy.shown), may")
     }
 
-    /// Refuses an agent that lacks a required skill: a capability or a resource.
+    /// Refuses an agent that lacks a required skill, which is a capability or a resource, or the grant for it.
     static func checkSkills(of agent: Name, _ terms: TaskTerms, _ tx: borrowing Transaction) throws(NodeError) {
+        try tx.agents.checkMayWork(for: terms.skills)
         let missing = terms.skills.filter { !tx.agents.hasSkill($0, agent) }
         guard !missing.isEmpty else { return }
         throw .forbidden(

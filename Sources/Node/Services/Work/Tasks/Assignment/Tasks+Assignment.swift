@@ -107,8 +107,8 @@ extension Tasks {
                 if unaffirmed.remove(state.id) != nil { try apply(.reaffirm, to: &decider, &tx) }
                 return nil
             }
-            let same = workers.reconnection(of: worker, for: state.subject)
-            let other = workers.connection(of: worker.agent, for: state.subject)
+            let same = workers.reconnection(of: worker, for: state, tx)
+            let other = workers.connection(of: worker.agent, for: state, tx)
             // A process that seems gone may still work on a strict task, which therefore stays with it until the lease
             // ends. Unless the instance shows that another connection belongs to the same process, the task moves there
             // only if the first connection has closed.
@@ -205,7 +205,7 @@ extension Tasks {
         guard terms.choice == .signals else {
             // Reputations that differ little count as equal, or one agent would get everything.
             let ranked = free.map { agent, worker, load in
-                let quality = Int(Reputation(of: agent, tx).quality * 10)
+                let quality = Int(Reputation(of: agent, tx).qualityInTasks * 10)
                 let distance = worker.connection.node == tx.cluster.me ? 0 : 1
                 return (
                     rank: (-quality, load, tx.agents.price(of: agent), distance, worker.connection),

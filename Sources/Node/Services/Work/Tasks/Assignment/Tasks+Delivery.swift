@@ -134,11 +134,11 @@ extension Tasks {
     /// Checks that the caller may wait for work as this agent. Returns the tasks that it may be given; nil for all.
     private static func admit(_ agent: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkScope? {
         if tx.agents.isGateway(agent) { try tx.agents.checkMayBeGateway() }
-        guard let scope = tx.caller.grants?.workScope else { return nil }
+        guard let scope = tx.agents.workScope(of: tx.caller) else { return nil }
         guard scope.encoded.count <= WorkScope.maximumBytes else {
             throw NodeError(
                 .tooLarge,
-                "a worker's grants for tasks may have \(WorkScope.maximumBytes) bytes; use a token with fewer")
+                "a worker's `work` grants may have \(WorkScope.maximumBytes) bytes; use a token with fewer")
         }
         return scope
     }
@@ -254,9 +254,7 @@ extension Tasks {
             guard tx.clients.sessions[session]?.agent == claim.worker?.agent else { return }
             // After a restart, the session's id may belong to another process of the agent.
             guard tx.clients.presence.mine[session]?.work?.instance == claim.instance else { return }
-            guard tx.clients.sessions[session]?.caller.may(.work, .task, state.subject) == true else {
-                return giveBack(claim, of: state, &tx)
-            }
+            guard mayReceive(state, claim, at: session, &tx) else { return giveBack(claim, of: state, &tx) }
             guard state.demand != .blocked else {
                 if claim.mayBeUndelivered { giveBack(claim, of: state, &tx) }
                 return
@@ -271,6 +269,20 @@ extension Tasks {
             session: session, token: claim.firstToken, subject: state.subject, incarnation: state.incarnation)
         deliveries[task]?.knowsCancellation = state.cancellation != nil
         if !session.isPoll, claim.atMs != claim.startedMs { resendInputs(of: task, startedMs: claim.startedMs, &tx) }
+    }
+
+    /// Checks the coordinator's choice against a session's current grants. If they differ from the scope that the session
+    /// has announced, as after an upgrade, it is announced again, so that the coordinator chooses another worker.
+    private mutating func mayReceive(
+        _ state: TaskState, _ claim: TaskClaim, at session: SessionID, _ tx: inout Transaction
+    ) -> Bool {
+        guard let caller = tx.clients.sessions[session]?.caller else { return false }
+        guard let scope = tx.agents.workScope(of: caller) else { return true }
+        let skills = claim.gateway == nil ? state.terms.skills : []
+        if scope.includes(state.subject), tx.agents.covers(skills, scope) { return true }
+        if scope.encoded.count <= WorkScope.maximumBytes { tx.clients.presence.restrictWork(of: session, to: scope) }
+        workers.notePresenceChanged()
+        return false
     }
 
     /// Tells the agent that holds a task to clean up, once the coordinator has started the time limit.

@@ -136,11 +136,8 @@ extension Tasks {
     /// The minimum strength after a failure. A path that vanished would count as unknown.
     private static let weakest = 0.02
 
-    /// The scope of a capability's paths, with one signal for each agent.
-    private static func scope(_ skill: Name) -> Name { "paths.\(skill)" }
-
     private static func path(from skill: Name, to agent: Name, _ tx: borrowing Transaction) -> Double? {
-        let (scope, pattern) = (scope(skill).canonical, agent.canonical)
+        let (scope, pattern) = (RoutingScope.name(for: skill).canonical, agent.canonical)
         return tx.events.signals.reading(
             scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: tx.cluster.stampMs)?.strength
     }
@@ -151,7 +148,9 @@ extension Tasks {
     {
         let pattern = agent.canonical
         var generator = SeededRandom(seed: XXH64.hash(pattern.span.bytes, seed: seed))
-        let counts = terms.skills.map { tx.events.ranking(of: scope($0)).counts(of: pattern.span.bytes) }
+        let counts = terms.skills.map {
+            tx.events.ranking(of: RoutingScope.name(for: $0)).counts(of: pattern.span.bytes)
+        }
         return counts.map { $0.sample(using: &generator) }.min() ?? OutcomeCounts().sample(using: &generator)
     }
 
@@ -165,7 +164,8 @@ extension Tasks {
         guard terms.choice == .signals else { return }
         for skill in terms.skills {
             func emit(_ type: SEMPType, _ value: Double, _ tx: inout Transaction) throws(NodeError) {
-                try tx.posting.emit(type, for: agent.text, in: scope(skill).text, value: value, trace: terms.id.text)
+                try tx.posting.emit(
+                    type, for: agent.text, in: RoutingScope.name(for: skill).text, value: value, trace: terms.id.text)
             }
             let known = path(from: skill, to: agent, tx)
             let strength = known ?? unknownStrength

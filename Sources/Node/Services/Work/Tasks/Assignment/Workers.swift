@@ -80,6 +80,8 @@ package struct Workers: Sendable {
     private var versionStartsMs: [Name: [String: UInt64]] = [:]
     /// For the connections that may not do every task.
     private var scopes: [Worker: WorkScope] = [:]
+    /// For the connections that do not have every capability. These divide no queues, because a `Need` has its skills.
+    private var capabilityScopes: [Worker: WorkScope] = [:]
     /// The scopes for which the queues are divided. Some are kept without a connection, because long polls come and go.
     private var knownScopes: Set<WorkScope> = []
     private static let maximumUnusedScopes = 256
@@ -131,16 +133,24 @@ package struct Workers: Sendable {
     }
 
     /// A connection of an agent, preferably one that takes new work.
-    func connection(of agent: Name, for subject: Name) -> Worker? { preferred(among: limits[agent] ?? [:], subject) }
-
-    /// A connection of the same process. An agent's connections without an instance count as one process.
-    func reconnection(of worker: Worker, for subject: Name) -> Worker? {
-        preferred(among: (limits[worker.agent] ?? [:]).filter { $0.key.instance == worker.instance }, subject)
+    func connection(of agent: Name, for task: TaskState, _ tx: borrowing Transaction) -> Worker? {
+        preferred(among: limits[agent] ?? [:], task, tx)
     }
 
-    private func preferred(among limits: [Worker: Int], _ subject: Name) -> Worker? {
-        limits.filter { scopes[$0.key]?.includes(subject) ?? true }
+    /// A connection of the same process. An agent's connections without an instance count as one process.
+    func reconnection(of worker: Worker, for task: TaskState, _ tx: borrowing Transaction) -> Worker? {
+        preferred(among: (limits[worker.agent] ?? [:]).filter { $0.key.instance == worker.instance }, task, tx)
+    }
+
+    private func preferred(among limits: [Worker: Int], _ task: TaskState, _ tx: borrowing Transaction) -> Worker? {
+        let skills = task.claimed?.gateway == nil ? task.terms.skills : []
+        return limits.filter { (scopes[$0.key]?.includes(task.subject) ?? true) && isGranted(skills, to: $0.key, tx) }
             .min { ($1.value, $0.key.connection) < ($0.value, $1.key.connection) }?.key
+    }
+
+    private func isGranted(_ skills: [Name], to worker: Worker, _ tx: borrowing Transaction) -> Bool {
+        guard !skills.isEmpty, let scope = capabilityScopes[worker] else { return true }
+        return tx.agents.covers(skills, scope)
     }
 
     // MARK: - Connections
@@ -158,7 +168,7 @@ package struct Workers: Sendable {
         let pause = count >= 64 ? count * 10 + max(0, count - 2_000) * 40 : sessions.count >= 64 ? 1 : 0
         nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
         let before = exchange(&limits, with: [:])
-        (count, scopes, versionStartsMs) = (0, [:], [:])
+        (count, scopes, capabilityScopes, versionStartsMs) = (0, [:], [:], [:])
         for (connection, session, isGone) in sessions where !isGone {
             guard let (limit, instance) = session.work, let agent = session.agent else { continue }
             let version = session.version
@@ -167,7 +177,9 @@ package struct Workers: Sendable {
                 versionStartsMs[agent, default: [:]][version.name] = version.startedMs
             }
             limits[agent, default: [:]][worker] = limit
-            if let scope = session.workScope { scopes[worker] = scope }
+            if let scope = session.workScope {
+                (scopes[worker], capabilityScopes[worker]) = (scope.only(.task), scope.only(.capability))
+            }
             if limit > 0 { count += 1 }
         }
         divideQueues(tx.meter)
@@ -203,9 +215,10 @@ package struct Workers: Sendable {
     }
 
     /// The connections that work for an agent and whose grants allow a task, with their limits.
-    private func connections(of agent: Name, for need: Need) -> [Worker: Int] {
-        var all = limits[agent] ?? [:]
-        if need.prompts.contains(agent), all.values.max() ?? 0 == 0 {
+    private func connections(of agent: Name, for need: Need, _ tx: borrowing Transaction) -> [Worker: Int] {
+        let own = limits[agent] ?? [:]
+        var all = need.skills.isEmpty ? own : own.filter { isGranted(need.skills, to: $0.key, tx) }
+        if need.prompts.contains(agent), own.values.max() ?? 0 == 0 {
             for gateway in gateways { all.merge(limits[gateway] ?? [:]) { $1 } }
         }
         return scopes.isEmpty ? all : all.filter { scopes[$0.key].map(need.scopes.contains) ?? true }
@@ -254,7 +267,7 @@ package struct Workers: Sendable {
         let me = tx.cluster.me
         return connectedAgents(for: need, tx).compactMap { agent in
             if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
-            let ranked = connections(of: agent, for: need).compactMap {
+            let ranked = connections(of: agent, for: need, tx).compactMap {
                 worker, limit -> (worker: Worker, rank: Rank)? in
                 let capacity = limit - load[worker, default: 0]
                 guard capacity > 0, !need.excludedVersions.contains(worker.version) else { return nil }
@@ -283,10 +296,15 @@ package struct Workers: Sendable {
         let nodes = tx.cluster.presentNodes.count
         let (need, agents) = (narrow(need, to: workflow), connectedAgents(for: need, tx))
         for agent in agents { if let reason = Permits.reason(toWaitForAgent: agent, tx) { return reason } }
-        if agents.contains(where: { !connections(of: $0, for: need).isEmpty }) {
+        if agents.contains(where: { !connections(of: $0, for: need, tx).isEmpty }) {
             return "no \(need.text) has free capacity"
         }
-        if !agents.isEmpty { return "no connected \(need.text) has the grant `work task \(workflow)`" }
+        if !agents.isEmpty {
+            let connections = agents.flatMap { (limits[$0] ?? [:]).keys }
+            let lacking = need.skills.first { skill in connections.contains { !isGranted([skill], to: $0, tx) } }
+            let grant = lacking.map { CapabilityGrant.text(for: $0) } ?? "work task \(workflow)"
+            return "no connected \(need.text) has the grant `\(grant)`"
+        }
         if !need.prompts.isEmpty, !hasGateway {
             return Prompt.needsGateway
         }

@@ -79,6 +79,7 @@ extension Tasks {
         else { throw lost() }
         if state.offer?.voidAttempts.contains(where: { $0.covers(agent, token) }) == true { throw lost() }
         guard claim.isProposal || claim.holds(at: tx.nowMs) else { throw lost() }
+        try tx.agents.checkMayWork(for: state.terms.skills)
         guard state.terms.strict || claim.node != tx.cluster.me else { return claim }
         var decider = Self.decider(of: state, decides: true, &tx)
         try decider.checkMajority()
