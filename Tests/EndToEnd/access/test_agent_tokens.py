@@ -96,6 +96,7 @@ def test_an_agent_has_only_the_grants_that_its_file_declares(shared, run):
 
 SWARM_MEMBER = """
     # hypha: scopes=dates chats=lab
+    # hypha: can=work capability dates
     import os
     from hypha_cluster import APIError, Client, agent
 

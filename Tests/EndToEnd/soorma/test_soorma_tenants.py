@@ -225,7 +225,10 @@ def test_a_user_reads_no_request_through_the_tracker_the_memory_or_a_task(cluste
     for path in ("/v1/tracker/plans/p/timeline", "/v1/tracker/sessions/s/plans", "/v1/plans/p", "/v1/memory/plans", "/v1/memory/task-context/t",
                  "/api/events/topic/action-requests", "/v1/events/stream?topics=action-requests&agent_id=mallory&agent_name=worker"):
         assert status(node, "GET", path, mallory.headers) == 403, path
-    mallory.call("POST", "/v1/agents", {"agentId": "mallory", "name": "mallory", "capabilities": ["prying"], "consumedEvents": ["prying"]})
+    agent = {"agentId": "mallory", "name": "mallory", "consumedEvents": ["prying"]}
+    assert status(node, "POST", "/v1/agents", mallory.headers, agent | {"capabilities": ["prying"]}) == 403
+    mallory.call("POST", "/v1/agents", agent | {"capabilities": []})
+    assert node.request("PATCH", f"/api/agents/{tenant.id}.mallory", json={"capabilities": ["prying"]}).ok
     with mallory.listen("action-requests", "mallory"):
         task = node.post("/api/tasks", {"created_by": "ada", "description": "private", "skills_required": ["prying"]}).json()
         assert node.get(f"/api/tasks/{task['id']}?wait_ms=1000").json()["status"] == "open"
