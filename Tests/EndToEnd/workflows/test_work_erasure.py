@@ -142,3 +142,22 @@ def test_lines_from_the_other_side_of_a_partition_are_deleted_when_it_heals(tmp_
         cluster.heal()
         for client in reversed(clients):
             poll(lambda client=client: not client.request("GET", "/api/logs"), 60, "the line of the other side is deleted")
+
+
+def test_many_deletions_succeed_at_a_full_node_and_leave_no_records(secured):
+    cluster = secured(3, ["--documents-bytes", "2MiB"])
+    operator, ada, word = cluster.operator, cluster.agent("ada"), secret()
+    for number in range(50):
+        ada.ok("POST", "/api/executions?wait_ms=20000", {"id": f"r{number}", "steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+        ada.ok("POST", "/api/logs", {"execution_id": f"r{number}", "message": word})
+    assert any(operator.request("PUT", f"/api/context/big/k{number}", {"value": "x" * 50_000}).status_code == 507 for number in range(100))
+    assert operator.ok("DELETE", "/api/executions?end_at=2100-01-01T00:00:00Z")["deleted"] == 50
+    [entry] = [entry for entry in operator.events("hypha.audit") if entry["type"] == "execution.deleted"]
+    assert len(entry["data"]["ids"]) == 50
+    await_erasure(operator, word)
+
+    def records() -> int:
+        owners = operator.ok("GET", "/api/usage")["owners"]
+        return sum(kind["count"] for owner in owners for kind in owner["kinds"] if kind["name"] == "erasure")
+
+    poll(lambda: not records(), 60, "the records of the deletions are removed")

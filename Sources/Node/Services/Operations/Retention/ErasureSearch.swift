@@ -15,7 +15,7 @@ struct ErasureSearch: Sendable {
         let record: WorkErasure
         let field: String
         let deleted: HybridTimestamp
-        /// Whether this node had all writes from before the deletion when the search began.
+        /// Whether this is the last search for the record.
         let isFinal: Bool
     }
 

@@ -15,6 +15,8 @@ package struct WorkErasures: Service {
 
     /// The pause between searches, which lets one search serve many deletions.
     private static let pauseMs: UInt64 = 500
+    /// How long a record waits for an absent member. A dead one would otherwise make the records pile up.
+    private static let longestWaitMs: UInt64 = 72 * 3_600_000
 
     private var search: ErasureSearch?
     /// The fields of the records that have had their first search, and the stamp of the oldest.
@@ -62,12 +64,12 @@ package struct WorkErasures: Service {
 
     private mutating func beginSearch(_ tx: borrowing Transaction) throws(NodeError) -> ErasureSearch? {
         guard tx.cluster.coordinator(of: WorkErasure.container, preferred: nil) == tx.cluster.me,
-            hasNews || oldestSearched.map({ Self.hasAllWrites(through: $0, tx) }) == true
+            hasNews || oldestSearched.map({ Self.isLastSearchDue(for: $0, tx) }) == true
         else { return nil }
         var targets: [ErasureSearch.Target] = []
         (hasNews, oldestSearched) = (false, nil)
         for field in tx.documents.fields(of: WorkErasure.container) {
-            let isFinal = Self.hasAllWrites(through: field.stamp, tx)
+            let isFinal = Self.isLastSearchDue(for: field.stamp, tx)
             if !isFinal { oldestSearched = min(oldestSearched ?? field.stamp, field.stamp) }
             guard isFinal || !searched.contains(field.name) else { continue }
             guard targets.count < DocumentMap.maximumChanges else {
@@ -94,7 +96,8 @@ package struct WorkErasures: Service {
         if !removals.isEmpty { try tx.put(WorkErasure.container, removals) }
     }
 
-    private static func hasAllWrites(through stamp: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
-        tx.cluster.isOnlyMember || tx.cluster.hasAllWrites(through: stamp)
+    private static func isLastSearchDue(for deletion: HybridTimestamp, _ tx: borrowing Transaction) -> Bool {
+        tx.cluster.isOnlyMember || tx.cluster.hasAllWrites(through: deletion)
+            || deletion.milliseconds + longestWaitMs < tx.cluster.stampMs
     }
 }
