@@ -26,7 +26,7 @@ def charges(operator) -> dict[str, int]:
             if kind["name"] == "blob" and kind["disk_bytes"] >= MIB}
 
 
-def expect_charges(operator, **expected: int):
+def expect_charges(operator, /, **expected: int):
     eventually(lambda: charges(operator), expected, f"{operator.node.name} charges {expected}")
 
 
@@ -117,7 +117,7 @@ def test_a_reference_to_anothers_upload_counts_for_its_writer(secured):
 def test_events_without_a_credential_stay_in_the_share_of_anonymous(secured):
     cluster = secured(flags=SPACE, anonymous="agent")
     for _ in range(8):
-        cluster.nobody.ok("POST", "/api/events", event("t", file_of(cluster.nobody)))
+        cluster.nobody.ok("POST", "/api/events", event("t", file_of(cluster.nobody), "anonymous"))
     expect_charges(cluster.operator, anonymous=8)
     assert send(cluster[0], os.urandom(MIB), cluster.nobody.headers).status_code == 507
 
@@ -172,7 +172,7 @@ def test_all_nodes_name_the_same_keepers_after_a_restart(secured):
         node.start()
         cluster.wait_ready()
     moved = referrers(operator, file)[1][2]
-    expected = [("context", "files", "a", "bob"), ("task", "picture", moved, "ada"), ("chat-message", said["id"], "plans", "kim"),
+    expected = [("context", "files", "key/a", "bob"), ("task", "picture", moved, "ada"), ("chat-message", said["id"], "plans", "kim"),
                 ("direct-message", sent["id"], "bob", "joe"), ("event", published["id"], "pictures", "eve")]
     for node in cluster:
         expect_charges(operator.at(node), ada=1, bob=1, eve=1, joe=1, kim=1)

@@ -198,6 +198,22 @@ struct BlobStoreTests {
         #expect(node.store.table.count == 0)
     }
 
+    @Test("Each keeper is charged once while there is a file, and the last one for the garbage")
+    func keepers() {
+        let (node, ada, bob) = (Bench(hasFile: false), Owner(key: "ada"), Owner(key: "bob"))
+        func charged() -> [Owner: Int] { node.store.table.charges.mapValues(\.bytes) }
+        for owner in [ada, bob, bob] { node.store.addReference(to: digest, of: owner, at: .never) }
+        #expect(charged() == [:])
+        _ = node.run(.listed([Bench.blob], isLast: true))
+        #expect(charged() == [ada: 10_000, bob: 10_000])
+        for owner in [ada, bob] { node.store.removeReference(to: digest, of: owner) }
+        #expect(charged() == [bob: 10_000])
+        node.store.addReference(to: digest, of: bob, at: .never)
+        for _ in 0..<2 { node.store.removeReference(to: digest, of: bob) }
+        #expect(charged() == [:])
+        #expect(node.store.table.garbageByOwner.mapValues(\.bytes) == [bob: 10_000])
+    }
+
     @Test("A reference that comes and goes starts the wait again")
     func revived() {
         let node = Bench(hasFile: true)

@@ -164,7 +164,8 @@ private struct ListedReferrer: JSONView {
         .computed("name", \.referrer.name, .anyName, "The id of the event, task or execution, or the document's name."),
         .computed(
             "place", \.referrer.place, .anyName,
-            "The topic, scope, receiver or chat of an event, or the field of a document, such as a context key."),
+            "The topic, scope, receiver or chat of an event, or the field of a document, such as `key/KEY` in a context."
+        ),
         .computed("owner", \.referrer.owner.name, .anyName, "The owner that is charged for the blob."),
     ]
 }

@@ -120,7 +120,7 @@ struct BlobShowCommand: AsyncCommand {
         name: "blob show", summary: "Show the values, work and events that refer to a blob, and their owners.",
         detail: """
             Each owner is charged for the blob until its referrers are deleted. PLACE is the field of a document, such as
-            a context key, or the topic, scope, receiver or chat of an event.
+            key/KEY in a context, or the topic, scope, receiver or chat of an event.
             """,
         examples: [("blob show sha256:9f86…", "why is this blob still stored?")])
     static var operands: [Operand<Self>] { [blobOperand(\.blob)] }
