@@ -64,7 +64,7 @@ def test_a_customer_at_its_share_stops_nobody_else_and_can_free_it(secured):
         assert paint(painter, task).ok
     expect_charges(cluster.operator, greedy=9, modest=1, operator=1)
     succeeded(hypha("task", "delete", "greedy-0", "--node", cluster[0].url, HYPHA_TOKEN=greedy.token))
-    greedy.ok("DELETE", "/api/tasks?status=completed")
+    greedy.ok("DELETE", "/api/tasks?end_at=2100-01-01T00:00:00Z")
     assert order(greedy, "more").ok
     expect_charges(cluster.operator, modest=1, operator=1)
 
