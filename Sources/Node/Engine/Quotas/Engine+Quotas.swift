@@ -36,7 +36,7 @@ struct QuotaState: Sendable {
 extension Engine {
     private static let memoryName = "documents_bytes"
     /// By default, a caller may fill the memory divided by this number. A role's `documents_bytes` overrides it.
-    private static let defaultShare = 4
+    package static let defaultShare = 4
     /// A put up to this size is exempt from the limits if it completes earlier work, such as finishing a task or
     /// revoking a token.
     private static let smallWriteBytes = 1_024

@@ -60,7 +60,7 @@ extension Engine {
         try checkIsKnown()
         for need in needs {
             // Managing a cluster that has keys requires a credential.
-            if need.verb == .manage, !currentRequest.caller.isAuthenticated, cluster.hasKeys { throw .needsKey }
+            if need.isManagement, !currentRequest.caller.isAuthenticated, cluster.hasKeys { throw .needsKey }
             guard let grants = currentRequest.caller.grants else { continue }
             if let pattern = need.pattern {
                 try check(need.verb, need.kind, all: pattern)

@@ -131,9 +131,13 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 /// Some names are reserved: the namespaces of shared context that are private to one agent, and for writers the scopes by
 /// which nodes route tasks. A pattern that starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
 /// `read context >` excludes `agent.ada`, and `read context agent.>` includes it. Denials match every name.
+/// `write cluster tokens` is reserved in the same way. A reserved pattern must be decided by its first segment.
 package struct Grants: Sendable {
     /// The namespaces that belong to one agent each.
     private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
+    /// The parts of the cluster for `write cluster tokens` and `manage cluster access`.
+    private static let tokens = AddressPattern([.text(Array("tokens".utf8))])
+    private static let access = AddressPattern([.text(Array("access".utf8))])
     /// The topics on which changes to the agents' private context namespaces are published.
     static let agentNamespaceTopics = AddressPattern(
         SystemTopic.contextPrefix.utf8.split(separator: UInt8(ascii: ".")).map { .text(Array($0)) }
@@ -143,7 +147,7 @@ package struct Grants: Sendable {
     private static let routingScopes = AddressPattern([.text(Array(RoutingScope.firstSegment.utf8)), .tail])
 
     /// The granted, denied and reserved names for one verb and kind.
-    private struct Rule: Sendable {
+    struct Rule: Sendable {
         /// Whether all names are allowed, so that no pattern needs to be checked.
         var isOpen = false
         var granted: [AddressPattern] = []
@@ -173,7 +177,7 @@ package struct Grants: Sendable {
 
     package let all: [Grant]
     /// Indexed by verb and kind, so that a check tests few patterns.
-    private let rules: [Rule]
+    let rules: [Rule]
 
     package init(_ all: [Grant]) {
         var rules = Array(repeating: Rule(), count: Grant.Verb.allCases.count * Grant.Kind.allCases.count)
@@ -182,6 +186,7 @@ package struct Grants: Sendable {
         }
         for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
         for verb in [Grant.Verb.write, .relay] { rules[Self.place(verb, .scope)].reserved = [Self.routingScopes] }
+        rules[Self.place(.write, .cluster)].reserved = [Self.tokens]
 
         for at in rules.indices {
             let isOpen = rules[at].allows(all: .everything)
@@ -192,8 +197,9 @@ package struct Grants: Sendable {
     }
 
     /// The narrower grants that `write task` and `read task` stand for. A worker sees the tasks that it is given, so
-    /// `work` follows only from both, and a denial of either denies it.
-    private static func implied(by all: [Grant]) -> [Grant] {
+    /// `work` follows only from both, and a denial of either denies it. `manage cluster access` includes
+    /// `write cluster tokens`.
+    static func implied(by all: [Grant]) -> [Grant] {
         let tasks = all.filter { $0.kind == .task }
         let (reads, writes) = (tasks.filter { $0.verb == .read }, tasks.filter { $0.verb == .write })
         var implied = (reads + writes).filter(\.isDenial).map { Grant(.work, .task, $0.pattern, isDenial: true) }
@@ -203,6 +209,8 @@ package struct Grants: Sendable {
                 if let both = read.pattern.intersection(write.pattern) { implied.append(Grant(.work, .task, both)) }
             }
         }
+        let managing = all.filter { $0.verb == .manage && $0.kind == .cluster && $0.pattern.covers(access) }
+        if !managing.isEmpty, !managing.contains(where: \.isDenial) { implied.append(Grant(.write, .cluster, tokens)) }
         return implied
     }
 
@@ -234,7 +242,7 @@ package struct Grants: Sendable {
         Grants(all.filter { $0.isDenial || $0.kind != .context || !Self.agentNamespaces.covers($0.pattern) })
     }
 
-    private static func place(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Int {
+    static func place(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Int {
         verb.index * Grant.Kind.allCases.count + kind.index
     }
 
@@ -312,7 +320,7 @@ extension AddressPattern {
     /// Matches every name.
     package static let everything = AddressPattern([.tail])
 
-    fileprivate var startsWithWildcard: Bool { segments.first == .any || segments.first == .tail }
+    var startsWithWildcard: Bool { segments.first == .any || segments.first == .tail }
 
     /// Whether it matches every address that another pattern matches.
     func covers(_ other: AddressPattern) -> Bool {
@@ -329,7 +337,7 @@ extension AddressPattern {
     }
 
     /// The pattern of the addresses that match both; nil if there are none.
-    fileprivate func intersection(_ other: AddressPattern) -> AddressPattern? {
+    func intersection(_ other: AddressPattern) -> AddressPattern? {
         guard overlaps(other) else { return nil }
         var common: [Segment] = []
         for (mine, theirs) in zip(segments, other.segments) {

@@ -20,6 +20,9 @@ package struct Need: Sendable {
         return (parameters.path[parameter] ?? parameters.query[parameter]).map { Need(verb, kind, Name($0)) }
     }
 
+    /// Whether it manages the cluster, which in a cluster with a key takes a credential.
+    var isManagement: Bool { verb == .manage || kind == .cluster && name == "tokens" }
+
     /// The request parameter that a route's placeholder refers to, such as `id` for the name `{id}`.
     package var parameter: String? { name?.text.dropping(prefix: "{").map { String($0.dropLast()) } }
 

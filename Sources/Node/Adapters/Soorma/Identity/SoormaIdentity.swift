@@ -9,7 +9,7 @@ import Soorma
 /// (`Access`) that only Soorma's routes accept, and whose subjects start with the tenant (`TenantScope`).
 ///
 /// A tenant's administrator delegates its own access: its key holds the grants that it hands out, and a new token
-/// inherits the issuer's denials and expiry. Only the grants for the new agent's own name are added.
+/// inherits the issuer's denials and expiry. It is a child of the key, so it also ends with the key.
 package struct SoormaIdentity: Service {
     package static let declarations = Declarations(
         reportedFields: [.principal: .all],
@@ -81,7 +81,7 @@ package struct SoormaIdentity: Service {
         return IssuedToken(token: NewToken.wrap(token, claims: claims))
     }
 
-    /// Issues a new key for the tenant's administrator, and revokes the caller's.
+    /// Issues a new key for the tenant's administrator, and revokes the caller's with the tokens that it has issued.
     static func rotateKey(_ request: TenantRequest, _ tx: inout Transaction) throws(NodeError) -> RotatedKey {
         let (tenant, caller) = (try managedTenant(request.tenancy, tx), tx.caller)
         var known = Access.principal(of: caller, tx)
@@ -89,7 +89,7 @@ package struct SoormaIdentity: Service {
         let owner = known ?? "\(tenant) admin"
         let name = caller.isOperator ? "\(tenant).\(owner)" : Name(caller.rights.subject)
         let grants = try delegate(administration(tenant), from: caller, to: name)
-        let key = try issue(grants, to: name, untilMs: expiry(of: caller), for: owner, &tx)
+        let key = try issue(grants, to: name, untilMs: expiry(of: caller), for: owner, replacesCaller: true, &tx)
         if case .token(let old, _)? = caller.identity {
             _ = try tx.with(Access.self) { try $0.revoke(Name(old), &$1) }
         }
@@ -106,7 +106,8 @@ package struct SoormaIdentity: Service {
     }
 
     private static func issue(
-        _ grants: [String], to subject: Name, untilMs: UInt64?, for principal: Name, _ tx: inout Transaction
+        _ grants: [String], to subject: Name, untilMs: UInt64?, for principal: Name, replacesCaller: Bool = false,
+        _ tx: inout Transaction
     ) throws(NodeError) -> String {
         let new = tx.call.attachment as? NewToken
         // Until the upgrade is finished, the grant cannot be stored, and every new token has all capabilities.
@@ -115,7 +116,7 @@ package struct SoormaIdentity: Service {
         return try tx.with(Access.self) {
             try $0.issue(
                 new, subject: subject, roles: [], grants: grants, untilMs: untilMs, for: principal,
-                audience: Dialect.soorma.audience, &$1)
+                audience: Dialect.soorma.audience, replacesCaller: replacesCaller, &$1)
         }
     }
 

@@ -11,6 +11,8 @@ extension Access {
     private static let revoking = RequestTraits(.write, frees: true, needsWritable: false)
     private static let tag = Tag("Access")
     private static let manage = [Need.manage("access")]
+    private static let writeTokens = [Need.write(.cluster, "tokens")]
+    private static let onlyDescendants = "Without `manage cluster access`, only the caller's descendants."
     private static let unknown = "The name is unknown."
 
     package static let routes: [Route<Self>] = [
@@ -28,50 +30,56 @@ extension Access {
         ) { (_, _: NoInput, tx) in try renewOwnToken(&tx) },
         Route(
             .get, "/api/access/check", "Check a grant",
-            about: "Checking another `subject` requires the grant `manage cluster access`.",
+            about: "A `subject` requires `manage cluster access`, or `write cluster tokens` and `act agent SUBJECT`.",
             tag: tag, needs: [], statuses: [404: "The subject has no valid token."]
         ) { .ok(try $0.check($1, $2)) },
         Route(
             .get, "/api/access/tokens", "List the tokens",
-            about: "Includes tokens that expired or were revoked in the last week. Secrets are never shown.", tag: tag,
-            needs: manage
+            about: "Includes tokens that expired or were revoked in the last week. Secrets are never shown. "
+                + onlyDescendants, tag: tag, needs: writeTokens
         ) { (_, page: Page<Name>, tx) in
-            try page.response(sorting: names(Token.prefix, tx.documents), tx.meter) { try Token($0, tx.documents) }
+            try page.response(sorting: names(Token.prefix, tx.documents), tx.meter) { (id) -> Token? in
+                guard let token = try Token(id, tx.documents), try isManaged(token, by: tx.caller) else { return nil }
+                return token
+            }
         },
         Route(
             .post, "/api/access/tokens", "Create a token",
             about:
                 "A node accepts the token as soon as it has replicated it. With `ack=mem:3`, the response waits until "
-                + "three nodes have.", tag: tag,
-            needs: manage,
+                + "three nodes have. The caller's credential is its parent: the token works only while that one does, "
+                + "and only for what both allow.", tag: tag,
+            needs: writeTokens,
             statuses: [
                 201: "The token. It cannot be shown again.", 404: "There is no such role.",
-                409: "`expires_at` has passed.",
+                409: "`expires_at` has passed, or the chain of parents is too long.",
             ], audit: .byHandler(["token.created"])
         ) { try $0.createToken($1, &$2) }.with { $0.attachment = NewToken.self },
         Route(
             .patch, "/api/access/tokens/{id}", "Change the expiry of a token",
-            about: "The secret stays the same. A token that has expired within the last week becomes valid again.",
+            about: "The secret stays the same. A token that has expired within the last week becomes valid again. "
+                + onlyDescendants,
             tag: tag,
-            needs: manage,
+            needs: writeTokens,
             statuses: [
                 200: "The token.", 404: unknown,
                 409: "The token is revoked, `expires_at` has passed, or another field differs.",
             ], audit: .byHandler(["token.renewed"])
         ) { (access, renewal: Renewal, tx) -> Response<Token> in
-            let token = try knownToken(renewal.path.id, tx)
+            let token = try managedToken(renewal.path.id, tx)
             try renewal.fixed.check(against: token.json, advice: "create another token")
             return try renewal.untilMs.map { try access.renew(token.id, untilMs: $0, &tx) } ?? .ok(token)
         }.with { $0.body?.isRequired = true }.example(#"{"expires_at":"2099-01-01T00:00:00Z"}"#),
         Route(
             .delete, "/api/access/tokens/{id}", "Revoke a token",
-            about: "Each node closes the token's streams and waiting requests when it receives the revocation.",
+            about: "Its descendants end with it. Each node closes their streams and waiting requests when it receives "
+                + "the revocation. " + onlyDescendants,
             tag: tag,
-            needs: manage, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown],
+            needs: writeTokens, traits: revoking, statuses: [204: "The token is revoked.", 404: unknown],
             audit: .byHandler(["token.revoked"])
         ) { (access, path: TokenPath, tx) -> Response<NoContent> in
-            let token = try knownToken(path.id, tx)
-            return .noContent(stamp: token.revokedMs == nil ? try access.revoke(sparingSuccessorOf: token, &tx) : nil)
+            let token = try managedToken(path.id, tx)
+            return .noContent(stamp: token.isRevokedItself ? nil : try access.revoke(sparingSuccessorOf: token, &tx))
         },
         Route(
             .get, "/api/access/roles", "List the roles", about: "Includes the built-in roles.", tag: tag,
@@ -95,6 +103,7 @@ extension Access {
             guard tx.documents.exists(Role.document(role.name)) else {
                 throw NodeError.notFound("there is no role \(role.name.shown); `hypha role list` shows the roles")
             }
+            try checkIsOutsideOwnChain(role: role.name, tx)
             return .noContent(stamp: try tx.put(Role.document(role.name), [.remove]))
         },
         Route(.get, "/api/access/tenants", "List the tenants", tag: tag, needs: manage) {
@@ -186,13 +195,17 @@ extension Access {
     }
 
     private struct IssuedToken: JSONView {
-        let id: Name, subject: Name, text: String, modelKey: String?
+        let id: Name, subject: Name, text: String, modelKey: String?, withheld: [String]
 
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName),
             .computed("token", \.text, .text),
             .computed("model_key", \.modelKey, .optional(.text), "A form of the token that can only call models.")
                 .omittingNull,
+            .computed(
+                "withheld_grants", \.withheld, .list(of: .text),
+                "The grants that are not fully in effect, because its parent lacks them; `everything` for an operator's."
+            ).omitting(json: "[]"),
         ]
     }
 
@@ -228,7 +241,9 @@ extension Access {
     // MARK: - Handlers
 
     private mutating func check(_ query: Check, _ tx: borrowing Transaction) throws -> Verdict {
-        if query.subject != nil { try tx.check(Self.manage) }
+        if let subject = query.subject {
+            try tx.check(tx.caller.may(.act, .agent, subject) ? Self.writeTokens : Self.manage)
+        }
         let wanted: Grant
         do throws(NodeError) { wanted = try Grant(query.grant) } catch {
             throw NodeError.badQuery("grant", error.problem)
@@ -236,8 +251,7 @@ extension Access {
         func allows(_ grants: Grants?) -> Bool { grants?.allows(wanted.verb, wanted.kind, all: wanted.pattern) ?? true }
         guard let subject = query.subject else { return Verdict(isAllowed: allows(tx.caller.grants), tokens: []) }
         let tokens = try self.tokens.valid(of: subject, tx).map { token in
-            let rights = try Self.rights(subject, roles: token.roles, more: token.effectiveGrants, tx.documents)
-            return Verdict.OfToken(id: token.id, isAllowed: allows(rights.grants))
+            Verdict.OfToken(id: token.id, isAllowed: allows(try token.rights(tx).grants))
         }
         guard !tokens.isEmpty else { throw NodeError.notFound("\(subject.shown) has no valid token") }
         return Verdict(isAllowed: tokens.contains(where: \.isAllowed), tokens: tokens)
@@ -247,6 +261,7 @@ extension Access {
         IssuedToken
     > {
         if let until = body.untilMs, until <= tx.nowMs { throw .conflict("expires_at has passed") }
+        try checkMayCreateToken(for: body.subject, tx)
         guard try tokens.valid(of: body.subject, tx).allSatisfy({ $0.principal == nil }) else {
             throw .conflict("a tenant has issued a token for \(body.subject.shown); revoke it, or choose another name")
         }
@@ -257,8 +272,10 @@ extension Access {
             new, subject: body.subject, roles: roles, grants: body.grants, untilMs: body.untilMs,
             isRenewable: body.isRenewable, &tx)
         let id = Name(new?.id ?? "")
+        let stated = try Self.rights(body.subject, roles: roles, more: body.grants, tx.documents).grants
+        let withheld = tx.caller.grants.map { stated?.exceeding($0).map(\.description) ?? ["everything"] } ?? []
         return .created(
-            IssuedToken(id: id, subject: body.subject, text: text, modelKey: new?.modelKey?.text),
+            IssuedToken(id: id, subject: body.subject, text: text, modelKey: new?.modelKey?.text, withheld: withheld),
             stamp: tx.documents.created(Token.document(id)))
     }
 
@@ -268,6 +285,7 @@ extension Access {
             throw .conflict("the role \(name) is built in; choose another name")
         }
         try Self.checkCanStore(body.grants, tx)
+        try Self.checkIsOutsideOwnChain(role: name, tx)
         let isNew = !tx.documents.exists(Role.document(name))
         guard !isNew || Self.names(Role.prefix, tx.documents).count < Self.maximumRoles else {
             throw NodeError(.limitReached, "the limit of \(Self.maximumRoles) roles is reached; remove one")

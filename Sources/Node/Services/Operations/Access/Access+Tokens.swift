@@ -8,22 +8,35 @@ import ServiceKit
 extension Access {
     /// Stores a token that the server generated, and returns the text for the client. If `principal` is given,
     /// `revoke(for:)` revokes the token together with that principal. Also deletes obsolete tokens.
+    ///
+    /// The caller's credential becomes the token's parent. With `replacesCaller`, the token gets the parent of the
+    /// caller's token instead, so that it outlives that token.
     package mutating func issue(
         _ new: NewToken?, subject: Name, roles: [Name], grants: [String], untilMs: UInt64? = nil,
         isRenewable: Bool = false,
-        for principal: Name? = nil, audience: String? = nil, _ tx: inout Transaction
+        for principal: Name? = nil, audience: String? = nil, replacesCaller: Bool = false, _ tx: inout Transaction
     ) throws(NodeError) -> String {
         guard let new else { throw .unavailable("tokens need OpenSSL 3 on this machine: apt-get install libssl3") }
         guard (1...LogEntry.maximumByBytes).contains(subject.text.utf8.count) else {
             throw .invalid("a token's subject must have 1 to \(LogEntry.maximumByBytes) bytes")
         }
-        guard !Owner.isReserved(subject) || roles.contains("operator") else {
+        guard !Owner.isReserved(subject) || roles.contains("operator") && tx.caller.isOperator else {
             throw .invalid("the subject \(subject) is reserved; choose another one")
         }
         for role in roles where try Role(role, tx.documents) == nil {
             throw .notFound("there is no role \(role.shown); `hypha role list` shows the roles")
         }
         try Self.checkCanStore(grants, tx)
+        var lineage = try Lineage(try TokenParent(tx.caller), tx.documents)
+        if replacesCaller, let replaced = lineage.ancestors.first { lineage = replaced.lineage }
+        guard lineage.ancestors.count < Lineage.maximumLength else {
+            throw .conflict(
+                "a chain has at most \(Lineage.maximumLength) tokens; create this one with an ancestor of your token")
+        }
+        // Refuse a token that could never be used.
+        if let parent = try lineage.rights(tx) {
+            _ = try Self.rights(subject, roles: roles, more: grants, tx.documents).narrowed(by: parent, tx.settings)
+        }
         let now = tx.nowMs
         try tokens.checkCapacity(for: tx.caller.owner, tx)
         let inUse = { [tokensInUse] () -> Set<Name>? in
@@ -38,6 +51,7 @@ extension Access {
             .create, Field.subject.set(subject), .set(field: Field.digest, value: new.digest), Field.roles.set(roles),
             Field.grants.set(grants), Field.created.set(now),
         ]
+        if let parent = lineage.parent { changes.append(Field.parent.set(parent)) }
         if let untilMs { changes.append(Field.until.set(untilMs)) }
         if isRenewable, let untilMs, untilMs > now { changes.append(Field.lifetime.set(untilMs - now)) }
         if let key = new.modelKey { changes.append(.set(field: Field.modelDigest, value: key.digest)) }
@@ -71,15 +85,16 @@ extension Access {
     /// Moves a token's expiry. A revocation has its own field, so it outranks a concurrent renewal.
     mutating func renew(_ id: Name, untilMs: UInt64, _ tx: inout Transaction) throws(NodeError) -> Response<Token> {
         let token = try Self.knownToken(id, tx)
-        guard token.revokedMs == nil else {
-            throw .conflict("token \(id.shown) was revoked; create a new one")
+        guard token.revocation == nil else {
+            throw .conflict("token \(id.shown) \(token.ending(tx) ?? "was revoked"); create a new one")
         }
+        try Self.checkIsOutsideOwnChain(token: id, tx)
         guard untilMs > tx.nowMs else { throw .conflict("expires_at has passed") }
         if token.isOver(atMs: tx.nowMs) {
-            try tokens.checkCapacity(for: Owner(tx.documents.owner(of: Token.document(id))), tx)
+            try tokens.checkCapacity(toRevive: id, tx)
         }
         // An earlier expiry retires the token, so its holder must not extend it again.
-        let retirement = untilMs < token.untilMs ? [Token.Field.lifetime.unset] : []
+        let retirement = untilMs < token.ownUntilMs ? [Token.Field.lifetime.unset] : []
         let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)] + retirement)
         tx.audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue)
         return .ok(try Self.knownToken(id, tx), stamp: stamp)
@@ -90,12 +105,12 @@ extension Access {
         guard let token = token(of: tx.caller, tx) else {
             throw .conflict("only a token of `hypha token create` can be renewed; send it as Authorization: Bearer")
         }
-        guard token.untilMs != .max else { return .ok(token) }
+        guard token.ownUntilMs != .max else { return .ok(token) }
         guard let lifetimeMs = token.lifetimeMs else {
             throw .forbidden("token \(token.id.shown) is not renewable; ask an operator for a new one")
         }
         let untilMs = tx.nowMs + lifetimeMs
-        guard untilMs > token.untilMs else { return .ok(token) }
+        guard untilMs > token.ownUntilMs else { return .ok(token) }
         let stamp = try tx.put(Token.document(token.id), [Token.Field.renewedUntil.set(untilMs)])
         tx.audit("token.renewed", ["id": .name(token.id), "expires_at": .time(untilMs)] as JSONValue)
         return .ok(try knownToken(token.id, tx), stamp: stamp)
@@ -110,8 +125,14 @@ extension Access {
     mutating func revoke(
         sparingSuccessorOf token: Token, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        let others = token.isOver(atMs: tx.nowMs) ? try tokens.valid(of: token.subject, tx) : []
-        let hasSuccessor = others.contains { $0.hasRights(of: token) }
+        let others = token.untilMs <= tx.nowMs ? try tokens.valid(of: token.subject, tx) : []
+        let old = try? token.rights(tx)
+        var hasSuccessor = false
+        for other in others where other.hasRights(of: token) {
+            // Its parent may withhold some of these rights.
+            guard let old, let new = try? other.rights(tx) else { continue }
+            hasSuccessor = hasSuccessor || new.grants.map { old.grants?.exceeding($0).isEmpty == true } ?? true
+        }
         return try revoke(token.id, setting: hasSuccessor ? Token.Field.superseded : Token.Field.revoked, &tx)
     }
 
@@ -126,7 +147,7 @@ extension Access {
 
     /// Revokes all tokens of a principal.
     package func revoke(for principal: Name, _ tx: inout Transaction) throws(NodeError) {
-        for token in try Token.all(tx.documents) where token.principal == principal && token.revokedMs == nil {
+        for token in try Token.all(tx.documents) where token.principal == principal && !token.isRevokedItself {
             try revoke(token.id, &tx)
         }
     }
@@ -147,7 +168,8 @@ extension Access {
     @Sendable static func revocations(_ documents: DocumentMap) throws -> [Name: HybridTimestamp] {
         var (ended, accepted) = ([Name: HybridTimestamp](), Set<Name>())
         for token in try Token.all(documents) where !token.isSuperseded {
-            guard token.revokedMs != nil, let write = documents.write(to: "revoked", of: Token.document(token.id))
+            guard let revoked = token.revocation?.token,
+                let write = documents.write(to: "revoked", of: Token.document(revoked))
             else {
                 accepted.insert(token.subject)
                 continue

@@ -129,12 +129,8 @@ package struct Access: Service {
             }
             let isModelKey = token.audience == nil && token.modelDigest?.equalsInConstantTime(digest) == true
             guard token.digest.equalsInConstantTime(digest) || isModelKey else { throw refusal("is invalid") }
-            guard token.revokedMs == nil else { throw refusal("was revoked") }
-            guard token.untilMs > now else { throw refusal("has expired; ask an operator for a new one") }
-            let full = try Self.rights(
-                token.subject, roles: token.roles, more: token.effectiveGrants, untilMs: token.untilMs,
-                audience: token.audience,
-                tx.documents)
+            if let ending = token.ending(tx) { throw refusal(ending) }
+            let full = try token.rights(tx)
             found = isModelKey ? full.forModelCalls : full
         case .statement(let statement):
             guard statement.untilMs > now else { throw refusal("has expired; get a new one from its issuer") }

@@ -22,6 +22,9 @@ package struct NewToken: Sendable {
 }
 
 /// A stored token. Times are in milliseconds since the Unix epoch.
+///
+/// This type decides whether a token has ended, and why. The revocation or expiry of an ancestor (`Lineage`) counts as the
+/// token's own.
 struct Token: JSONView {
     static let prefix = "token/"
 
@@ -42,18 +45,38 @@ struct Token: JSONView {
         static let superseded = Stored<UInt64>(.access, "superseded", .count)
         static let principal = Stored(.access, "principal", .anyName)
         static let audience = Stored(.access, "audience", .text)
+        static let parent = Stored<TokenParent>(.access, "parent", .record)
         /// Set if the token was created when grants for capabilities existed.
         static let namesCapabilities = Stored<Bool>(.access, "names_capabilities", .bool)
     }
 
+    struct Revocation: Sendable {
+        enum Cause: Sendable {
+            case request
+            /// The token had expired and had a successor. That does not stop its work.
+            case superseded
+            /// The token's parent is a signed credential whose key is no longer trusted.
+            case signerRemoved
+        }
+
+        /// The token that was revoked: this one or an ancestor.
+        let token: Name
+        let ms: UInt64
+        let cause: Cause
+    }
+
     let id, subject: Name
+    let lineage: Lineage
     let digest: [UInt8], modelDigest: [UInt8]?
     let roles: [Name]
     let grants: [String]
-    let createdMs, untilMs: UInt64
-    let revokedMs: UInt64?
-    /// Whether it was revoked only after it had expired and had a successor. That does not stop its work.
-    let isSuperseded: Bool
+    let createdMs: UInt64
+    /// The expiry that was set for this token, and the earliest one in its chain.
+    let ownUntilMs, untilMs: UInt64
+    /// Whether this token itself was revoked. That is final, whereas a removed signer can be trusted again.
+    let isRevokedItself: Bool
+    /// The earliest revocation in its chain. One that stops work takes precedence.
+    let revocation: Revocation?
     /// The validity that each renewal by its holder gives it; nil if the holder may not renew it.
     let lifetimeMs: UInt64?
     /// The identity in another service for which the token was issued. Revoking that identity revokes the token.
@@ -66,11 +89,21 @@ struct Token: JSONView {
         .computed("id", \.id, .anyName), .computed("subject", \.subject, .anyName, "The token's holder."),
         .computed("roles", \.roles, .list(of: .anyName)), .computed("grants", \.grants, .list(of: .text)),
         .computed("audience", \.audience, .optional(.text), "The only API that accepts the token.").omittingNull,
+        .computed("parent", \.lineage.parent, .optional(.record), "Its creator. A token from 0.3.0 has none.")
+            .omittingNull,
         .computed("created_at", \.createdMs, .time),
-        .computed("expires_at", { $0.untilMs == .max ? nil : $0.untilMs }, .optional(.time)).omittingNull,
+        .computed("expires_at", { $0.ownUntilMs == .max ? nil : $0.ownUntilMs }, .optional(.time)).omittingNull,
+        .computed(
+            "ancestor_expires_at", { $0.untilMs < $0.ownUntilMs ? $0.untilMs : nil }, .optional(.time),
+            "Set if an ancestor expires earlier. The token ends then, unless that ancestor is renewed."
+        ).omittingNull,
         .computed("renewable", { $0.lifetimeMs != nil }, .bool, "Whether its holder may renew it.").omitting(
             json: "false"),
         .computed("revoked_at", \.revokedMs, .optional(.time)).omittingNull,
+        .computed(
+            "revoked_with", { $0.revocation?.token == $0.id ? nil : $0.revocation?.token }, .optional(.anyName),
+            "The ancestor whose revocation has ended the token."
+        ).omittingNull,
     ]
 
     static func document(_ id: Name) -> String { DocumentKind.access.name(Name(prefix + id.text)) }
@@ -81,7 +114,7 @@ struct Token: JSONView {
     }
 
     /// Nil if there is no such token.
-    init?(_ id: Name, _ documents: DocumentMap) throws(NodeError) {
+    init?(_ id: Name, _ documents: DocumentMap, depth: Int = 0) throws(NodeError) {
         let fields = documents.fields(of: Self.document(id))
         guard let subject = try Field.subject.value(in: fields),
             let digest = fields.first(where: { $0.name == Field.digest })?.value
@@ -91,9 +124,20 @@ struct Token: JSONView {
         modelDigest = fields.first { $0.name == Field.modelDigest }?.value
         (createdMs, lifetimeMs) = (try Field.created.value(in: fields) ?? 0, try Field.lifetime.value(in: fields))
         let renewedMs = lifetimeMs == nil ? nil : try Field.renewedUntil.value(in: fields)
-        untilMs = max(try Field.until.value(in: fields) ?? .max, renewedMs ?? 0)
+        ownUntilMs = max(try Field.until.value(in: fields) ?? .max, renewedMs ?? 0)
+        let lineage = try Lineage(try Field.parent.value(in: fields), documents, depth: depth)
+        (self.lineage, untilMs) = (lineage, min(ownUntilMs, lineage.ancestors.first?.untilMs ?? .max))
         let (revoked, superseded) = (try Field.revoked.value(in: fields), try Field.superseded.value(in: fields))
-        (revokedMs, isSuperseded) = (revoked ?? superseded, revoked == nil && superseded != nil)
+        isRevokedItself = revoked != nil || superseded != nil
+        var times: [(ms: UInt64?, cause: Revocation.Cause)] = [(revoked, .request), (superseded, .superseded)]
+        for signer in lineage.parent?.signers ?? [] {
+            times.append((try SignerRecord.removalMs(of: signer, documents), .signerRemoved))
+        }
+        let own = times.map { time in time.ms.map { Revocation(token: id, ms: $0, cause: time.cause) } }
+        func rank(_ revocation: Revocation) -> (Int, UInt64) {
+            (revocation.cause == .superseded ? 1 : 0, revocation.ms)
+        }
+        revocation = (own + [lineage.ancestors.first?.revocation]).compactMap(\.self).min { rank($0) < rank($1) }
         principal = try Field.principal.value(in: fields)
         audience = try Field.audience.value(in: fields)
         namesCapabilities = try Field.namesCapabilities.value(in: fields) ?? false
@@ -102,7 +146,11 @@ struct Token: JSONView {
     /// Its own grants. A token from before the grants for capabilities keeps all capabilities.
     var effectiveGrants: [String] { namesCapabilities ? grants : grants + [CapabilityGrant.all] }
 
-    var endMs: UInt64 { min(revokedMs ?? .max, untilMs) }
+    var revokedMs: UInt64? { revocation?.ms }
+    var isSuperseded: Bool { revocation?.cause == .superseded }
+
+    /// When it ends or has ended. A token with a missing ancestor has never been valid at this node.
+    var endMs: UInt64 { lineage.missing == nil ? min(revokedMs ?? .max, untilMs) : createdMs }
 
     /// Whether it has all roles and grants of another token, and no further denial among its own grants.
     func hasRights(of other: Token) -> Bool {
@@ -111,7 +159,33 @@ struct Token: JSONView {
             && !added.contains { $0.hasPrefix("not ") }
     }
 
-    func isOver(atMs now: UInt64) -> Bool { revokedMs != nil || untilMs <= now }
+    func isOver(atMs now: UInt64) -> Bool { revocation != nil || untilMs <= now || lineage.missing != nil }
+
+    /// Whether a missing ancestor may still be on its way. Otherwise it has ended, and a node has deleted it.
+    func awaitsAncestor(_ tx: borrowing Transaction) -> Bool {
+        lineage.missing != nil && (tx.cluster.mayLackRevocations || tx.nowMs < createdMs + TokenIndex.keptMs)
+    }
+
+    /// Why it has ended, as the rest of a sentence that starts with "the token"; nil if it has not, or if that is not
+    /// known yet (`awaitsAncestor`).
+    func ending(_ tx: borrowing Transaction) -> String? {
+        func ended(with ancestor: Name, _ reason: String) -> String {
+            "has ended because its ancestor \(ancestor.shown) \(reason)"
+        }
+        if let revocation {
+            let reason =
+                revocation.cause == .signerRemoved
+                ? "was created with a credential whose signer is no longer trusted" : "was revoked"
+            return revocation.token == id ? reason : ended(with: revocation.token, reason)
+        }
+        let now = tx.nowMs
+        guard ownUntilMs > now else { return "has expired; ask an operator for a new one" }
+        if let expired = lineage.ancestors.first(where: { $0.ownUntilMs <= now }) {
+            return ended(with: expired.id, "has expired; ask an operator to renew that token, or for a new one")
+        }
+        guard let missing = lineage.missing, !awaitsAncestor(tx) else { return nil }
+        return ended(with: missing, "no longer exists; ask an operator for a new one")
+    }
 }
 
 /// The grants that make up the role `agent`. Adapters also use them for their tokens.

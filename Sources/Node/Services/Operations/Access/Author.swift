@@ -7,8 +7,8 @@ import ServiceKit
 /// request that started it has ended.
 ///
 /// An author is stored with the work. It records the credential and its roles instead of the resulting rights, so every
-/// later step runs with the roles' current grants (`Authors`). Revoking the credential stops the work. Expiry does not:
-/// work may outlive a short-lived token.
+/// later step runs with the roles' current grants (`Authors`). Revoking the credential or an ancestor stops the work.
+/// Expiry does not: work may outlive a short-lived token.
 package struct Author: Hashable, JSONRecord {
     /// The caller's name; empty for an operator without a credential.
     package private(set) var subject: Name = "unknown"
@@ -44,7 +44,9 @@ package struct Author: Hashable, JSONRecord {
         case .key: roles = Access.roles(.operator)
         case .token:
             guard let found = Access.token(of: caller, tx) else { return }
-            (token, roles, grants) = (found.id, found.roles, found.grants)
+            // Under a narrower parent, the role `operator` does not make an operator.
+            (token, grants) = (found.id, found.grants)
+            roles = found.roles.filter { $0 != "operator" || caller.isOperator }
         case .statement(let statement): (signers, roles) = (statement.signers, statement.roles.map { Name($0) })
         case .tenant, nil: break
         }
@@ -96,25 +98,36 @@ package struct Authors: Sendable {
 
     /// Returns the author as a caller with its current rights.
     ///
-    /// - Throws: 403 if its access was revoked.
+    /// - Throws: 403 if its access was revoked; 503 while an ancestor of its token has not reached this node.
     package mutating func caller(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Caller {
         guard !author.isPermanentOperator else { return .node(as: author.agent) }
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
             guard try !Self.isRevoked(author, tx) else {
-                throw NodeError(
-                    .forbidden,
-                    "the access of its author \(author.name.shown) was revoked, or its token is of another cluster; "
-                        + "put the workflow or schedule again with a valid token"
-                )
+                throw Self.refusal(of: author, tx)
             }
-            let rights = try Access.rights(
-                author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,
-                tx.documents)
+            let rights = try Self.rights(of: author, tx)
             return Caller(author.agent, identity: nil, rights: rights)
         }
         known[author] = found
         return try found.get()
+    }
+
+    private static func refusal(of author: Author, _ tx: borrowing Transaction) -> NodeError {
+        var reason = "was revoked, or its token is of another cluster"
+        if let id = author.token, let revoked = (try? Token(id, tx.documents))?.revocation?.token, revoked != id {
+            reason = "was revoked with its token's ancestor \(revoked.shown)"
+        }
+        return .forbidden(
+            "the access of its author \(author.name.shown) \(reason); put the workflow or schedule again with a valid "
+                + "token")
+    }
+
+    private static func rights(of author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
+        if let id = author.token { return try Access.knownToken(id, tx).rights(tx) }
+        return try Access.rights(
+            author.subject, isAuthenticated: author.isAuthenticated, roles: author.roles, more: author.grants,
+            tx.documents)
     }
 
     private static func isRevoked(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
@@ -122,12 +135,18 @@ package struct Authors: Sendable {
         guard let id = author.token else { return false }
         // A token is kept while work depends on it (`TokenIndex`). Nothing shows that a missing one was not revoked.
         guard let token = try Token(id, tx.documents), token.revokedMs == nil || token.isSuperseded else { return true }
+        guard token.lineage.missing == nil else { return !token.awaitsAncestor(tx) }
         guard token.isOver(atMs: tx.nowMs) else { return false }
-        // The token expired before any revocation, so its work continues. To let operators stop that work, it counts as
-        // revoked once the subject's newer tokens have all been revoked.
         let all = try Token.all(tx.documents)
         tx.meter.charge(steps: 100 * all.count)
-        let own = all.filter { $0.subject == author.subject }
+        let chain = [token] + token.lineage.ancestors
+        return chain.contains { [now = tx.nowMs] in $0.isOver(atMs: now) && isSubjectRevoked(after: $0, among: all) }
+    }
+
+    /// The work of a token that expired before any revocation continues. To let operators stop that work, the token counts
+    /// as revoked once the subject's newer tokens have all been revoked.
+    private static func isSubjectRevoked(after token: Token, among all: [Token]) -> Bool {
+        let own = all.filter { $0.subject == token.subject }
         guard let revokedMs = own.compactMap(\.revokedMs).max(), revokedMs >= token.endMs else { return false }
         return !own.contains { $0.revokedMs == nil && $0.untilMs > revokedMs }
     }

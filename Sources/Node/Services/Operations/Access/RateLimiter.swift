@@ -12,8 +12,8 @@ import JSON
 /// who have recently used at least the average are refused. If the debt still grows, so are all others but operators.
 package struct RateLimiter: Sendable {
     /// The default limits per millisecond of window length. For a 10 s window, they are 100,000 requests and 1 GiB.
-    private static let requestsPerMs = 10
-    private static let bytesPerMs = (1 << 30) / 10_000
+    fileprivate static let requestsPerMs = 10
+    fileprivate static let bytesPerMs = (1 << 30) / 10_000
     /// The maximum number of owners counted separately. Additional ones share one account until others go idle.
     private static let maximumAccounts = 65_536
     /// The period over which the owners of a tenant are compared.
@@ -127,5 +127,26 @@ package struct RateLimiter: Sendable {
         return NodeError(
             .rateLimited, "\(subject) has reached its limit of \(limit) at this node; retry in \(seconds) s",
             retrySeconds: seconds)
+    }
+}
+
+extension Rights.Limits {
+    /// The lower of each limit. Rates are compared in the longer window, and a limit that is not set has its default.
+    func narrowed(by parent: Self, _ settings: NodeSettings) -> Self {
+        let windowMs =
+            [self, parent].filter { $0.requests != nil || $0.bytes != nil }.map(\.withinMs).max() ?? withinMs
+        func lowerRate(_ limit: (Self) -> Int?, defaultPerMs: Int) -> Int? {
+            guard limit(self) != nil || limit(parent) != nil else { return nil }
+            let amounts = [self, parent].map { limits -> Double in
+                guard let amount = limit(limits) else { return Double(defaultPerMs) * Double(windowMs) }
+                return Double(amount) * Double(windowMs) / Double(limits.withinMs)
+            }
+            return Int(exactly: min(amounts[0], amounts[1]).rounded(.down)) ?? .max
+        }
+        let parentsShare = parent.documentsBytes ?? settings.documentsBytes / Engine.defaultShare
+        return Self(
+            requests: lowerRate({ $0.requests }, defaultPerMs: RateLimiter.requestsPerMs),
+            bytes: lowerRate({ $0.bytes }, defaultPerMs: RateLimiter.bytesPerMs), withinMs: windowMs,
+            documentsBytes: documentsBytes.map { min($0, parentsShare) } ?? parent.documentsBytes)
     }
 }

@@ -14,7 +14,8 @@ import ServiceKit
 /// | a signer | the time at which a node stopped trusting it, in milliseconds |
 /// | `node/<name>` | the signers that this node trusts |
 struct SignerRecord: Sendable {
-    private static let document = DocumentKind.access.name("signers")
+    static let key: Name = "signers"
+    private static let document = DocumentKind.access.name(key)
     private static let nodes = Table(.access, "node", .list(of: .text))
 
     private var removed: Set<String> = []
@@ -47,6 +48,11 @@ struct SignerRecord: Sendable {
         tx.documents.value(of: signer, in: document) != nil
     }
 
+    /// When a node stopped trusting a signer, in milliseconds; nil if none has.
+    static func removalMs(of signer: String, _ documents: DocumentMap) throws(NodeError) -> UInt64? {
+        try Stored<UInt64>(.access, signer, .count).value(in: documents.fields(of: document, prefix: signer))
+    }
+
     mutating func noteUse(of identity: Credential.Identity, _ tx: borrowing Transaction) {
         guard !isNeeded else { return }
         if case .statement = identity { isNeeded = true }
@@ -64,7 +70,7 @@ struct SignerRecord: Sendable {
         defer { (removed, isStale) = ([], false) }
         do throws(NodeError) {
             let (field, trusted) = (Self.nodes[Name(tx.settings.name)], Self.trusted(tx.settings))
-            let stored = try field.value(of: "signers", tx)
+            let stored = try field.value(of: Self.key, tx)
             let recorded = Set(stored ?? [])
             let now = JSONValue.number(Int(tx.nowMs)).encoded()
             var changes = removed.union(recorded).subtracting(trusted).sorted().map {

@@ -281,6 +281,7 @@ extension Workflows {
                 .checkIsExpected(schedule.workflow, by: schedule.author, at: schedule.owner.definedAt)
             if dueMs != nil { _ = try workflow(schedule.workflow, tx) }
         } catch {
+            guard error.category != .notReady else { return NextCheck(atMs: nil, isLive: true) }
             tx.log(.warning, "schedule \(name.shown) is stopped: \(error.message)")
             _ = try? tx.put(document, [schedule.owner[Self.stopped].set(error.message)])
             return .onChange

@@ -45,7 +45,7 @@ struct TokenCreateCommand: AsyncCommand {
         detail: """
             Prints the token, which cannot be shown again, after all live nodes have received it. Clients send it as
             Authorization: Bearer, and this program reads it from HYPHA_TOKEN. Without --role and --can, the token has
-            the role agent.
+            the role agent. It works only while your own credential does, and only for what both allow.
             """,
         examples: [
             ("token create ada", "a token with the role agent"),
@@ -77,6 +77,10 @@ struct TokenCreateCommand: AsyncCommand {
         let members = try await client.request(.get, "/api/cluster")["reachable"]?.plain ?? "1"
         let made = try await client.request(.post, "/api/access/tokens?ack=mem:\(members)", body: body)
         printOutput(settings.options.json ? line(made) : "\(made["token"]?.plain ?? "")\n")
+        guard let withheld = made["withheld_grants"]?.elements else { return }
+        printError(
+            "warning: these grants are not fully in effect, because your own credential lacks them: "
+                + printable(withheld.map(\.plain).joined(separator: ", ")))
     }
 }
 
@@ -84,17 +88,13 @@ struct TokenListCommand: AsyncCommand {
     var settings = OperatorOptions()
 
     static let page = HelpPage(
-        name: "token list", summary: "List the tokens with their roles and grants.",
+        name: "token list", summary: "List the tokens with their parents, roles and grants.",
         examples: [("token list --data ~/hypha", "authenticate with the key in a local node's data directory")])
     static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
-        try await settings.list(
-            "/api/access/tokens",
-            [
-                "ID": "id", "NAME": "subject", "ROLES": "roles", "GRANTS": "grants", "EXPIRES": "expires_at",
-                "REVOKED": "revoked_at",
-            ])
+        let items = try await settings.client().items("/api/access/tokens").items
+        printOutput(settings.options.json ? items.map(line).joined() : ListedToken.table(items.map(ListedToken.init)))
     }
 }
 
@@ -111,7 +111,7 @@ struct TokenRenewCommand: AsyncCommand {
     func execute() async throws {
         let token = try await Client.forUser(options.nodes, retryTimeout: .zero).request(
             .post, "/api/access/me/renew", body: [:])
-        let expiry = token["expires_at"].map { "is valid until \($0.plain)" } ?? "does not expire"
+        let expiry = ListedToken(token).expiry.map { "is valid until \($0.plain)" } ?? "does not expire"
         printOutput(options.json ? line(token) : "the token \(token["id"]?.plain ?? "") \(expiry)\n")
     }
 }
@@ -121,7 +121,7 @@ struct TokenRevokeCommand: AsyncCommand {
     var id = ""
 
     static let page = HelpPage(
-        name: "token revoke", summary: "Revoke a token, and end its streams and pending requests at every node.",
+        name: "token revoke", summary: "Revoke a token and its descendants, and end their connections at every node.",
         examples: [
             ("token revoke 3f9a01c2d4e5", "the id is shown by `hypha token list`, and follows hyt_ in the token")
         ])
@@ -129,8 +129,13 @@ struct TokenRevokeCommand: AsyncCommand {
     static var flags: [Flag<Self>] { OperatorOptions.flags(\.settings) }
 
     func execute() async throws {
-        try await settings.client().request(.delete, "/api/access/tokens/\(id)")
-        settings.options.confirm("revoked the token \(id)")
+        let client = try settings.client()
+        // List first, because the caller's own token may end. A failure here must not prevent the revocation.
+        let tokens = (try? await client.items("/api/access/tokens").items.map(ListedToken.init)) ?? []
+        try await client.request(.delete, "/api/access/tokens/\(id)")
+        let count = ListedToken.descendants(of: id, among: tokens).count { !$0.isRevoked }
+        let descendants = count == 0 ? "" : " and \(count) \(count == 1 ? "descendant" : "descendants")"
+        settings.options.confirm("revoked the token \(id)\(descendants)")
     }
 }
 
