@@ -42,6 +42,9 @@ struct EvictedNode: Scenario {
                 evicted.ring.dataKey(current.storageKey) == nil,
                 !evicted.authorities.contains(where: current.authorities.contains)
             else { throw Violation("an evicted node has neither the authority nor the data key", "node \(node)") }
+            guard let cutoff = current.ring.keyset?.cutoff, cutoff != evicted.ring.keyset?.cutoff else {
+                throw Violation("only the remaining nodes have the cut-off for tokens", "node \(node)")
+            }
         }
         try check(cluster, "an evicted node is not healthy") { (cluster) throws(Violation) in
             try cluster.ask(cluster.nodes[out], .get("/health")).status == 503

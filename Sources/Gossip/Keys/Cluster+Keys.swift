@@ -49,7 +49,8 @@ extension Cluster {
         /// The old keys stay valid for a while, and the new one inherits the keyset.
         case routine
         /// The old keys are dropped immediately, and the keyset is replaced. An evicted member receives neither.
-        case revoking(evicted: ReplicaID?)
+        /// All tokens end, except the kept ones (`TokenCutoff`).
+        case revoking(evicted: ReplicaID?, keptTokens: Set<String> = [])
     }
 
     /// Adds a key, which is used as soon as all linked peers have it.
@@ -61,10 +62,10 @@ extension Cluster {
         ring.add(key)
         switch rotation {
         case .routine: ring.passKeyset(to: key, secrets.cipher)
-        case .revoking(let evicted):
+        case .revoking(let evicted, let keptTokens):
             for old in secrets.ring.live { ring.drop(old.id) }
             if let evicted { ring.evict(evicted) }
-            ring.replaceKeyset(for: key, secrets.cipher)
+            ring.replaceKeyset(for: key, keeping: keptTokens, secrets.cipher)
         }
         learn(ring, now: now, into: &effects, &out)
     }
@@ -137,7 +138,10 @@ extension Cluster {
         out.append(littleEndian: seal.salt.last)
         out.append(varint: seal.counter(at: now))
         secrets.sharedRing.encode(into: &out)
-        if sharesKeyset { secrets.ring.encodeKeyset(into: &out) }
+        if sharesKeyset {
+            secrets.ring.encodeKeyset(into: &out)
+            secrets.ring.keyset?.cutoff?.encode(into: &out)
+        }
         effects.append(.write(link, Frame.end(start, into: &out)))
     }
 
@@ -151,6 +155,7 @@ extension Cluster {
         seal?.introduce(salt, after: try cursor.varint(bytes), now: now)
         var theirs = try KeyRing(&cursor, bytes)
         if cursor.remaining > 0 { try theirs.decodeKeyset(&cursor, bytes) }
+        try theirs.decodeCutoff(&cursor, bytes)
         // A damaged key keeps its id. If it counted, dropping the older keys would cut the peer off.
         let differing = secrets.ring.live.filter { own in
             !secrets.isDerived && theirs[own.id].map { !$0.isDropped && $0.secret != own.secret } == true

@@ -27,6 +27,8 @@ package struct Keyset: Equatable, Sendable {
     /// The secrets of the certificate authorities. The first one signs. There are others only if the keyset was derived
     /// from several valid keys, each of which could have signed client certificates.
     package internal(set) var authorities: [[UInt8]]
+    /// Set by the revocation that began this generation, unless a node of 0.3.0 made it.
+    package internal(set) var cutoff: TokenCutoff?
 
     /// Within a generation, the keyset that clients have known longer wins. An inherited one does so whatever the clocks say.
     func supersedes(_ other: Keyset) -> Bool {
@@ -84,12 +86,12 @@ extension KeyRing {
     }
 
     /// Starts the next generation, of which the holders of earlier keys can derive nothing.
-    mutating func replaceKeyset(for key: ClusterKey, _ cipher: some DatagramCipher) {
+    mutating func replaceKeyset(for key: ClusterKey, keeping tokens: Set<String> = [], _ cipher: some DatagramCipher) {
         prepareContents(cipher)
         guard let old = keyset, let dataKey = self[key.id]?.dataKey else { return }
         keyset = Keyset(
             generation: old.generation &+ 1, createdMs: key.createdMs, dataKey: key.id,
-            authorities: [cipher.random(Keyset.authorityBytes)])
+            authorities: [cipher.random(Keyset.authorityBytes)], cutoff: TokenCutoff(keeping: tokens, cipher))
         keep([dataKey])
     }
 
@@ -105,6 +107,11 @@ extension KeyRing {
         for ring in valid where (ring.keyset?.generation ?? .max) < keyset.generation {
             for key in ring.live where winner[key.id] == nil { drop(key.id) }
         }
+        // A node of 0.3.0 passes the keyset on without its cut-off.
+        let copies = valid.compactMap(\.keyset).filter {
+            $0.generation == keyset.generation && $0.createdMs == keyset.createdMs
+        }
+        self.keyset?.cutoff = keyset.cutoff ?? copies.compactMap(\.cutoff).first
     }
 
     private mutating func keep(_ added: [DataKey]) {
@@ -127,6 +134,7 @@ extension KeyRing {
         encodeKeyset(into: &out)
         Self.encode(keys.filter { !$0.isDropped }.compactMap(\.dataKey), into: &out)
         Self.encode(keys.filter(\.isDropped).compactMap(\.dataKey), into: &out)
+        keyset?.cutoff?.encode(into: &out)
         return out
     }
 
@@ -136,6 +144,7 @@ extension KeyRing {
         try stored.decodeKeyset(&cursor, bytes)
         let valid = try Self.decodeDataKeys(&cursor, bytes)
         let dropped = try Self.decodeDataKeys(&cursor, bytes)
+        try stored.decodeCutoff(&cursor, bytes)
         let missing = (valid + dropped).filter { dataKey($0.id) == nil }
         if isCurrent {
             keyset = [keyset, stored.keyset].compactMap { $0 }.min { $0.supersedes($1) }
@@ -171,6 +180,11 @@ extension KeyRing {
         )
         guard dataKeys.contains(where: { $0.id == decoded.dataKey }) else { throw .badValue(field: "data key") }
         keyset = decoded
+    }
+
+    mutating func decodeCutoff(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+        let cutoff = try TokenCutoff(&cursor, bytes)
+        keyset?.cutoff = cutoff
     }
 
     private static func encode(_ keys: [DataKey], into out: inout [UInt8]) {

@@ -4,17 +4,6 @@ import Gossip
 import JSON
 import ServiceKit
 
-/// Random bytes for a new key of the cluster, which the server attaches to the request.
-package struct KeyMaterial: Sendable {
-    let bytes: [UInt8]
-    let fingerprint: @Sendable (Cluster.Secrets) -> String?
-
-    /// `bytes` must be 36 random bytes. `fingerprint` identifies the certificate authority that signs.
-    package init(_ bytes: [UInt8], fingerprint: @escaping @Sendable (Cluster.Secrets) -> String? = { _ in nil }) {
-        (self.bytes, self.fingerprint) = (bytes, fingerprint)
-    }
-}
-
 /// The measurements that need clocks and sockets, which the server attaches to `/health` and `/metrics`.
 package struct ServerStatus: Sendable {
     let connections: Int
@@ -40,7 +29,7 @@ package struct ServerStatus: Sendable {
     }
 }
 
-/// The routes for the node's health, metrics, members, keys and presence. They need the engine itself, to which
+/// The routes for the node's health, metrics, members and presence. They need the engine itself, to which
 /// services have no access.
 extension NodeCore {
     typealias Entry = (Operation, Endpoint.Target)
@@ -197,97 +186,6 @@ extension NodeCore {
             return .ok(GivenUpDisk(successor: successor))
         }
         return [list, found, remove] + upgradeRoutes
-    }
-
-    // MARK: - Keys
-
-    private struct Rotation: JSONRecord {
-        var evicted: String?
-        var revokes = false
-        var isForced = false
-        static let fields: [JSONField<Self>] = [
-            .field(
-                "evict", \.evicted, .optional(.text(bytes: 1...Int.max)),
-                "The name or replica id of a member to evict. It does not get the new key. Implies `revoke`."
-            ).inQuery,
-            .field(
-                "revoke", \.revokes, .bool,
-                "Drop all older keys at once, and replace the certificate authority and the data key."
-            ).inQuery,
-            .field("force", \.isForced, .bool, "Evict or revoke although this node reaches no majority.").inQuery,
-        ]
-    }
-
-    private struct NewKey: JSONView {
-        let key: ClusterKey, fingerprint: String?
-        static let fields: [JSONField<Self>] = [
-            .computed("id", { "\($0.key.id)" }, .text), .computed("key", \.key.text, .text),
-            .computed("fingerprint", \.fingerprint, .optional(.text), "Identifies the certificate authority.")
-                .omittingNull,
-        ]
-    }
-
-    private struct NamedKey: JSONRecord {
-        var id = ""
-        static let fields: [JSONField<Self>] = [.required("id", \.id, .text, "The key's id.")]
-    }
-
-    private static var keyRoutes: [Entry] {
-        let (needs, noKeys) = (
-            [Need.manage("keys")], "The cluster has no key, or the keys cannot be changed at the moment."
-        )
-        let list = route(
-            .get, "/api/cluster/keys", "List the cluster's keys and the members that have them", label: "keys",
-            needs: needs,
-            statuses: [401: forOperator, 409: noKeys]
-        ) { (core, page: Page<Int>, _, _) in
-            try page.response(ranking: core.engine.listKeys(), core.engine.meter) { $0 }
-        }
-        let rotate = route(
-            .post, "/api/cluster/keys", "Create a new key",
-            about:
-                "Members switch to the new key as soon as all linked peers have it. They accept the old key until it "
-                + "is dropped.",
-            label: "keys", needs: needs,
-            statuses: [
-                201: "The new key. A machine that is offline when the old key is dropped must be given it by hand.",
-                401: forOperator,
-                404: "There is no such member.",
-                409: noKeys + " `evict` and `revoke` also need a majority, or `force`.",
-            ], audit: .byHandler(["key.created", "member.evicted", "authority.replaced"])
-        ) {
-            $0.attachment = KeyMaterial.self
-        } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
-            guard rotation.evicted != nil || rotation.revokes || !rotation.isForced else {
-                throw NodeError.invalid(
-                    field: "force",
-                    "only an eviction or a revocation can be forced; add `evict` or `revoke`, or omit `force`")
-            }
-            guard let material = request.attachment as? KeyMaterial else {
-                throw NodeError.unavailable("this node has no source of random bytes")
-            }
-            // A node whose disk has an entry, such as the audit event below, does not found a cluster by itself.
-            try core.engine.checkJoined()
-            let key = try core.engine.rotateKey(
-                random: material.bytes, evicting: rotation.evicted, revokes: rotation.revokes, force: rotation.isForced,
-                &reaction)
-            try core.audit(
-                rotation.evicted == nil ? "key.created" : "member.evicted", rotation.evicted ?? "", &reaction)
-            if rotation.revokes || rotation.evicted != nil { try core.audit("authority.replaced", "", &reaction) }
-            return .created(NewKey(key: key, fingerprint: core.engine.cluster.secrets.flatMap(material.fingerprint)))
-        }
-        let drop = route(
-            .delete, "/api/cluster/keys/{id}", "Drop a key",
-            about: "An offline member that has no other key must then be given a new one by hand.", label: "keys",
-            needs: needs,
-            statuses: [401: forOperator, 404: "There is no such key.", 409: noKeys], audit: .byHandler(["key.dropped"])
-        ) { (core, key: NamedKey, _, reaction) -> Response<NoContent> in
-            try core.engine.checkJoined()
-            try core.engine.dropKey(key.id, &reaction)
-            try core.audit("key.dropped", key.id, &reaction)
-            return .noContent()
-        }
-        return [list, rotate, drop]
     }
 
     // MARK: - Presence

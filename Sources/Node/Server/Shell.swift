@@ -515,7 +515,12 @@ final class Shell {
     /// token, or measurements.
     private func attachment(for request: Request, _ instance: Instance) -> (any Sendable)? {
         let type = request.endpoint?.operation.attachment
-        if type == KeyMaterial.self { return KeyMaterial(SystemCipher.randomBytes(36)) { $0.fingerprint } }
+        if type == KeyMaterial.self {
+            let documents = tenants.current.compactMapValues { tenants.instances[$0.id] }.mapValues {
+                $0.core.engine.documents
+            }
+            return KeyMaterial(SystemCipher.randomBytes(36), tenants: documents) { $0.fingerprint }
+        }
         if type == HostUsage.self { return usage(around: instance) }
         if type == NewToken.self {
             return try? CredentialReader.draw(own.core.engine.cluster.secrets?.fingerprint, tenant: instance.tenant)

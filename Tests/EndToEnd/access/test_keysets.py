@@ -188,7 +188,7 @@ def test_an_evicted_machine_has_neither_the_authority_nor_the_data_key(sites):
     site = sites(3).start()
     ada, evicted, stored = site.client("ada"), site[2], [site.store()]
     site.rotate()
-    printed = poll(lambda: site.operate("key", "rotate", "--evict", evicted.name), 20, "the eviction", every=0.5)
+    printed = poll(lambda: site.operate("key", "rotate", "--evict", evicted.name, "--keep", ada.token_id), 20, "the eviction", every=0.5)
     site.hand_out(printed.split()[-1])
     assert evicted.name not in site.operator.ok("GET", "/api/cluster/keys")[0]["missing"]
     assert "--fingerprint" in site.log_in(token=ada.token).stderr

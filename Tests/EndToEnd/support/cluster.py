@@ -105,7 +105,7 @@ class Process:
     def __init__(self, name: str, command: list[str], log: Path):
         self.name, self.command, self.log_path = name, command, log
         self.child: subprocess.Popen | None = None
-        self.started_at = 0
+        self.started_at, self.stdin = 0, subprocess.DEVNULL
 
     def start(self):
         assert not self.running, f"{self.name} runs already"
@@ -114,7 +114,7 @@ class Process:
             log.write(f"--- {time.strftime('%H:%M:%S')} {' '.join(self.command)}\n".encode())
             log.flush()
             self.child = subprocess.Popen(
-                self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=clean_environment()
+                self.command, stdin=self.stdin, stdout=log, stderr=log, env=clean_environment()
             )
         return self
 

@@ -85,6 +85,21 @@ struct KeysetTests {
         #expect(result.keyset == nil)
     }
 
+    @Test("A cut-off outlives a rotation at a node of 0.3.0, and is stored with the keyset")
+    func cutoff() throws {
+        let revoked = first.revoked(for: 2)
+        let cutoff = try #require(revoked.keyset?.cutoff)
+        var earlierRelease = revoked.rotated(to: 3)
+        earlierRelease.keyset?.cutoff = nil
+        let result = merged([first, revoked, earlierRelease])
+        #expect(result.keyset?.cutoff == cutoff)
+
+        var read = KeyRing(result.keys)
+        let bytes = result.storedKeyset
+        try read.mergeStoredKeyset(bytes.span.bytes, isCurrent: true)
+        #expect(read.keyset == result.keyset)
+    }
+
     @Test("Rotations add one data key in all, and the first one outlives its forgotten cluster key")
     func manyRotations() {
         var ring = first

@@ -131,13 +131,15 @@ package struct Grant: Hashable, Sendable, CustomStringConvertible {
 /// Some names are reserved: the namespaces of shared context that are private to one agent, and for writers the scopes by
 /// which nodes route tasks. A pattern that starts with a wildcard does not grant them, as in MQTT `#` does not match `$SYS` (MQTT 5.0, section 4.7.2). So
 /// `read context >` excludes `agent.ada`, and `read context agent.>` includes it. Denials match every name.
-/// `write cluster tokens` is reserved in the same way. A reserved pattern must be decided by its first segment.
+/// `write cluster tokens` and `read cluster secrets` are reserved in the same way. A reserved pattern must be decided by its first segment.
 package struct Grants: Sendable {
     /// The namespaces that belong to one agent each.
     private static let agentNamespaces = AddressPattern([.text(Array("agent".utf8)), .tail])
     /// The parts of the cluster for `write cluster tokens` and `manage cluster access`.
     private static let tokens = AddressPattern([.text(Array("tokens".utf8))])
     private static let access = AddressPattern([.text(Array("access".utf8))])
+    /// The part of the cluster that a caller must be able to read to obtain a cluster key.
+    package static let secrets = "secrets"
     /// The topics on which changes to the agents' private context namespaces are published.
     static let agentNamespaceTopics = AddressPattern(
         SystemTopic.contextPrefix.utf8.split(separator: UInt8(ascii: ".")).map { .text(Array($0)) }
@@ -187,6 +189,7 @@ package struct Grants: Sendable {
         for verb in Grant.Verb.allCases { rules[Self.place(verb, .context)].reserved = [Self.agentNamespaces] }
         for verb in [Grant.Verb.write, .relay] { rules[Self.place(verb, .scope)].reserved = [Self.routingScopes] }
         rules[Self.place(.write, .cluster)].reserved = [Self.tokens]
+        rules[Self.place(.read, .cluster)].reserved = [AddressPattern([.text(Array(Self.secrets.utf8))])]
 
         for at in rules.indices {
             let isOpen = rules[at].allows(all: .everything)

@@ -16,52 +16,76 @@ extension Engine {
         flushCluster(RawSpan(), &reaction)
     }
 
-    /// Adds a key made of these random bytes, and returns it. With `revokes`, all other keys are dropped immediately, and the
-    /// keyset is replaced. Like a removal, that needs a majority or `force`. Evicting a member implies it.
-    package mutating func rotateKey(
-        random: [UInt8], evicting name: String?, revokes: Bool, force: Bool, _ reaction: inout Reaction
-    ) throws(NodeError) -> ClusterKey {
-        try checkHasKeys()
-        guard cluster.secrets?.trial == nil else {
-            throw .conflict(
-                "no member has accepted the key that this node was started with; use another node, or restart this one "
-                    + "with the cluster's key or with --replace-keys")
-        }
+    /// Adds a key made of these random bytes, and returns it. The old keys stay valid.
+    package mutating func rotateKey(random: [UInt8], _ reaction: inout Reaction) throws(NodeError) -> ClusterKey {
+        try checkMayAddKey()
         createKeysetIfNeeded(&reaction)
-        let revokes = revokes || name != nil
-        guard cluster.keys.count < KeyRing.limit || revokes else {
+        guard cluster.keys.count < KeyRing.limit else {
             throw .conflict("the limit of \(KeyRing.limit) keys is reached; drop one first: hypha key drop ID")
         }
+        let key = ClusterKey(random: random, createdMs: nowMs(reaction))
+        cluster.rotate(to: key, .routine, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        flushCluster(RawSpan(), &reaction)
+        return key
+    }
+
+    /// Throws if the keys cannot be revoked now. Like a removal, that needs a majority or `force`. Returns the member to evict.
+    @discardableResult
+    package mutating func checkRevocation(evicting name: String?, force: Bool) throws(NodeError) -> ReplicaID? {
+        try checkMayAddKey()
         let evicted = try name.map { (name) throws(NodeError) in try self.member(named: name) }
         // A member without a link would miss the new key and be locked out along with the evicted one.
         let unlinked = cluster.membership.members.first { member in
             member.isPresent && ![replica, evicted].contains(member.replica)
                 && cluster.mesh.link(to: member.replica) == nil && !isEvicted(member)
         }
-        if revokes, let unlinked {
+        if let unlinked {
             throw .conflict(
                 "there is no link to \(unlinked.name) at the moment, so it would be evicted too; try again in a moment"
             )
         }
-        // The evicted member may be part of this majority, so `confirmDroppedKeys` might not find one afterwards.
-        let isMajorityEviction = revokes && majority.isHere
-        // Remove the member first, so that it receives the entry and learns the reason before its link closes.
-        if let member = listedMembers.first(where: { $0.replica == evicted }) {
-            try removeFromRoster(member, force: force, &reaction)
-        } else if let name {
+        if let name {
             try checkMayRemove(name, force: force)
-        } else if revokes, !force, !majority.isHere {
+        } else if !force, !majority.isHere {
             throw .conflict(
                 "this node reaches no majority, so most members would not get the new key; use another node, or add --force"
             )
         }
+        guard cluster.secrets?.ring.keyset != nil || cluster.needsKeyset else {
+            throw .unavailable("this node has not received the keyset yet; retry, or use another node")
+        }
+        return evicted
+    }
+
+    /// Replaces all keys by one that is made of these random bytes, and returns it. The keyset is replaced too, and all
+    /// tokens end except the kept ones.
+    package mutating func revokeKeys(
+        random: [UInt8], evicting name: String?, keeping tokens: Set<String>, force: Bool, _ reaction: inout Reaction
+    ) throws(NodeError) -> ClusterKey {
+        let evicted = try checkRevocation(evicting: name, force: force)
+        createKeysetIfNeeded(&reaction)
+        // The evicted member may be part of this majority, so `confirmDroppedKeys` might not find one afterwards.
+        let hasMajority = majority.isHere
+        // Remove the member first, so that it receives the entry and learns the reason before its link closes.
+        if let member = listedMembers.first(where: { $0.replica == evicted }) {
+            try removeFromRoster(member, force: force, &reaction)
+        }
         let key = ClusterKey(random: random, createdMs: nowMs(reaction))
         cluster.rotate(
-            to: key, revokes ? .revoking(evicted: evicted) : .routine, now: reaction.now, into: &clusterEffects,
+            to: key, .revoking(evicted: evicted, keptTokens: tokens), now: reaction.now, into: &clusterEffects,
             &reaction.bytes)
-        if isMajorityEviction { cluster.confirmDrops() }
+        if hasMajority { cluster.confirmDrops() }
         flushCluster(RawSpan(), &reaction)
         return key
+    }
+
+    private func checkMayAddKey() throws(NodeError) {
+        try checkHasKeys()
+        guard cluster.secrets?.trial == nil else {
+            throw .conflict(
+                "no member has accepted the key that this node was started with; use another node, or restart this one "
+                    + "with the cluster's key or with --replace-keys")
+        }
     }
 
     /// Confirms the dropped keys once this node reaches a majority without them. A link is better evidence than the

@@ -301,6 +301,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// The cluster's keys; nil if it has none.
     package var keyRing: KeyRing? { engine.cluster.secrets?.authorizingRing }
 
+    /// The cut-off of the latest revocation of the cluster key; nil if there was none, or this node has no keyset yet.
+    package var tokenCutoff: TokenCutoff? { engine.cluster.secrets?.ring.keyset?.cutoff }
+
     /// Replaces the keys that this node trusts from one source, and returns the previous ones.
     package mutating func trust(_ signers: Set<String>, from source: SignerSource) -> Set<String> {
         engine.settings.signers.updateValue(signers, forKey: source) ?? []

@@ -158,9 +158,7 @@ package struct Queues: Service {
         switch change {
         case .document(.group, let key): stale.note(key)
         case .document(.quarantine, _): for name in exchange(&quarantined, with: []) { touch(name) }
-        case .document(.access, _):
-            guard authors.note(change) else { break }
-            for (name, group) in groups where group.sponsorship != .unneeded { stale.note(Name(name)) }
+        case .document(.access, _): if authors.note(change) { recheckSponsors() }
         case .document: break
         case .event(let event):
             arrived.append(event)
@@ -171,7 +169,12 @@ package struct Queues: Service {
         }
     }
 
+    private mutating func recheckSponsors() {
+        for (name, group) in groups where group.sponsorship != .unneeded { stale.note(Name(name)) }
+    }
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
+        if authors.note(occurrence, tx) { recheckSponsors() }
         switch occurrence {
         case .frame(.groups, let peer, let bytes): read(bytes, from: peer, &tx)
         case .eventsDeleted: forgetDeleted(&tx)

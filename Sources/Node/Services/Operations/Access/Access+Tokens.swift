@@ -52,6 +52,7 @@ extension Access {
             Field.grants.set(grants), Field.created.set(now),
         ]
         if let parent = lineage.parent { changes.append(Field.parent.set(parent)) }
+        if let cutoff = tx.cluster.tokenCutoff { changes.append(Field.cutoff.set(cutoff.id)) }
         if let untilMs { changes.append(Field.until.set(untilMs)) }
         if isRenewable, let untilMs, untilMs > now { changes.append(Field.lifetime.set(untilMs - now)) }
         if let key = new.modelKey { changes.append(.set(field: Field.modelDigest, value: key.digest)) }

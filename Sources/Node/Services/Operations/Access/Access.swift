@@ -33,6 +33,7 @@ package struct Access: Service {
     /// When the connections have to be checked, for example because a credential expires.
     private var due: Instant?
     private var signers = SignerRecord()
+    private var sweep = CutoffSweep()
     private var counters = (unknown: 0, ended: 0)
 
     package init() {}
@@ -199,6 +200,7 @@ package struct Access: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         tokens.note(change)
+        sweep.note(change)
         switch change {
         case .document(.access, _), .everything: forgetRights()
         case .document, .event: return
@@ -233,6 +235,7 @@ package struct Access: Service {
         .record(wake: { $0.refusals.wake }) { $0.auditRefusals(&$1) },
         .index(wake: { $0.tokens.wake }) { $0.tokens.refresh($1) },
         .record { $0.signers.write(&$1) },
+        .record(wake: { $0.sweep.wake }) { $0.sweep.run(&$1) },
     ]
 
     private mutating func auditRefusals(_ tx: inout Transaction) {

@@ -46,6 +46,7 @@ struct Token: JSONView {
         static let principal = Stored(.access, "principal", .anyName)
         static let audience = Stored(.access, "audience", .text)
         static let parent = Stored<TokenParent>(.access, "parent", .record)
+        static let cutoff = Stored(.access, "cutoff", .text)
         /// Set if the token was created when grants for capabilities existed.
         static let namesCapabilities = Stored<Bool>(.access, "names_capabilities", .bool)
     }
@@ -67,6 +68,8 @@ struct Token: JSONView {
 
     let id, subject: Name
     let lineage: Lineage
+    /// The id of the `TokenCutoff` that its node had when it was created.
+    let cutoff: String?
     let digest: [UInt8], modelDigest: [UInt8]?
     let roles: [Name]
     let grants: [String]
@@ -138,6 +141,7 @@ struct Token: JSONView {
             (revocation.cause == .superseded ? 1 : 0, revocation.ms)
         }
         revocation = (own + [lineage.ancestors.first?.revocation]).compactMap(\.self).min { rank($0) < rank($1) }
+        cutoff = try Field.cutoff.value(in: fields)
         principal = try Field.principal.value(in: fields)
         audience = try Field.audience.value(in: fields)
         namesCapabilities = try Field.namesCapabilities.value(in: fields) ?? false
@@ -172,6 +176,7 @@ struct Token: JSONView {
         func ended(with ancestor: Name, _ reason: String) -> String {
             "has ended because its ancestor \(ancestor.shown) \(reason)"
         }
+        if isCutOff(tx) { return "was revoked together with the cluster key" }
         if let revocation {
             let reason =
                 revocation.cause == .signerRemoved

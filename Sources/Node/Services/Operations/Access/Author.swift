@@ -1,5 +1,6 @@
 import CRDT
 import Engine
+import Gossip
 import JSON
 import ServiceKit
 
@@ -21,6 +22,8 @@ package struct Author: Hashable, JSONRecord {
     /// The ids of the signers that vouched for a JSON Web Token, a certificate or an anonymous agent. The author loses
     /// access if any of them is no longer trusted (see `SignerRecord`).
     fileprivate var signers: [String]?
+    /// For an unrestricted operator: the id of its node's `TokenCutoff`. Any other cut-off ends the author's access.
+    fileprivate var cutoff: String?
 
     /// The stored form. Clients see only `name`.
     package static let fields: [JSONField<Self>] = [
@@ -30,6 +33,7 @@ package struct Author: Hashable, JSONRecord {
         .field("grants", \.grants, .list(of: .text)).omitting(json: "[]"),
         .field("token", \.token, .optional(.anyName)).omittingNull,
         .field("signers", \.signers, .optional(.list(of: .text))).omittingNull,
+        .field("cutoff", \.cutoff, .optional(.text)).omittingNull,
     ]
 
     /// An unknown author, who has no rights.
@@ -53,6 +57,7 @@ package struct Author: Hashable, JSONRecord {
         if let signer = caller.identity.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
             signers = [signer]
         }
+        if isPermanentOperator { cutoff = tx.cluster.tokenCutoff?.id }
     }
 
     package var name: Name { subject.isEmpty ? "operator" : subject }
@@ -62,7 +67,7 @@ package struct Author: Hashable, JSONRecord {
         account == Name(caller.rights.account) && subject == Name(caller.rights.subject)
     }
 
-    /// Whether the author is an operator whose access cannot be revoked.
+    /// Whether the author is an operator whose access ends only with a revocation of the cluster key.
     package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
     /// Whether some node has stopped trusting one of its signers, so that nodes may disagree about its rights.
@@ -83,6 +88,7 @@ package struct Author: Hashable, JSONRecord {
 /// Looks up the current rights of authors, and caches them until a token, role or key changes.
 package struct Authors: Sendable {
     private var known = Cache<Author, Result<Caller, NodeError>>(maximumCount: 4_096)
+    private var cutoffID: String?
 
     package init() {}
 
@@ -96,11 +102,26 @@ package struct Authors: Sendable {
         }
     }
 
+    /// Clears the cache if the cluster key was revoked, and returns whether it was.
+    package mutating func note(_ occurrence: Occurrence, _ tx: borrowing Transaction) -> Bool {
+        guard case .keysChanged = occurrence, cutoffID != tx.cluster.tokenCutoff?.id else { return false }
+        cutoffID = tx.cluster.tokenCutoff?.id
+        known.removeAll()
+        return true
+    }
+
     /// Returns the author as a caller with its current rights.
     ///
     /// - Throws: 403 if its access was revoked; 503 while an ancestor of its token has not reached this node.
     package mutating func caller(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Caller {
-        guard !author.isPermanentOperator else { return .node(as: author.agent) }
+        guard !author.isPermanentOperator else {
+            if let cutoff = tx.cluster.tokenCutoff, cutoff.id != author.cutoff {
+                throw .forbidden(
+                    "an operator created it before the cluster key was revoked, or in another cluster; check the "
+                        + "workflow or schedule, and put it again")
+            }
+            return .node(as: author.agent)
+        }
         if let found = known[author] { return try found.get() }
         let found = Result { () throws(NodeError) in
             guard try !Self.isRevoked(author, tx) else {
@@ -135,6 +156,7 @@ package struct Authors: Sendable {
         guard let id = author.token else { return false }
         // A token is kept while work depends on it (`TokenIndex`). Nothing shows that a missing one was not revoked.
         guard let token = try Token(id, tx.documents), token.revokedMs == nil || token.isSuperseded else { return true }
+        guard !token.isCutOff(tx) else { return true }
         guard token.lineage.missing == nil else { return !token.awaitsAncestor(tx) }
         guard token.isOver(atMs: tx.nowMs) else { return false }
         let all = try Token.all(tx.documents)

@@ -588,12 +588,7 @@ package struct Workflows: Service {
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         awaited.note(change)
-        if authors.note(change) {
-            cache.widenChanges()
-            archivedWaits.restart()
-            documents.recheckLive()
-            schedules.recheckLive()
-        }
+        if authors.note(change) { recheckRights() }
         switch change {
         case .everything:
             (index, expiredWaits, ownerTokens) = (ExecutionIndex(), ExpiredWaits(), [:])
@@ -637,8 +632,16 @@ package struct Workflows: Service {
         }
     }
 
+    private mutating func recheckRights() {
+        cache.widenChanges()
+        archivedWaits.restart()
+        documents.recheckLive()
+        schedules.recheckLive()
+    }
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         mover.note(occurrence)
+        if authors.note(occurrence, tx) { recheckRights() }
         switch occurrence {
         // The report after a partition needs all parts.
         case .membersChanged: cache.widenChanges()

@@ -43,6 +43,13 @@ package struct Keyboard {
         return trimmed(readLine() ?? "")
     }
 
+    /// Asks a question that has the default answer no. Without a terminal, it asks nothing and returns true.
+    static func confirms(_ question: String) -> Bool {
+        guard Keyboard().isInForeground else { return true }
+        writeAll(Array("\(question) [y/N] ".utf8), to: STDERR_FILENO)
+        return ["y", "yes"].contains(trimmed(readLine() ?? "").lowercased())
+    }
+
     /// Returns the keys pressed since the last call. Ignores escape sequences, such as cursor and function keys.
     func read() -> [UInt8] {
         var buffer = [UInt8](repeating: 0, count: 64)

@@ -4,7 +4,7 @@ import JSON
 import Transport
 
 /// Warns of the listed keys from which the certificate authority is derived, because a drop cannot take it from them.
-private func warnOfSigning(by keys: [JSONValue]) {
+func warnOfSigning(by keys: [JSONValue]) {
     for key in keys where key["reveals_authority"]?.plain == "true" {
         printError(
             "warning: the certificate authority is derived from the key \(printable(key["id"]?.plain ?? "")), which can "
@@ -35,72 +35,10 @@ struct KeyListCommand: AsyncCommand {
     }
 }
 
-struct KeyRotateCommand: AsyncCommand {
-    var settings = OperatorOptions()
-    var evicted: String?
-    var revokes = false
-    var isForced = false
-
-    static let page = HelpPage(
-        name: "key rotate", summary: "Rotate the cluster key without a restart.",
-        detail: """
-            The old key stays valid for --forget-after, and until every member has the new one, so that offline
-            members can rejoin. Clients keep their tokens and the certificate authority.
-
-            With --revoke or --evict, the old keys are dropped immediately, and the authority and the data key are
-            replaced. Members that are offline at that time must be given the new key manually (HYPHA_KEY).
-            """,
-        examples: [
-            ("key rotate --data ~/hypha", "rotate the key"),
-            ("key rotate --data ~/hypha --evict node-3", "rotate the key and evict node-3"),
-        ])
-    static var flags: [Flag<Self>] {
-        [
-            .value(
-                "evict", "NODE", \.evicted, "Evict this member by withholding the new key", variable: false, Read.text),
-            .toggle("revoke", \.revokes, "Revoke the old keys and the authority, after a leak", variable: false),
-            .toggle("force", \.isForced, "Evict or revoke without a majority", variable: false),
-        ]
-            + OperatorOptions.flags(\.settings, includesTenant: false)
-    }
-
-    func execute() async throws {
-        let client = try settings.client()
-        let response = try await client.request(
-            .post,
-            Client.Path("/api/cluster/keys").query([
-                "evict": evicted, "revoke": revokes ? "true" : nil, "force": isForced ? "true" : nil,
-            ]))
-        if evicted == nil, !revokes { warnOfSigning(by: (try? await client.items("/api/cluster/keys").items) ?? []) }
-        guard !settings.options.json else { return printOutput(line(response)) }
-        printOutput("the cluster's new key is \(response["id"]?.plain ?? "")\n")
-        guard evicted != nil || revokes, let key = response["key"]?.string else { return }
-        let fingerprint = response["fingerprint"]?.plain ?? ""
-        printOutput("remote clients must log in again: hypha login URL --fingerprint \(printable(fingerprint))\n")
-        printOutput("members that were offline need this key: \(printable(key))\n")
-        // The revocation has succeeded even if this check fails.
-        guard let names = try? await members(without: key, fingerprint), !names.isEmpty
-        else { return }
-        printError(
-            "warning: the new key is not confirmed by \(printable(names.prefix(10).joined(separator: ", "))); restart "
-                + "each member that stays unreachable in `hypha members` with that key")
-    }
-
-    /// The members that have not linked with the new key within five seconds. They may have been offline, or have revoked
-    /// the old key themselves at the same time.
-    private func members(without key: String, _ fingerprint: String) async throws -> [String] {
-        guard let node = settings.options.nodes.first else { return [] }
-        let authority = node.isSecure ? try await ClusterAuthority.Download(from: node).certificate(fingerprint) : nil
-        var client = Client(nodes: [node], token: try OperatorToken.make(from: key), trust: .only(authority ?? ""))
-        client.retryTimeout = .zero
-        return try await client.members(lackingAllOf: { Array($0.prefix(1)) })
-    }
-}
-
 extension Client {
     /// The members that confirm none of the selected keys within five seconds. Links are renewed after a change of the
     /// keys, so one reading could name a healthy member.
-    fileprivate func members(lackingAllOf select: ([JSONValue]) -> [JSONValue]) async throws -> [String] {
+    func members(lackingAllOf select: ([JSONValue]) -> [JSONValue]) async throws -> [String] {
         var names: [String] = []
         for _ in 0..<25 {
             let keys = select(try await items("/api/cluster/keys").items)

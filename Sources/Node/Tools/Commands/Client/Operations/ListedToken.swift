@@ -13,7 +13,7 @@ struct ListedToken {
     /// The id of its parent, if that is a token.
     var parentID: String? { json["parent"]?["type"]?.string == "token" ? json["parent"]?["id"]?.string : nil }
 
-    private var parentText: String {
+    var parentText: String {
         guard let parent = json["parent"] else { return "from 0.3.0" }
         return [parent["type"], parent["id"] ?? parent["subject"]].compactMap { $0?.plain }.joined(separator: " ")
     }
