@@ -31,7 +31,7 @@ class Machine:
         self.directory, self.url, self.token = directory, url, token
 
     def run(self, *arguments: str, **variables: str) -> subprocess.CompletedProcess:
-        return hypha(*arguments, XDG_CONFIG_HOME=str(self.directory), **variables)
+        return hypha(*arguments, XDG_CONFIG_HOME=str(self.directory), HYPHA_NODES=self.url, **variables)
 
     def output(self, *arguments: str) -> str:
         return succeeded(self.run(*arguments)).strip()
@@ -123,7 +123,7 @@ def test_after_the_steps_for_a_stolen_machine_the_thief_is_out_and_honest_agents
         cut_off(first, absent, stolen)
         cut_off(absent, first)
         stolen.command += ["--anonymous", "operator"]
-        stolen.start()
+        cut_off(stolen.start(), first)
         poll(lambda: first.reachable() == 1 and absent.reachable() == 2, 30, "the partition is noticed")
         unknown = [mint(Client(absent, leaked), "early"), mint(Client(stolen, leaked), "own")]
 

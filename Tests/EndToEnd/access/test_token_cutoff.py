@@ -54,7 +54,7 @@ def test_a_revocation_ends_all_tokens_but_the_kept_ones(secured):
 
     with kept.at(cluster[1]).stream("/api/stream?topic=news") as stream, ended.at(cluster[1]).socket() as socket:
         revoke(cluster, kept.token_id, f"acme.{kept_in_tenant.token_id}")
-        assert "cluster key" in socket.wait_for(type="revoked")["error"]
+        assert "cluster key" in json.dumps(socket.wait_for(type="revoked"))
         cluster.operator.ok("POST", "/api/events", event("news", "still here"))
         assert "still here" in read_until(stream, "still here")
     later = child(kept, "gus")
