@@ -83,7 +83,7 @@ actor AgentTokens {
             log(key.agent, "may offer any capability, until the cluster's upgrade is finished and the runner restarts")
             created = try await request(Key(agent: key.agent, permissions: fallback), untilMs: untilMs)
         }
-        if let missing = created["ineffective_grants"]?.elements, !missing.isEmpty {
+        if let missing = created["withheld_grants"]?.elements, !missing.isEmpty {
             let grants = missing.map { "`\($0.plain)`" }.joined(separator: ", ")
             log(key.agent, "the runner's token lacks \(grants), and so does this agent; \(Problem.adviceForRunner)")
         }

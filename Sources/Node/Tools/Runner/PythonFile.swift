@@ -38,6 +38,8 @@ final class PythonFile: Sendable {
         var startedNs = 0
         /// The agent as which the process acts outside its tasks, and under which its problems are shown.
         var name: String?
+        /// The agents that it may run. The runner acts on its messages with its own token, so it ignores those about others.
+        var admitted: Set<String> = []
         /// The seconds since the last message; nil while the process loads, which may take long.
         var silence: Int?
         /// The `began` messages, by agent and task.
@@ -152,6 +154,7 @@ final class PythonFile: Sendable {
                 tokens.append((agent, .string(token)))
             }
         }
+        state.withLock { $0.admitted = Set(agents) }
         process.send(["tokens": .object(tokens), "retired": .texts(agents.filter(context.isRetired))])
         deployment.hasLoaded.store(true, ordering: .relaxed)
         deployment.drainPredecessors()
@@ -175,7 +178,7 @@ final class PythonFile: Sendable {
 
     private func handle(_ message: JSONValue, _ agents: Promise<JSONValue>) {
         if message["agents"] != nil { agents.fulfill(message) }
-        if let agent = message["retired"]?.string {
+        if let agent = message["retired"]?.string, state.withLock({ $0.admitted.contains(agent) }) {
             deployment.context.noteRetirement(of: agent, in: deployment.program.path)
         }
         if let task = message["stuck"]?.string {
@@ -184,7 +187,9 @@ final class PythonFile: Sendable {
         state.withLock { state in
             if message == [:] { state.silence = 0 }
             let agent = message["agent"]?.string ?? ""
-            if let task = message["began"]?.string { state.heldTasks[[agent, task]] = message }
+            if let task = message["began"]?.string, state.admitted.contains(agent) {
+                state.heldTasks[[agent, task]] = message
+            }
             if let task = message["ended"]?.string { state.heldTasks[[agent, task]] = nil }
             for path in message["files"]?.elements?.compactMap(\.string) ?? [] where state.imports[path] == nil {
                 // A file that has changed since the start may have been imported before that.
