@@ -37,6 +37,7 @@ def test_a_paused_execution_shows_its_bug_and_steps_and_is_resumed_and_forked(pa
     expect(group(page, "Traceback of the bug")).to_have_text("refund.py, line 7")
     click(page, "load#1", "link")
     expect(region(page, "Recorded step load#1")).to_contain_text(re.compile("'B42'.*<b>order</b>"))
+    expect(region(page, "Recorded step load#1")).to_contain_text(re.compile(f"Written by.*{holder.agent}"))
     assert violations(page) == []
     click(page, "Resume")
     page.get_by_role("dialog").get_by_role("combobox").select_option(label="Keep their outcomes and continue")

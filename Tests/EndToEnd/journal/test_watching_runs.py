@@ -253,7 +253,7 @@ def test_the_commands_show_steps_costs_and_warnings(one, model):
     assert re.search(r"completed \(1 warning\) .* 2\.00 +work\n1 task", run("tasks", "--conversation", conversation))
     for command in ("execution", "show", turn.execution), ("task", "steps", posted.id):
         text = run(*command)
-        for line in (rf"chat +model {model} +completed +\d+ +3 +2\.00 +replayed\n", "tool refund .* ran 2 times, warning\n",
+        for line in (rf"chat +model {model} +completed +\d+ +3 +2\.00 +a\w{{32}} +replayed\n", "tool refund .* ran 2 times, warning\n",
                      "handoff to billing", r"3 tokens, 2\.00 USD\nwarning: .*refund was interrupted"):
             assert re.search(line, text), text
         assert not re.search("diagnosis|treatment", text)
