@@ -114,7 +114,7 @@ struct NameRegistry: Sendable {
         let manifest = try await find("/api/agents/\(name)")
         if let token = try await find("/api/access/check?subject=\(name)&grant=read%20cluster%20status") {
             let ids = token["tokens"]?.elements?.compactMap { $0["id"]?.string } ?? []
-            return (true, "belongs to the holder of the token \(Self.list(ids))")
+            return (true, "belongs to a client with a token of its own, whose id is \(Self.list(ids))")
         }
         return (manifest != nil, manifest?["online_status"] == "online" ? "is run by another client" : nil)
     }
