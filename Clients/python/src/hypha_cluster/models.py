@@ -445,8 +445,10 @@ class Schedule(_Model):
     missed: Literal["last", "none", "all"]
     next_at: datetime | None
     paused: bool
-    #: The reason why it no longer runs, such as the deletion of its workflow.
+    #: The reason why it no longer runs, such as the deletion of its workflow or the expiry of its author's token.
     stopped: str | None
+    #: The reason why the last run that was due has not started, such as its author's rate limit.
+    refused: str | None = None
 
 
 class LogLine(_Model):

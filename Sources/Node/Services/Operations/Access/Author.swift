@@ -178,3 +178,18 @@ extension Access {
     /// The roles of a client without a credential.
     static func roles(_ role: AnonymousRole) -> [Name] { role == .none ? [] : [Name(role.rawValue)] }
 }
+
+extension Author {
+    /// Whether its token has ended, which includes an expiry.
+    package func hasEndedToken(_ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        guard let token else { return false }
+        return try Token(token, tx.documents)?.isOver(atMs: tx.nowMs) ?? true
+    }
+
+    /// The same subject with another of its tokens.
+    func replacingToken(with new: Token) -> Author {
+        var author = self
+        (author.token, author.roles, author.grants) = (new.id, new.roles, new.grants)
+        return author
+    }
+}

@@ -45,6 +45,23 @@ package struct RateLimiter: Sendable {
         var requests = 0
         var bytes = 0
         var time = Bucket(percentOfCore: 50)
+
+        /// Adds to the current window, and returns the limit that is now exceeded, if any.
+        mutating func count(requests added: Int, bytes addedBytes: Int, under limits: Rights.Limits, now: Instant)
+            -> String?
+        {
+            let end = now.advanced(milliseconds: limits.withinMs)
+            if now >= windowEnd { (windowEnd, requests, bytes) = (end, 0, 0) }
+            // End the current window earlier if the caller's role has been given a shorter one since it began.
+            windowEnd = min(windowEnd, end)
+            requests += added
+            bytes += addedBytes
+            let maximumRequests = RateLimiter.maximumRequests(limits)
+            let maximumBytes = limits.bytes ?? RateLimiter.bytesPerMs * Int(limits.withinMs)
+            guard requests > maximumRequests || bytes > maximumBytes else { return nil }
+            let limit = requests > maximumRequests ? "\(maximumRequests) requests" : "\(maximumBytes) bytes"
+            return "\(limit) in \(limits.withinMs / 1_000) s"
+        }
     }
 
     private var accounts: [Owner: Account] = [:]
@@ -66,22 +83,35 @@ package struct RateLimiter: Sendable {
         guard !rights.isOperator else { return }
         let key = key(owner, now)
         var account = accounts[key] ?? Account()
-        let windowEnd = now.advanced(milliseconds: limits.withinMs)
-        if now >= account.windowEnd { (account.windowEnd, account.requests, account.bytes) = (windowEnd, 0, 0) }
-        // End the current window earlier if the caller's role has been given a shorter one since it began.
-        account.windowEnd = min(account.windowEnd, windowEnd)
-        account.requests += requests
-        account.bytes += bytes
-        let maximumRequests = limits.requests ?? Self.requestsPerMs * Int(limits.withinMs)
-        let maximumBytes = limits.bytes ?? Self.bytesPerMs * Int(limits.withinMs)
-        guard account.requests <= maximumRequests, account.bytes <= maximumBytes else {
-            let limit = account.requests > maximumRequests ? "\(maximumRequests) requests" : "\(maximumBytes) bytes"
-            throw refusal(
-                owner.name.shown, "\(limit) in \(limits.withinMs / 1_000) s", account.windowEnd.milliseconds(since: now)
-            )
+        if let limit = account.count(requests: requests, bytes: bytes, under: limits, now: now) {
+            throw refusal(owner.name.shown, limit, account.windowEnd.milliseconds(since: now))
         }
         if let ms = account.time.debtMs(now) { throw refusal(owner.name.shown, "processor time", ms) }
         accounts[key] = account
+    }
+
+    /// Counts a run of a schedule as a request of its author. Runs leave the last quarter of the requests to the author, who
+    /// could otherwise not pause or delete the schedule.
+    ///
+    /// - Throws: 429. Its message is stored, so it has no waiting time.
+    package mutating func chargeScheduledRun(bytes: Int, to rights: Rights, now: Instant) throws(NodeError) {
+        guard !rights.isOperator else { return }
+        var limits = rights.limits
+        let maximum = Self.maximumRequests(limits)
+        limits.requests = maximum - maximum / 4
+        let key = key(rights.owner, now)
+        var account = accounts[key] ?? Account()
+        if let limit = account.count(requests: 1, bytes: bytes, under: limits, now: now) {
+            throw NodeError(
+                .rateLimited,
+                "its author \(rights.owner.name.shown) has reached its limit of \(limit) for scheduled runs; run it less "
+                    + "often or with a smaller input, or ask an operator for a role with higher limits")
+        }
+        accounts[key] = account
+    }
+
+    private static func maximumRequests(_ limits: Rights.Limits) -> Int {
+        limits.requests ?? requestsPerMs * Int(limits.withinMs)
     }
 
     /// Deducts measured processor time from an owner's bucket and, in a tenant's core, from the common one.

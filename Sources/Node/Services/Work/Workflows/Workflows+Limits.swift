@@ -7,10 +7,11 @@ import Tasks
 
 /// The limits that the owners of workflows, schedules and executions share.
 ///
-/// An execution is charged to its author, even if a schedule, a parent or a worker's call starts it. Work that is
-/// running may exceed the share at which new work is refused, so that it can finish.
+/// An execution counts for an `ExecutionAccount`. Work that is running may exceed the share at which new work is refused,
+/// so that it can finish.
 extension Workflows {
     private static let remedy = "wait until some end, or cancel some"
+    private static let runningName = "running_executions"
     private static let memoryName = "running_executions_bytes"
     private static let finishedName = "finished_executions_bytes"
     private static let finishedRemedy =
@@ -18,7 +19,7 @@ extension Workflows {
         + "any member that is away, or start the nodes with a shorter --keep-finished or a larger --documents-bytes"
     /// How long a tree may be without a claimed step before another one may exceed the share instead.
     private static let finishingMs: UInt64 = 2_000
-    static let runningLimit = CountLimit("running_executions", 100_000, remedy: remedy)
+    static let runningLimit = CountLimit(runningName, 100_000, remedy: remedy)
     static let limits = [
         CountLimit("workflows", 10_000, of: [.workflow], remedy: "delete some with DELETE /api/workflows/{name}") {
             Ownership.isTaken($0, $1)
@@ -37,34 +38,35 @@ extension Workflows {
         guard terms.parent == nil else {
             // The child of a step is never refused. It waits for `hasCapacity(forChildOf:)`.
             if terms.call != nil, let caller = ExecutionIndex.ParentLink(terms)?.id,
-                let error = refusal(toKeepMoreOf: terms.author.owner, for: .growth, tx)
-                    ?? refusal(toGrow: caller, of: terms.author.owner, tx)
+                let error = refusal(toKeepMoreOf: terms.account, for: .growth, tx)
+                    ?? refusal(toGrow: caller, of: terms.account, tx)
             {
                 throw error
             }
             return
         }
-        let owner = terms.author.owner
-        try tx.checkCapacity(Self.runningLimit, for: owner, held: index.running[owner], total: index.runningCount)
-        if let error = refusal(to: owner, for: .start, tx) { throw error }
-        if let error = refusal(toKeepMoreOf: owner, for: .start, tx) { throw error }
-        try tx.checkCapacity(forDetailsOf: owner)
+        let account = terms.account
+        try tx.checkCapacity(
+            Self.runningLimit, for: account.starter, held: index.running[account], total: index.runningCount)
+        if let error = refusal(to: account, for: .start, tx) { throw error }
+        if let error = refusal(toKeepMoreOf: account, for: .start, tx) { throw error }
+        try tx.checkCapacity(forDetailsOf: account.starter)
     }
 
     /// Whether a step may start its child now.
     ///
-    /// Parents that fill a limit would wait for each other forever. An owner may therefore always run one execution at
+    /// Parents that fill a limit would wait for each other forever. An account may therefore always run one execution at
     /// each depth: the deepest one can finish, and then its parent can. This exceeds a limit by at most `maximumDepth`.
     /// The exception ends while the results of children cannot be copied, because those children stay in memory.
     func hasCapacity(forChildOf parent: ExecutionTerms, _ tx: borrowing Transaction) -> Bool {
-        let owner = parent.author.owner
-        guard refusal(toKeepMoreOf: owner, for: .growth, tx) == nil else { return false }
-        guard index.runningAtDepth[parent.depth + 1]?[owner] ?? 0 > 0 else {
-            return index.awaitingMemory[owner] == nil || refusal(to: owner, for: .finish, tx) == nil
+        let account = parent.account
+        guard refusal(toKeepMoreOf: account, for: .growth, tx) == nil else { return false }
+        guard index.runningAtDepth[parent.depth + 1]?[account] ?? 0 > 0 else {
+            return index.awaitingMemory[account] == nil || refusal(to: account, for: .finish, tx) == nil
         }
         do throws(NodeError) {
-            try checkCapacity(forCalls: 1, of: owner, tx)
-            return refusal(to: owner, for: .start, tx) == nil
+            try checkCapacity(forCalls: 1, of: account, tx)
+            return refusal(to: account, for: .start, tx) == nil
         } catch {
             return false
         }
@@ -76,52 +78,69 @@ extension Workflows {
     /// The purposes of memory. Each has room beyond the quota of the one before it.
     private enum MemoryUse { case start, growth, finish }
 
-    private func refusal(to owner: Owner, for use: MemoryUse, _ tx: borrowing Transaction) -> NodeError? {
-        let (limit, held, total) = (Self.memoryLimit(tx.settings), index.runningBytes[owner], index.runningBytes.total)
-        let quota: Quota
+    private func refusal(to account: ExecutionAccount, for use: MemoryUse, _ tx: borrowing Transaction) -> NodeError? {
+        let (limit, pool) = (Self.memoryLimit(tx.settings), index.runningBytes)
+        let quota: AccountQuota
         switch use {
-        // Running work can fill more than the limit. An owner who has little must still be able to run some.
-        case _ where held < limit / 16: quota = Quota(limit / 4 * 11, share: .granted(limit))
-        case .start: quota = Quota(limit)
-        case .growth: quota = Quota(2 * limit, share: .granted(limit / 4 * 3))
-        case .finish: quota = Quota(limit / 2 * 5, share: .granted(limit / 2 * 3))
+        // Running work can fill more than the limit. An account that has little must still be able to run some.
+        case _ where pool[account] < limit / 16:
+            quota = AccountQuota(
+                total: limit / 4 * 11, own: .granted(limit), calls: .granted(limit), ownerLimit: 2 * limit)
+        case .start:
+            quota = AccountQuota(total: limit, own: .part(of: 2), calls: .part(of: 4), ownerLimit: limit / 4 * 3)
+        case .growth:
+            quota = AccountQuota(
+                total: 2 * limit, own: .granted(limit / 4 * 3), calls: .granted(limit / 8 * 3), ownerLimit: limit)
+        case .finish:
+            quota = AccountQuota(
+                total: limit / 2 * 5, own: .granted(limit / 2 * 3), calls: .granted(limit / 4 * 3),
+                ownerLimit: limit / 4 * 7)
         }
-        guard let reason = tx.refusal(to: owner, held: held, total: total, under: quota, level: Self.memoryName)
-        else { return nil }
-        let problem = Quota(limit).describe(reason, to: owner, unit: "bytes for running executions")
-        return NodeError(.limitReached, "\(problem); \(Self.remedy)")
+        let problem = pool.problem(
+            for: account, under: quota, level: (Self.memoryName, pool.total, limit),
+            unit: "bytes for running executions", tx)
+        return problem.map { NodeError(.limitReached, "\($0); \(Self.remedy(for: account))") }
     }
 
-    /// The reason why an owner's finished executions leave no room for another one; nil if they do. None is deleted to
+    /// The reason why an account's finished executions leave no room for another one; nil if they do. None is deleted to
     /// make room, because its id could then run again.
-    private func refusal(toKeepMoreOf owner: Owner, for use: MemoryUse, _ tx: borrowing Transaction) -> NodeError? {
-        let (limit, held, total) = (Self.memoryLimit(tx.settings), index.endedBytes[owner], index.endedBytes.total)
-        let quota: Quota
+    private func refusal(toKeepMoreOf account: ExecutionAccount, for use: MemoryUse, _ tx: borrowing Transaction)
+        -> NodeError?
+    {
+        let (limit, pool) = (Self.memoryLimit(tx.settings), index.endedBytes)
+        let calls = Quota.Share.granted(limit / 4 * 3)
+        let quota: AccountQuota
         switch use {
-        case _ where held < limit / 16: quota = Quota(limit / 4 * 7, share: .granted(limit))
-        case .start: quota = Quota(limit)
-        case .growth, .finish: quota = Quota(limit / 2 * 3, share: .granted(limit))
+        case _ where pool[account] < limit / 16:
+            quota = AccountQuota(total: limit / 4 * 7, own: .granted(limit), calls: calls, ownerLimit: limit / 2 * 3)
+        case .start: quota = AccountQuota(total: limit, own: .part(of: 2), calls: calls, ownerLimit: limit)
+        case .growth, .finish:
+            quota = AccountQuota(total: limit / 2 * 3, own: .granted(limit), calls: calls, ownerLimit: limit / 4 * 5)
         }
-        guard let reason = tx.refusal(to: owner, held: held, total: total, under: quota, level: Self.finishedName)
-        else { return nil }
-        let problem = Quota(limit).describe(reason, to: owner, unit: "bytes for finished executions")
-        return NodeError(.limitReached, "\(problem); \(Self.finishedRemedy)")
+        let problem = pool.problem(
+            for: account, under: quota, level: (Self.finishedName, pool.total, limit),
+            unit: "bytes for finished executions", tx)
+        return problem.map { NodeError(.limitReached, "\($0); \(Self.finishedRemedy)") }
+    }
+
+    private static func remedy(for account: ExecutionAccount) -> String {
+        account.worker == nil ? remedy : "wait until some calls end, abandon some, or cancel their executions"
     }
 
     /// The reason why an unfinished execution may not store more data now; nil if it may.
     ///
     /// Executions that fill a share would wait for each other forever. One tree at a time may therefore exceed it, until
     /// it ends or no agent works on it. The next one that has data to store then takes its place.
-    mutating func refusal(toGrow id: Name, of owner: Owner, _ tx: borrowing Transaction) -> NodeError? {
-        guard let error = refusal(to: owner, for: .growth, tx) else { return nil }
-        guard refusal(to: owner, for: .finish, tx) == nil else { return error }
+    mutating func refusal(toGrow id: Name, of account: ExecutionAccount, _ tx: borrowing Transaction) -> NodeError? {
+        guard let error = refusal(to: account, for: .growth, tx) else { return nil }
+        guard refusal(to: account, for: .finish, tx) == nil else { return error }
         let root = index.root(of: id)
         var chosen = root
-        if let current = index.finishing[owner], current.root != root {
+        if let current = index.finishing[account], current.root != root {
             guard current.untilMs <= tx.nowMs else { return error }
             if hasClaimedStep(inTree: current.root, tx) { chosen = current.root }
         }
-        index.finishing[owner] = (chosen, tx.nowMs + Self.finishingMs)
+        index.finishing[account] = (chosen, tx.nowMs + Self.finishingMs)
         return chosen == root ? nil : error
     }
 
@@ -138,40 +157,42 @@ extension Workflows {
 
     /// Whether a part may store its event or the output of its child now. If not, the part is noted as waiting.
     mutating func admitResult(of part: String, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
-        let owner = execution.terms.author.owner
+        let account = execution.terms.account
         let error: NodeError?
         if case .workflow = execution.part(part).map(execution.work) {
             // The copy allows the child to leave the memory, so it does not wait for another tree.
-            error = refusal(to: owner, for: .finish, tx)
+            error = refusal(to: account, for: .finish, tx)
         } else {
-            error = refusal(toGrow: execution.id, of: owner, tx)
+            error = refusal(toGrow: execution.id, of: account, tx)
         }
         guard error == nil else {
-            index.awaitingMemory[owner, default: [:]][execution.id, default: []].insert(part)
+            index.awaitingMemory[account, default: [:]][execution.id, default: []].insert(part)
             return false
         }
-        index.endWait(of: part, in: execution.id, of: owner)
+        index.endWait(of: part, in: execution.id, of: account)
         return true
     }
 
     /// Whether a part's result would be refused again. This saves reading a large event at every check.
     mutating func awaitsMemory(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Bool {
         guard !part.isDraining,
-            index.awaitingMemory[execution.terms.author.owner]?[execution.id]?.contains(part.name) == true
+            index.awaitingMemory[execution.terms.account]?[execution.id]?.contains(part.name) == true
         else { return false }
         return !admitResult(of: part.name, execution, tx)
     }
 
     /// Refuses calls of a running execution, each of which is an execution too.
-    func checkCapacity(forCalls count: Int, of owner: Owner, _ tx: borrowing Transaction) throws(NodeError) {
+    func checkCapacity(forCalls count: Int, of account: ExecutionAccount, _ tx: borrowing Transaction) throws(NodeError)
+    {
         let limit = Self.runningLimit.value(tx.settings)
-        let quota = Quota(limit, share: .granted(limit / 4 * 3))
-        let held = index.running[owner] + count - 1
+        let quota = AccountQuota(
+            total: limit, own: .granted(limit / 4 * 3), calls: .granted(limit / 8 * 3), ownerLimit: limit / 8 * 7)
         guard count > 0,
-            let refusal = quota.refusal(of: count, to: owner, held: held, total: index.runningCount)
+            let problem = index.running.problem(
+                taking: count, for: account, under: quota, level: (Self.runningName, index.runningCount, limit),
+                unit: "running executions", tx)
         else { return }
-        let problem = quota.describe(refusal, to: owner, unit: "running executions")
-        throw NodeError(.limitReached, "\(problem); \(Self.remedy)")
+        throw NodeError(.limitReached, "\(problem); \(Self.remedy(for: account))")
     }
 
     package func levels(_ settings: NodeSettings) -> [Level] {

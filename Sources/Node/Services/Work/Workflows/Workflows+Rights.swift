@@ -167,7 +167,7 @@ extension Workflows {
         return caller
     }
 
-    /// Refuses a caller who may not pause, resume or cancel an execution.
+    /// Refuses a caller who may not pause, resume, cancel, retry or fork an execution.
     ///
     /// Its starter controls it only as a whole, because a child may be a check, an approval or an undo.
     static func checkMayControl(_ execution: Execution, _ tx: borrowing Transaction) throws(NodeError) {

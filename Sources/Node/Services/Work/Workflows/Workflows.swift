@@ -73,6 +73,7 @@ package struct Workflows: Service {
     var nextSweep: Instant?
 
     var authors = Authors()
+    var successors = TokenSuccessors()
     /// The tokens of the owners of workflows and schedules, by document.
     var ownerTokens: [String: [Name]] = [:]
     private var parsed = ParsedWorkflows()
@@ -348,8 +349,8 @@ package struct Workflows: Service {
         let field = ExecutionField.termsPrefix + terms.key
         let (stamp, incarnation) = try tx.createWork(
             .execution, id, [.set(field: field, value: text)] + fields, for: terms.author.owner)
-        index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
-        if terms.call == nil { index.reserve(text.count, for: id, of: terms.author.owner) }
+        index.reserveStart(of: id, depth: terms.depth, for: terms.account)
+        if terms.call == nil { index.reserve(text.count, for: id, of: terms.account) }
         counters.started += 1
         let steps = terms.workflow == Self.unnamed && terms.call == nil ? try? workflow(of: terms, tx) : nil
         Self.publish("started", id, incarnation, terms, steps, [("by", .name(terms.by))], &tx)
@@ -376,9 +377,9 @@ package struct Workflows: Service {
         if value.count > 1_024 {
             let old = tx.documents.value(of: field, in: DocumentKind.execution.name(execution.id))
             try execution.checkCapacity(for: value, added: -(old.map { Meter.steps(toParse: $0.span.bytes) } ?? 0))
-            if let error = refusal(toGrow: execution.id, of: execution.terms.author.owner, tx) { throw error }
+            if let error = refusal(toGrow: execution.id, of: execution.terms.account, tx) { throw error }
         }
-        index.reserve(value.count, for: execution.id, of: execution.terms.author.owner)
+        index.reserve(value.count, for: execution.id, of: execution.terms.account)
     }
 
     /// Publishes that an attempt at a part has ended.
@@ -587,6 +588,7 @@ package struct Workflows: Service {
     }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
+        successors.note(change)
         awaited.note(change)
         if authors.note(change) { recheckRights() }
         switch change {

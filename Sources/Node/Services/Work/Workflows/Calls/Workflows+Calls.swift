@@ -27,6 +27,7 @@ extension Workflows {
         let workflow = try Workflow(WorkflowDefinition(steps: Self.steps(of: request)))
         let agent = try Author(json: request.author)
         var terms = try inheritedTerms(from: state, agent: agent, tx)
+        terms.account = terms.account.forCall(by: agent.owner)
         var starters = state.starters
         if entry.isDetached, let caller = state.last {
             starters = starters.delegated(by: caller, of: state.id, created: state.created, atMs: tx.nowMs)
@@ -109,7 +110,7 @@ extension Workflows {
     /// The terms that a child takes from its caller.
     ///
     /// A posted task stores no credential of its poster. Its children therefore have the rights of the calling agent
-    /// alone, and are charged to it. The task's id takes the place of the workflow, so the same grants protect both.
+    /// alone. The task's id takes the place of the workflow, so the same grants protect both.
     private mutating func inheritedTerms(from state: TaskState, agent: Author, _ tx: borrowing Transaction)
         throws(NodeError)
         -> ExecutionTerms
@@ -118,7 +119,9 @@ extension Workflows {
             return ExecutionTerms(
                 workflow: state.id, by: state.poster, author: agent, definers: [agent], trace: state.record.trace,
                 parent: ExecutionIndex.parentKey(ofCaller: state.id).text, depth: 1,
-                isForPostedTask: true, basis: CallingTask(posted: state).basis)
+                isForPostedTask: true, basis: CallingTask(posted: state).basis,
+                storedAccount: ExecutionAccount(
+                    starter: Owner(tx.documents.owner(of: DocumentKind.task.name(state.id)))))
         }
         let execution = try execution(id, for: .node, tx)
         guard let part = execution.openParts[name] else {
@@ -132,7 +135,8 @@ extension Workflows {
         return ExecutionTerms(
             workflow: parent.workflow, by: parent.by, author: parent.author, definers: parent.definers(adding: agent),
             labels: parent.labels, trace: execution.trace(of: part), parent: "\(id)/\(name)", depth: parent.depth + 1,
-            isForPostedTask: parent.isForPostedTask, basis: execution.basis(part), descendants: parent.descendants)
+            isForPostedTask: parent.isForPostedTask, basis: execution.basis(part), descendants: parent.descendants,
+            storedAccount: parent.storedAccount)
     }
 
     /// Adopts a child that exists. One that another line has started keeps its outcome, and only a reset retries it.
@@ -155,7 +159,7 @@ extension Workflows {
                 "the limit of \(Self.maximumDepth) levels of nested executions is reached; "
                     + "use fewer levels (a called workflow takes two)")
         }
-        try checkCapacity(forCalls: earlier + 1, of: terms.author.owner, tx)
+        try checkCapacity(forCalls: earlier + 1, of: terms.account, tx)
         guard let key = terms.concurrencyKey else { return }
         var next = ExecutionIndex.ParentLink(terms)
         for _ in 0..<terms.depth {

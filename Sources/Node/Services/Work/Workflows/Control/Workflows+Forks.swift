@@ -43,7 +43,8 @@ extension Workflows {
             return .ok(view(of: known, tx))
         }
         let old = try execution(id, for: tx.caller, tx)
-        try tx.check(.start, .task, old.terms.workflow)
+        // A fork repeats steps without the checks before them, so it needs the same right as a retry.
+        try Self.checkMayControl(old, tx)
         let hasSameData = request.outputs.isEmpty && request.input?.means(old.terms.input) != false
         // Replaced data could bypass a check, or the condition of an approval.
         if try runsAsStored(old.workflow, named: old.terms.workflow, tx), !hasSameData {
@@ -146,7 +147,7 @@ extension Workflows {
                 let field = ExecutionField.taskPrefix(part, bases[at]) + commit.field
                 try tx.put(
                     DocumentKind.execution.name(id), [.set(field: field, value: value)], for: fork.terms.author.owner)
-                index.reserve(value.count, for: id, of: fork.terms.author.owner)
+                index.reserve(value.count, for: id, of: fork.terms.account)
             }
         }
     }

@@ -60,7 +60,7 @@ extension Workflows {
             return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
         }
         try checkCapacity(toStart: known.terms, tx)
-        if known.parent != nil { try checkCapacity(forCalls: 1, of: known.terms.author.owner, tx) }
+        if known.parent != nil { try checkCapacity(forCalls: 1, of: known.terms.account, tx) }
         let key = known.terms.concurrencyKey
         if let wait = try Response<ExecutionView>.waitToCreate(.execution, id: nil, concurrencyKey: key, &tx) {
             return wait
@@ -165,7 +165,7 @@ extension Workflows {
         }
         let stamp = try tx.put(DocumentKind.execution.name(id), changes, for: terms.author.owner)
         try Self.requestKey(for: id, terms, execution.workflow, &tx)
-        index.reserveStart(of: id, depth: terms.depth, for: terms.author.owner)
+        index.reserveStart(of: id, depth: terms.depth, for: terms.account)
         Self.publish(
             "retried", id, execution.incarnation, terms, execution.workflow, [("retries", .number(retry.round))], &tx)
         return stamp

@@ -22,11 +22,14 @@ struct Ownership: JSONRecord {
     private(set) var definedAt = HybridTimestamp.none
     /// Set by an export, because the import writes with a new stamp.
     private var originalStamp: HybridTimestamp?
+    /// When the author's JWT or certificate expires, in milliseconds since the Unix epoch. Nil for other credentials.
+    private(set) var credentialEndMs: UInt64?
     /// The end of the names of the owner's fields; empty for a manager.
     private var suffix = ""
 
     static let fields: [JSONField<Self>] = [
         .inline(\.author), .ifSet("since", \.since, .stamp), .ifSet("defined", \.originalStamp, .stamp),
+        .ifSet("until", \.credentialEndMs, .count),
     ]
 
     init() {}
@@ -44,6 +47,9 @@ struct Ownership: JSONRecord {
     /// The caller's ownership after it has defined `workflow`, or a schedule for it.
     init(replacing old: Ownership?, for workflow: Name, _ tx: borrowing Transaction) {
         author = Author(tx.caller, tx)
+        if case .statement(let statement)? = tx.caller.identity, statement.untilMs <= 1 << 48 {
+            credentialEndMs = statement.untilMs
+        }
         suffix = tx.may(.manage, .task, workflow) ? "" : "/\(tx.caller.rights.account)"
         if let old, old.author.isSame(as: tx.caller) { since = old.takenAt }
     }

@@ -123,6 +123,13 @@ struct ExecutionTerms: Equatable, JSONRecord {
     var descendants = Workflows.maximumDescendants
     /// Nil if the author is the only starter.
     var storedStarters: Starters?
+    /// Nil if it counts for the author's own account.
+    var storedAccount: ExecutionAccount?
+
+    var account: ExecutionAccount {
+        get { storedAccount ?? ExecutionAccount(starter: author.owner) }
+        set { storedAccount = newValue == ExecutionAccount(starter: author.owner) ? nil : newValue }
+    }
 
     /// The workflow in the topics of its events and log lines.
     var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }
@@ -173,6 +180,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
         .field("priority", \.priority, .integer(-100...100)).omitting(json: "0"),
         .field("labels", \.labels, .labels).omitting(json: "{}"), .concurrencyKey(\.concurrencyKey),
         .ifSet("conversation_id", \.conversation, .anyName), .ifSet("starters", \.storedStarters, .record),
+        .ifSet("account", \.storedAccount, .record),
     ]
 }
 

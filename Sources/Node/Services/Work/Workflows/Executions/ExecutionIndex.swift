@@ -100,6 +100,7 @@ struct ExecutionIndex: Sendable {
         var workflow: Name { profile.value.workflow }
         var author: Name { profile.value.author }
         var owner: Owner { Owner(key: profile.value.owner) }
+        var account: ExecutionAccount { profile.value.account ?? ExecutionAccount(starter: owner) }
         var depth: Int { profile.value.depth }
         var parent: ParentLink? { child?.value.parent }
         var ending: Basis? { child?.value.ending }
@@ -128,9 +129,9 @@ struct ExecutionIndex: Sendable {
     /// The size of all executions.
     private(set) var bytes = 0
     /// The number and the size of the unfinished executions.
-    private(set) var running = SharedPool(), runningBytes = SharedPool()
+    private(set) var running = AccountPool(), runningBytes = AccountPool()
     /// Their number by `ExecutionTerms.depth`.
-    private(set) var runningAtDepth: [Int: SharedPool] = [:]
+    private(set) var runningAtDepth: [Int: AccountPool] = [:]
 
     /// By the parent's id: the children that steps have started, and the calls that agents have made.
     private(set) var children: [Name: [Name: ParentLink]] = [:], calls: [Name: [Name: ParentLink]] = [:]
@@ -148,17 +149,17 @@ struct ExecutionIndex: Sendable {
     /// See `Activity.idleSinceMs`.
     private(set) var idleSinceMs: [Name: UInt64] = [:]
 
-    /// The tree of executions that may grow beyond its owner's share, and the time until which it counts as active.
-    var finishing: [Owner: (root: Name, untilMs: UInt64)] = [:]
-    /// By owner and execution: the parts whose results have been refused for lack of memory.
-    var awaitingMemory: [Owner: [Name: Set<String>]] = [:]
+    /// The tree of executions that may grow beyond its account's share, and the time until which it counts as active.
+    var finishing: [ExecutionAccount: (root: Name, untilMs: UInt64)] = [:]
+    /// By account and execution: the parts whose results have been refused for lack of memory.
+    var awaitingMemory: [ExecutionAccount: [Name: Set<String>]] = [:]
 
-    private var reserved: [Name: (bytes: Int, owner: Owner)] = [:]
+    private var reserved: [Name: (bytes: Int, account: ExecutionAccount)] = [:]
 
     /// The executions that this node has started and not read yet.
-    private var starting: [Name: (owner: Owner, depth: Int)] = [:]
+    private var starting: [Name: (account: ExecutionAccount, depth: Int)] = [:]
     /// The size of the executions that are no longer in use.
-    private(set) var endedBytes = SharedPool()
+    private(set) var endedBytes = AccountPool()
 
     var runningCount: Int { all.count(of: .running) + all.count(of: .paused) + starting.count }
     /// The versions of workflows that executions use.
@@ -187,30 +188,30 @@ struct ExecutionIndex: Sendable {
     }
 
     /// Removes a part from `awaitingMemory`, or with nil all parts of the execution.
-    mutating func endWait(of part: String?, in key: Name, of owner: Owner) {
-        if let part { awaitingMemory[owner]?[key]?.remove(part) }
-        if part == nil || awaitingMemory[owner]?[key]?.isEmpty == true { awaitingMemory[owner]?[key] = nil }
-        if awaitingMemory[owner]?.isEmpty == true { awaitingMemory[owner] = nil }
+    mutating func endWait(of part: String?, in key: Name, of account: ExecutionAccount) {
+        if let part { awaitingMemory[account]?[key]?.remove(part) }
+        if part == nil || awaitingMemory[account]?[key]?.isEmpty == true { awaitingMemory[account]?[key] = nil }
+        if awaitingMemory[account]?.isEmpty == true { awaitingMemory[account] = nil }
     }
 
     /// Counts a write to an execution until `release`. Many executions may be decided before any is read again.
-    mutating func reserve(_ bytes: Int, for key: Name, of owner: Owner) {
-        reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), owner)
-        runningBytes.add(bytes, to: owner)
+    mutating func reserve(_ bytes: Int, for key: Name, of account: ExecutionAccount) {
+        reserved[key] = (bytes + (reserved[key]?.bytes ?? 0), account)
+        runningBytes.add(bytes, to: account)
     }
 
     /// Counts a new execution until `release`. One decision can start many before any of them is read.
-    mutating func reserveStart(of key: Name, depth: Int, for owner: Owner) {
+    mutating func reserveStart(of key: Name, depth: Int, for account: ExecutionAccount) {
         guard starting[key] == nil else { return }
-        starting[key] = (owner, depth)
-        count(1, atDepth: depth, for: owner)
+        starting[key] = (account, depth)
+        count(1, atDepth: depth, for: account)
     }
 
     /// Ends a reservation, because the execution is read again.
     mutating func release(_ key: Name) {
-        if let (owner, depth) = starting.removeValue(forKey: key) { count(-1, atDepth: depth, for: owner) }
-        guard let (bytes, owner) = reserved.removeValue(forKey: key) else { return }
-        runningBytes.add(-bytes, to: owner)
+        if let (account, depth) = starting.removeValue(forKey: key) { count(-1, atDepth: depth, for: account) }
+        guard let (bytes, account) = reserved.removeValue(forKey: key) else { return }
+        runningBytes.add(-bytes, to: account)
     }
 
     /// Updates an execution's entry, and returns it.
@@ -246,9 +247,9 @@ struct ExecutionIndex: Sendable {
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
         if let before { charge(before, sign: -1) }
         if let entry { charge(entry, sign: 1) }
-        if let owner = before?.owner, entry?.isInUse != true || entry?.owner != owner {
-            endWait(of: nil, in: key, of: owner)
-            if finishing[owner]?.root == key || running[owner] == 0 { finishing[owner] = nil }
+        if let account = before?.account, entry?.isInUse != true || entry?.account != account {
+            endWait(of: nil, in: key, of: account)
+            if finishing[account]?.root == key || running[account] == 0 { finishing[account] = nil }
         }
         idleSinceMs[key] = activity.idleSinceMs
         if activity.asks { asking.insert(key) } else { asking.remove(key) }
@@ -290,13 +291,13 @@ struct ExecutionIndex: Sendable {
     }
 
     private mutating func charge(_ entry: Entry, sign: Int) {
-        guard entry.isInUse else { return endedBytes.add(sign * entry.bytes, to: entry.owner) }
-        runningBytes.add(sign * entry.bytes, to: entry.owner)
-        count(sign, atDepth: entry.depth, for: entry.owner)
+        guard entry.isInUse else { return endedBytes.add(sign * entry.bytes, to: entry.account) }
+        runningBytes.add(sign * entry.bytes, to: entry.account)
+        count(sign, atDepth: entry.depth, for: entry.account)
     }
 
-    private mutating func count(_ executions: Int, atDepth depth: Int, for owner: Owner) {
-        running.add(executions, to: owner)
-        runningAtDepth[depth, default: SharedPool()].add(executions, to: owner)
+    private mutating func count(_ executions: Int, atDepth depth: Int, for account: ExecutionAccount) {
+        running.add(executions, to: account)
+        runningAtDepth[depth, default: AccountPool()].add(executions, to: account)
     }
 }

@@ -16,6 +16,8 @@ struct ExecutionSummary: JSONRecord {
         var versions: [String] = []
         /// The `Author.name` and the `Owner.key` of its author.
         var author = Owner.operator.name, owner = Owner.operator.key
+        /// See `ExecutionTerms.storedAccount`.
+        var account: ExecutionAccount?
         /// The tokens of its authors. A finished execution needs them for a late undo or a fork.
         var tokens: [Name] = []
         /// See `Workflow.agents`.
@@ -27,6 +29,7 @@ struct ExecutionSummary: JSONRecord {
             .field("versions", \.versions, .list(of: .text)).omitting(json: "[]"),
             .field("author", \.author, .anyName).omitting(json: #""operator""#),
             .field("owner", \.owner, .anyName).omitting(json: "\"\""),
+            .ifSet("account", \.account, .record),
             .field("tokens", \.tokens, .list(of: .anyName)).omitting(json: "[]"),
             .field("agents", \.namedAgents, .list(of: .anyName)).omitting(json: "[]"),
             .field("depth", \.depth, .count).omitting(json: "0"),
@@ -80,7 +83,7 @@ struct ExecutionSummary: JSONRecord {
         let starts = [terms] + execution.lostStarts.map(\.terms)
         profile = Profile(
             workflow: terms.workflow, versions: starts.filter { $0.definition == nil }.map(\.version),
-            author: terms.author.name, owner: terms.author.owner.key,
+            author: terms.author.name, owner: terms.author.owner.key, account: terms.storedAccount,
             tokens: Set(([terms.author] + terms.definers).compactMap(\.token)).sorted(),
             namedAgents: execution.workflow.agents.sorted(), depth: terms.depth)
         (status, createdMs, endMs) = (execution.status, execution.createdMs, execution.end?.atMs ?? 0)

@@ -197,10 +197,10 @@ struct StepSource: WorkSource {
 
     func reserve(commitOf bytes: Int, for task: Name, _ tx: borrowing Transaction) throws(NodeError) {
         guard let (execution, _) = try execution(of: task, tx) else { return }
-        let owner = execution.terms.author.owner
+        let account = execution.terms.account
         try execution.checkCapacity(for: [], added: 2 * bytes / Meter.bytesPerStep)
-        if let error = workflows.service.refusal(toGrow: execution.id, of: owner, tx) { throw error }
-        workflows.service.index.reserve(bytes, for: execution.id, of: owner)
+        if let error = workflows.service.refusal(toGrow: execution.id, of: account, tx) { throw error }
+        workflows.service.index.reserve(bytes, for: execution.id, of: account)
     }
 
     func announce(_ event: TaskEvent, of task: Name, _ tx: inout Transaction) throws(NodeError) {

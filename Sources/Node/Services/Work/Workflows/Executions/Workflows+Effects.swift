@@ -70,7 +70,7 @@ extension Workflows {
         }
         guard !decided.changes.isEmpty else { return false }
         try tx.put(DocumentKind.execution.name(execution.id), decided.changes)
-        index.reserve(decided.bytes, for: execution.id, of: execution.terms.author.owner)
+        index.reserve(decided.bytes, for: execution.id, of: execution.terms.account)
 
         for (type, fields) in decided.events {
             if type == "ended" { counters.ended += 1 }
@@ -159,7 +159,7 @@ extension Workflows {
             trace: execution.trace(of: part), parent: "\(execution.id)/\(part.name)", depth: parent.depth + 1,
             priority: priority == 0 ? parent.priority : priority,
             basis: execution.basis(part),
-            descendants: share - 1, storedStarters: parent.storedStarters)
+            descendants: share - 1, storedStarters: parent.storedStarters, storedAccount: parent.storedAccount)
         try begin(id, terms, &tx)
         if parent.call != nil, !parent.isForPostedTask { NameReservation.noteCall(of: name, by: parent.workflow, &tx) }
     }

@@ -5,7 +5,8 @@ import JSON
 
 extension DocumentKind {
     /// A schedule, by name. Its fields are `plan`, `author`, `paused`, `ran/<node>` (the last time that a node has
-    /// handled) and `stopped` (the reason for stopping it).
+    /// handled), `stopped` (the reason for stopping it), `refused` (why its last run has not started) and `hold`
+    /// (`ScheduleHold`).
     static let schedule = DocumentKind(rawValue: "schedule")
 }
 
@@ -42,6 +43,8 @@ struct Schedule: JSONRecord {
     var author: Author { owner.author }
     /// Why it starts no more executions; nil while it does.
     var stopped: String?
+    /// Why the last run that was due has not started; nil if it has.
+    var refused: String?
     var pause = Pause.off
     var isPaused: Bool { pause != .off }
 

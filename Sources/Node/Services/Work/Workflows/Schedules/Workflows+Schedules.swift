@@ -9,9 +9,10 @@ import ServiceKit
 extension Workflows {
     static let plan = Stored(.schedule, "plan", Schedule.jsonType)
     static let stopped = Stored(.schedule, "stopped", .text)
+    static let refused = Stored(.schedule, "refused", .text)
     static let paused = Stored<Pause>(.schedule, "paused", .choice)
     /// Each owner has a copy of these fields (`Ownership`).
-    static let ownedFields = [plan.name, stopped.name, paused.name]
+    static let ownedFields = [plan.name, stopped.name, refused.name, paused.name]
     static let ran = Table<UInt64>(.schedule, "ran", .count)
 
     private struct NamedSchedule: JSONRecord {
@@ -30,10 +31,14 @@ extension Workflows {
             .computed("author", \.schedule.author.name, .anyName, "The caller with whose grants its executions run."),
             .computed(
                 "stopped", \.schedule.stopped, .optional(.text),
-                "The reason why the schedule has stopped. Setting it again resumes it."),
+                "The reason why the schedule has stopped, and how to resume it."),
+            .computed(
+                "refused", \.schedule.refused, .optional(.text),
+                "The reason why the last run that was due has not started, such as its author's rate limit."),
             .computed("paused", \.schedule.isPaused, .bool),
             .computed("last_execution", \.lastExecution, .optional(.anyName), "The latest run; null before the first."),
-            .fixed(["paused"], \.fixed), .readOnly(["last_at", "next_at", "author", "stopped", "last_execution"]),
+            .fixed(["paused"], \.fixed),
+            .readOnly(["last_at", "next_at", "author", "stopped", "refused", "last_execution"]),
         ]
 
         var nextMs: UInt64? {
@@ -72,13 +77,7 @@ extension Workflows {
 
     static let scheduleRoutes: [Route<Self>] = [
         Route(.get, "/api/schedules", "List the schedules", tag: tag, needs: [.read(.task)]) {
-            (_, page: Page<Name>, tx) -> Response<[NamedSchedule]> in
-            try page.response(sorting: tx.keys(of: .schedule), tx.meter) { name in
-                guard let schedule = try findSchedule(name, tx), tx.may(.read, .task, schedule.workflow) else {
-                    return nil
-                }
-                return NamedSchedule(name: name, schedule: schedule)
-            }
+            (service: inout Self, page: Page<Name>, tx) in try service.list(schedules: page, tx)
         },
         Route(
             .put, "/api/schedules/{name}", "Run a workflow on a schedule",
@@ -96,22 +95,16 @@ extension Workflows {
         Route(
             .get, "/api/schedules/{name}", "Read a schedule", tag: tag, needs: [.read(.task)], statuses: [404: unknown]
         ) {
-            (_, request: ByName, tx) -> Response<NamedSchedule> in
+            (service: inout Self, request: ByName, tx) -> Response<NamedSchedule> in
             let schedule = try schedule(request.name, tx)
             try tx.check(.read, .task, schedule.workflow)
-            return .ok(NamedSchedule(name: request.name, schedule: schedule))
+            return .ok(try service.view(of: schedule, named: request.name, tx))
         },
         Route(
             .delete, "/api/schedules/{name}", "Delete a schedule", tag: tag, needs: [.define()], traits: .end,
             statuses: [404: unknown], audit: .byHandler(["schedule.deleted"])
         ) { (_, request: ByName, tx) -> Response<NoContent> in
-            let old = try schedule(request.name, tx)
-            try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
-            // Removing the document would also delete another caller's schedule that this node has not received yet.
-            let fields =
-                tx.may(.manage, .task, old.workflow)
-                ? [.remove] : try Ownership.transfer(.schedule, request.name, to: nil, fields: ownedFields, tx)
-            return .noContent(stamp: try change(request.name, from: old, .deleted, fields, &tx))
+            .noContent(stamp: try delete(schedule: request.name, &tx))
         },
         Route(
             .get, "/api/schedules/{name}/times", "List the next run times of a schedule",
@@ -136,19 +129,55 @@ extension Workflows {
             .post, "/api/schedules/{name}/\(verb)", summary, tag: tag, needs: [.define()], traits: .end,
             statuses: [404: unknown], audit: .byHandler([isPaused ? "schedule.paused" : "schedule.resumed"])
         ) {
-            (_, request: ByName, tx) -> Response<NamedSchedule> in
+            (service: inout Self, request: ByName, tx) -> Response<NamedSchedule> in
             let old = try schedule(request.name, tx)
             try tx.check(.read, .task, old.workflow)
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
-            let pause = try old.pause.changed(
-                toPaused: isPaused, "schedule \(request.name.shown)", for: old.workflow, tx)
+            let workflow = try ScheduleHold.workflow(of: request.name, tx) ?? old.workflow
+            let pause = try old.pause.changed(toPaused: isPaused, "schedule \(request.name.shown)", for: workflow, tx)
+            let fields =
+                [old.owner[paused].set(pause)] + ScheduleHold.changes(from: old.pause, to: pause, for: workflow, tx)
             let stamp =
                 old.pause == pause
-                ? nil
-                : try change(
-                    request.name, from: old, isPaused ? .paused : .resumed, [old.owner[paused].set(pause)], &tx)
-            return .ok(NamedSchedule(name: request.name, schedule: try schedule(request.name, tx)), stamp: stamp)
+                ? nil : try change(request.name, from: old, isPaused ? .paused : .resumed, fields, &tx)
+            return .ok(try service.view(of: schedule(request.name, tx), named: request.name, tx), stamp: stamp)
         }
+    }
+
+    private mutating func view(of schedule: Schedule, named name: Name, _ tx: borrowing Transaction) throws(NodeError)
+        -> NamedSchedule
+    {
+        var view = NamedSchedule(name: name, schedule: schedule)
+        view.schedule.stopped = try reasonForStop(of: schedule, tx)
+        return view
+    }
+
+    private mutating func list(schedules page: Page<Name>, _ tx: borrowing Transaction) throws(NodeError) -> Response<
+        [NamedSchedule]
+    > {
+        try page.response(sorting: tx.keys(of: .schedule), tx.meter) { name in
+            guard let schedule = try Self.findSchedule(name, tx), tx.may(.read, .task, schedule.workflow) else {
+                return nil
+            }
+            return try view(of: schedule, named: name, tx)
+        }
+    }
+
+    /// Deletes a schedule. A manager's pause stays with the name, unless a manager deletes it.
+    private static func delete(schedule name: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
+        let held = try ScheduleHold.workflow(of: name, tx)
+        if let held, tx.may(.manage, .task, held), try findSchedule(name, tx) == nil {
+            return try change(name, from: nil, .deleted, [.remove], &tx)
+        }
+        let old = try schedule(name, tx)
+        try old.owner.checkMayChange("schedule \(name.shown)", for: old.workflow, tx)
+        if tx.may(.manage, .task, old.workflow), tx.may(.manage, .task, held ?? old.workflow) {
+            return try change(name, from: old, .deleted, [.remove], &tx)
+        }
+        // Removing the document would also delete another caller's schedule that this node has not received yet.
+        var fields = try Ownership.transfer(.schedule, name, to: nil, fields: ownedFields, tx)
+        if old.pause == .byManager, held == nil { fields.append(try ScheduleHold.adopting(pauseOf: old, tx)) }
+        return try change(name, from: old, .deleted, fields, &tx)
     }
 
     /// Writes a new version of a schedule, and adds the change to its history and to the audit log.
@@ -190,26 +219,30 @@ extension Workflows {
         let owner = Ownership(replacing: old?.owner, for: schedule.workflow, tx)
         let (terms, workflow) = try terms(of: schedule, name, by: owner.author, tx)
         try mandate(of: terms, tx).check(workflow, tx)
+        let isHeld = try ScheduleHold.workflow(of: name, tx) != nil
         try request.fixed.check(
-            against: ["paused": .bool(old?.isPaused ?? false)],
+            against: ["paused": .bool(old?.isPaused ?? isHeld)],
             advice: "use POST /api/schedules/{name}/pause or /resume")
         let document = DocumentKind.schedule.name(name)
         let isNew = old == nil
         try tx.checkCapacity(toCreate: name, of: .schedule)
         // Writing restarts the schedule's clock, which would skip a run that is due.
-        if let old, old.stopped == nil, old.author == owner.author, old.json == schedule.json {
-            return .with(Reply(status: 200, stamp: old.version.plan), NamedSchedule(name: name, schedule: old))
+        if let old, old.stopped == nil, old.author == owner.author, old.owner.credentialEndMs == owner.credentialEndMs,
+            old.json == schedule.json
+        {
+            return .with(Reply(status: 200, stamp: old.version.plan), try view(of: old, named: name, tx))
         }
         var fields = try Ownership.transfer(.schedule, name, to: owner, fields: Self.ownedFields, tx)
         fields += [owner[Self.plan].set(schedule), owner[Self.stopped].unset]
+        if old?.refused != nil { fields.append(owner[Self.refused].unset) }
         if isNew, tx.documents.exists(document) { fields.append(.create) }
-        // This write supersedes the pauses of earlier schedules of this name. A new owner takes over a pause.
+        // This write supersedes the owners' pauses of earlier schedules of this name. A new owner takes over a pause.
         let paused = owner[Self.paused]
         if old?.owner[Self.paused].name != paused.name { fields.append(paused.set(old?.pause ?? .off)) }
         let stamp = try Self.change(name, from: old, isNew ? .created : .changed, fields, &tx)
         return .with(
             Reply(status: isNew ? 201 : 200, stamp: stamp),
-            NamedSchedule(name: name, schedule: try Self.schedule(name, tx)))
+            try view(of: Self.schedule(name, tx), named: name, tx))
     }
 
     private static func schedule(_ name: Name, _ tx: borrowing Transaction) throws(NodeError) -> Schedule {
@@ -230,7 +263,9 @@ extension Workflows {
         (schedule.version, schedule.setMs) = (version, setMs)
         schedule.owner = owner
         schedule.stopped = try stopped.value(in: fields)
+        schedule.refused = try owner[refused].value(in: fields)
         (schedule.pause, schedule.zone) = (try paused.value(in: fields) ?? .off, zone(schedule.zoneName, tx))
+        if try ScheduleHold.workflow(of: name, tx) != nil { schedule.pause = .byManager }
         // A run in the future comes from a clock that was ahead, and must not stop the schedule until then.
         let latestMs = tx.nowMs + 60_000
         schedule.lastMs = try ran.entries(in: fields).map(\.value).filter { $0 <= latestMs }.reduce(setMs, max)
@@ -265,7 +300,8 @@ extension Workflows {
 
     private static let refusedRunPauseMs: UInt64 = 5_000
 
-    /// Starts the due runs. Stops the schedule if its author has lost access or its time zone is unknown.
+    /// Starts the due runs. Stops the schedule if its author has lost access or its time zone is unknown. While the author's
+    /// token is expired, the schedule waits for a change of the tokens.
     mutating func checkSchedule(_ name: Name, _ dueMs: UInt64?, _ tx: inout Transaction) throws(NodeError) -> NextCheck
     {
         let document = DocumentKind.schedule.name(name)
@@ -286,6 +322,7 @@ extension Workflows {
             _ = try? tx.put(document, [schedule.owner[Self.stopped].set(error.message)])
             return .onChange
         }
+        guard try standing(of: schedule, tx).reason == nil else { return NextCheck(atMs: nil, isLive: true) }
         var lastMs = schedule.lastMs
         let uptimeMs = tx.now.milliseconds(since: tx.cluster.awakeSince)
         if let due = schedule.due(at: max(dueMs ?? 0, tx.nowMs), uptimeMs: uptimeMs) {
@@ -302,7 +339,8 @@ extension Workflows {
         let (document, pauseMs) = (DocumentKind.schedule.name(name), UInt64(3_600_000))
         guard let created = tx.documents.created(document) else { return .onChange }
         let deletedMs = tx.documents.fields(of: DocumentKind.scheduleHistory.name(name)).map(\.wallMs).max()
-        let dueMs = (deletedMs ?? tx.wallMs(of: created)) + pauseMs
+        let isHeld = (try? ScheduleHold.workflow(of: name, tx)) != nil
+        let dueMs = (deletedMs ?? tx.wallMs(of: created)) + (isHeld ? ScheduleHold.keptMs : pauseMs)
         let untilMs = schedules.keptUntilMs(name, dueMs: dueMs, keptMs: pauseMs, tx)
         if untilMs == nil, Self.coordinates(document, tx) { _ = try? tx.cluster.forgetFinished(document) }
         return NextCheck(atMs: untilMs ?? tx.nowMs + pauseMs, isLive: false)
@@ -315,15 +353,20 @@ extension Workflows {
     ) -> UInt64? {
         let isSkipped = schedule.overlap == .skip && schedule.lastRuns.contains { isUnderWay($0, of: name, tx) }
         let version = schedule.version.id
-        var (begunMs, lastMs) = (UInt64?.none, due.lastMs)
+        var (begunMs, lastMs, refusal) = (UInt64?.none, due.lastMs, NodeError?.none)
         do throws(NodeError) {
             var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
             terms.scheduleVersion = schedule.version
+            if let successor = try standing(of: schedule, tx).successor { terms.definers.insert(successor, at: 0) }
+            // A time without a run is recorded too.
+            if isSkipped || due.start.isEmpty { try chargeRun(of: schedule, bytes: 0, &tx) }
             let slice = tx.meter.slice()
             for ms in isSkipped ? [] : due.start {
                 let id = ScheduledRun(version: version, atMs: ms).execution(of: name)
                 if !tx.documents.exists(DocumentKind.execution.name(id)) {
                     (terms.schedule, terms.scheduledMs, terms.input) = (name, ms, schedule.input(at: ms))
+                    let bytes = try admit(terms, tx).count
+                    try chargeRun(of: schedule, bytes: bytes, &tx)
                     try begin(id, terms, &tx)
                 }
                 begunMs = ms
@@ -333,11 +376,12 @@ extension Workflows {
                 break
             }
         } catch {
-            tx.log(.warning, "schedule \(name.shown): \(error.message)")
-            if error.code == .limitReached {
-                guard let begunMs else { return nil }
-                lastMs = begunMs
-            }
+            refusal = error
+        }
+        if refusal != nil || begunMs != nil { Self.record(refusal, of: schedule, name, &tx) }
+        if refusal?.code == .limitReached || refusal?.code == .rateLimited {
+            guard let begunMs else { return nil }
+            lastMs = begunMs
         }
         _ = try? tx.put(DocumentKind.schedule.name(name), [Self.ran["\(tx.cluster.me)"].set(lastMs)])
         if let begunMs {
@@ -345,6 +389,14 @@ extension Workflows {
                 ScheduledRun(version: version, atMs: begunMs), of: name, for: schedule.author.owner, &tx)
         }
         return lastMs
+    }
+
+    /// Stores why a run has not started, or with nil that it has. A repeated refusal writes nothing.
+    private static func record(_ refusal: NodeError?, of schedule: Schedule, _ name: Name, _ tx: inout Transaction) {
+        guard refusal?.message != schedule.refused else { return }
+        if let refusal { tx.log(.warning, "schedule \(name.shown): \(refusal.message)") }
+        let field = schedule.owner[refused]
+        _ = try? tx.put(DocumentKind.schedule.name(name), [refusal.map { field.set($0.message) } ?? field.unset])
     }
 
     /// Whether a run counts for `overlap`. An outdated one does not, unless agents have begun it.
@@ -369,6 +421,7 @@ extension Workflows {
             schedule.next(after: atMs) ?? .max > tx.nowMs,
             !schedule.lastRuns.contains(where: { $0.version == schedule.version.id && $0.atMs >= atMs })
         else { return }
+        guard let standing = try? standing(of: schedule, tx), standing.reason == nil else { return }
         schedule.lastMs = atMs - 1
         if let due = schedule.due(at: max(atMs, tx.nowMs)) { _ = run(schedule, name, due, &tx) }
     }
