@@ -124,7 +124,7 @@ def test_an_expired_parent_is_kept_for_the_work_of_its_descendants(world):
 
 
 def test_a_token_has_only_what_it_and_its_parent_allow_now(shared):
-    shared.role("foreman", *DELEGATE, "read cluster status", "read topic jobs.>", "write topic jobs.*.done", "not read topic jobs.pay", "read context >")
+    shared.role("foreman", *DELEGATE, "read topic jobs.>", "write topic jobs.*.done", "not read topic jobs.pay", "read context >")
     foreman = shared.client("foreman", role="foreman")
     wanted = ["act agent {me}", "read topic >", "write topic jobs.build.*", "read context agent.boss"]
     done = command(foreman, "token", "create", "worker", "--can", ",".join(wanted))

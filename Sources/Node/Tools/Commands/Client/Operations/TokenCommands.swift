@@ -43,9 +43,10 @@ struct TokenCreateCommand: AsyncCommand {
     static let page = HelpPage(
         name: "token create", summary: "Create an access token.",
         detail: """
-            Prints the token, which cannot be shown again, after all live nodes have received it. Clients send it as
-            Authorization: Bearer, and this program reads it from HYPHA_TOKEN. Without --role and --can, the token has
-            the role agent. It works only while your own credential does, and only for what both allow.
+            Prints the token, which cannot be shown again. If you may read the cluster's status, it first waits until all
+            live nodes have the token. Clients send it as Authorization: Bearer, and this program reads it from
+            HYPHA_TOKEN. Without --role and --can, the token has the role agent. It works only while your own
+            credential does, and only with the grants that both have.
             """,
         examples: [
             ("token create ada", "a token with the role agent"),
@@ -74,7 +75,12 @@ struct TokenCreateCommand: AsyncCommand {
             "subject": .string(subject), "roles": .texts(roles), "grants": .texts(grants), "renewable": .bool(!isFinal),
             "expires_at": lifetimeMs.map { .number("\(WallClock.milliseconds() + $0)") },
         ])
-        let members = try await client.request(.get, "/api/cluster")["reachable"]?.plain ?? "1"
+        let members: String
+        do {
+            members = try await client.request(.get, "/api/cluster")["reachable"]?.plain ?? "1"
+        } catch let error as APIError where error.status == 403 {
+            members = "1"
+        }
         let made = try await client.request(.post, "/api/access/tokens?ack=mem:\(members)", body: body)
         printOutput(settings.options.json ? line(made) : "\(made["token"]?.plain ?? "")\n")
         guard let withheld = made["withheld_grants"]?.elements else { return }
