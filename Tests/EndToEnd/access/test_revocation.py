@@ -2,14 +2,12 @@
 
 import base64
 import contextlib
-import hmac
 import json
 import subprocess
-import time
 
 import pytest
 
-from support.access import part
+from support.access import JWT_KEY, encoded, signed
 from support.callers import Client, drain, event, nats_api, paused, read_until, running, secret, text_frame, tls_context, tls_wire
 from support.cluster import poll
 from support.commands import hypha, succeeded
@@ -141,19 +139,6 @@ def test_after_an_eviction_a_nats_connection_of_the_old_key_gets_no_new_key(secu
 
 
 # JSON Web Tokens
-
-JWT_KEY = b"k" * 32
-
-
-def encoded(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-
-def signed(head: dict | None = None, key: bytes | None = JWT_KEY, **changes) -> str:
-    """A JSON Web Token for ada. A claim that is changed to None is left out."""
-    claims = {"sub": "ada", "exp": int(time.time()) + 600} | changes
-    text = part(head or {"alg": "HS256"}) + "." + part({name: value for name, value in claims.items() if value is not None})
-    return text + "." + (encoded(hmac.digest(key, text.encode(), "sha256")) if key else "")
 
 
 @pytest.fixture

@@ -266,7 +266,7 @@ def test_a_reader_of_tasks_cannot_approve_over_a_websocket(shared, operator, ann
 
 
 def test_a_fork_cannot_supply_the_output_of_an_approval(operator, eve, ann):
-    payment = Payment(operator)
+    payment = Payment(operator, author=eve)
     reply = eve.request("POST", f"/api/executions/{payment.id}/fork", {"from": "pay", "outputs": {"ok": FORGED}})
     assert reply.status_code in (201, *REFUSED), reply.text
     payment.assert_paid_only_after_approval(ann)
@@ -403,23 +403,22 @@ class Ticker:
         assert self.ticks() == before
 
 
-def test_executions_forks_and_schedules_show_their_author(operator, eve, ann):
+def test_executions_forks_and_schedules_show_their_author(operator, eve):
     execution = ended(eve, submit(eve, PAUSE))
     assert execution.get("author") == "eve"
-    assert ann.ok("POST", f"/api/executions/{execution['id']}/fork", {"from": "a"}).get("author") == "ann"
+    assert operator.ok("POST", f"/api/executions/{execution['id']}/fork", {"from": "a"}).get("author") == "operator"
     with Ticker(operator, eve) as ticker:
         assert ticker.view().get("author") == "eve"
 
 
-def test_an_expired_token_stops_neither_its_execution_nor_its_schedule(shared, operator):
+def test_an_expired_token_stops_its_schedule_but_not_its_execution(shared, operator):
     expiry = datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=2)
     author = shared.client("brief", expires_at=expiry.strftime("%Y-%m-%dT%H:%M:%S.%fZ"))
     execution = start_gated(author, "expired")
     with Ticker(operator, author) as ticker:
         poll(lambda: author.get("/api/access/me").status_code == 401, 10, "the token expires", every=0.1)
         assert open_gate(operator, "expired") in json.dumps(ended(operator, execution)["output"])
-        ticker.wait_for_ticks(1)
-        assert not ticker.view().get("stopped")
+        assert "has expired" in ticker.view()["stopped"]
 
 
 def test_a_revoked_token_fails_its_execution(shared, operator):

@@ -236,7 +236,7 @@ def test_a_deleted_name_stays_with_its_owner_while_code_calls_it(shared, mallory
 
 def test_a_fork_bypasses_no_approval(shared, operator, mallory):
     name = define(operator, payment("payer"))
-    old = start(operator, name)
+    old = start(mallory, name)
     check = {"id": "risk", "agent_id": "checker"}
     operator.ok("PUT", f"/api/workflows/{name}", {"steps": [check, {"id": "ok", "approve": {"by": ["ann"]}, "when": "risk.output > 1"}]})
     path = f"/api/executions/{start(mallory, name, 1)}/fork"
@@ -245,7 +245,24 @@ def test_a_fork_bypasses_no_approval(shared, operator, mallory):
         mallory.denied("POST", path, {"from": "ok"} | change)
         operator.ok("POST", path, {"from": "ok"} | change)
     mallory.ok("POST", path, {"from": "ok"})
-    shared.client("shop", f"write task {name}", f"read task {name}").denied("POST", path, {"from": "risk"})
+    shop = shared.client("shop", f"write task {name}", f"read task {name}")
+    shop.denied("POST", f"/api/executions/{start(shop, name, 1)}/fork", {"from": "risk"})
+
+
+def test_a_fork_needs_the_right_to_retry(shared, operator, mallory):
+    olga, shop = shared.client("olga"), shared.client("shop")
+    name = define(olga, PAUSE)
+    manager = shared.client("manager", f"manage task {name}", role="agent")
+    path = f"/api/executions/{ended(shop, start(shop, name))['id']}"
+    mallory.denied("POST", f"{path}/retry")
+    mallory.denied("POST", f"{path}/fork", {"from": "a"})
+    for caller in (shop, olga, manager, operator):
+        caller.ok("POST", f"{path}/fork", {"from": "a"})
+    # The starter of a parent may not repeat a part of it.
+    parent = ended(shop, start(shop, define(olga, {"steps": [{"id": "a", "workflow": name}]})))
+    [child] = shop.ok("GET", f"/api/executions?parent_id={parent['id']}")
+    shop.denied("POST", f"/api/executions/{child['id']}/fork", {"from": "a"})
+    olga.ok("POST", f"/api/executions/{child['id']}/fork", {"from": "a"})
 
 
 def test_an_agent_cannot_stand_in_for_a_deleted_workflow(operator, mallory):

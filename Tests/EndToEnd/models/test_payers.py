@@ -78,8 +78,9 @@ def child_workflow(starter, worker, **fields):
     starter.ok("POST", "/api/executions?wait_ms=0", {"steps": [{"id": "child", "workflow": worker.name}], **fields})
 
 
-def failed_execution(starter, worker) -> str:
-    path = "/api/executions/" + starter.ok("POST", "/api/executions?wait_ms=0", {"steps": worker.steps})["id"]
+def failed_execution(starter, worker, workflow: str | None = None) -> str:
+    start = (f"/api/workflows/{workflow}/execute?wait_ms=0", {}) if workflow else ("/api/executions?wait_ms=0", {"steps": worker.steps})
+    path = "/api/executions/" + starter.ok("POST", *start)["id"]
     worker.take().report("fail", reason="no", retry=False)
     poll(lambda: starter.ok("GET", path)["status"] == "failed", 10, "the execution has failed")
     return path
@@ -90,7 +91,9 @@ def retry(starter, worker):
 
 
 def fork(starter, worker, **fields):
-    starter.ok("POST", failed_execution(worker.operator, worker) + "/fork", {"from": "run", **fields})
+    # The forker has defined the workflow, and the operator has started it.
+    starter.ok("PUT", f"/api/workflows/{worker.name}", {"steps": worker.steps})
+    starter.ok("POST", failed_execution(worker.operator, worker, worker.name) + "/fork", {"from": "run", **fields})
 
 
 def schedule(starter, worker):
@@ -279,7 +282,8 @@ def test_a_program_under_hypha_run_passes_its_starters_on(shared, agents, tmp_pa
     if shutil.which("node"):
         commands.append(f"""node -e 'import("{library}").then((hypha) => new hypha.Client().start("{name}", 1))'""")
     script = "\n".join(["#!/bin/sh -e", *commands])
-    folder = Folder(tmp_path / "agents", shared, "--role", "agent", files={"script": script}, HYPHA_TOKEN=shared.operator.token)
+    flags = ("--role", "agent", "--can", "manage task agents")
+    folder = Folder(tmp_path / "agents", shared, *flags, files={"script": script}, HYPHA_TOKEN=shared.operator.token)
     try:
         poll(lambda: starter.client.request("POST", "/api/tasks", {"description": "d", "assigned_to": "script"}).ok, 20, "it has started")
         for count, command in enumerate(commands, 1):

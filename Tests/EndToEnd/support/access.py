@@ -1,7 +1,9 @@
 """A cluster that requires a token, a secret in each kind of data, and requests that try to read it."""
 
 import base64
+import hmac
 import json
+import time
 from urllib.parse import quote
 
 import pytest
@@ -138,6 +140,20 @@ DENIED = ",".join(f"not read {kind} {pattern}" for kind, pattern in [
 def part(value: dict | str) -> str:
     text = value if isinstance(value, str) else json.dumps(value)
     return base64.urlsafe_b64encode(text.encode()).rstrip(b"=").decode()
+
+
+JWT_KEY = b"k" * 32
+
+
+def encoded(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def signed(head: dict | None = None, key: bytes | None = JWT_KEY, **changes) -> str:
+    """A JSON Web Token for ada. A claim that is changed to None is left out."""
+    claims = {"sub": "ada", "exp": int(time.time()) + 600} | changes
+    text = part(head or {"alg": "HS256"}) + "." + part({name: value for name, value in claims.items() if value is not None})
+    return text + "." + (encoded(hmac.digest(key, text.encode(), "sha256")) if key else "")
 
 
 def listen(node, headers, *commands, query="", seconds=1.0) -> list[dict]:
