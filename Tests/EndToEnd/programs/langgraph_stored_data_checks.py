@@ -125,7 +125,7 @@ def test_a_thread_runs_no_code(run, tmp_path, monkeypatch):
     assert "os:mkdir" in str(run.invoke(graph, {"notes": []}, config).ended("failed")) and os.listdir() == []
 
 
-NOW = datetime.datetime(2026, 1, 2, tzinfo=datetime.timezone.utc)
+NOW = datetime.datetime(2026, 1, 2, tzinfo=datetime.UTC)
 VALUES = [
     *(NOW, NOW.date(), NOW.timetz(), datetime.timedelta(1), ZoneInfo("UTC"), Decimal("1.5"), uuid.UUID(int=1), Path("/a"), b"a"),
     *({1}, frozenset({Color.RED}), collections.deque([1]), ipaddress.ip_interface("10.0.0.1/8"), pydantic.SecretStr("a")),

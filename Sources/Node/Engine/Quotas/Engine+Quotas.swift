@@ -35,8 +35,6 @@ struct QuotaState: Sendable {
 /// callers share the tenant's part.
 extension Engine {
     private static let memoryName = "documents_bytes"
-    /// By default, a caller may fill the memory divided by this number. A role's `documents_bytes` overrides it.
-    package static let defaultShare = 4
     /// A put up to this size is exempt from the limits if it completes earlier work, such as finishing a task or
     /// revoking a token.
     private static let smallWriteBytes = 1_024
@@ -132,8 +130,8 @@ extension Engine {
         let granted = rights.limits.documentsBytes
         let quota =
             isEnding
-            ? Quota(limit + limit / 3, share: .granted(2 * min(limit, granted ?? limit / Self.defaultShare)))
-            : Quota(limit, share: granted.map { .granted($0) } ?? .part(of: Self.defaultShare))
+            ? Quota(limit + limit / 3, share: .granted(2 * min(limit, granted ?? limit / Quota.partsOfMemory)))
+            : Quota(limit, share: granted.map { .granted($0) } ?? .part(of: Quota.partsOfMemory))
         let held = bytes(inShareOf: rights.owner)
         switch quotas.check(quota, Self.memoryName, for: rights.owner, held: held, total: used) {
         case nil: return

@@ -23,6 +23,9 @@ package struct Quota: Sendable {
         case shareUsed(Int)
     }
 
+    /// By default, a caller may fill the memory divided by this number. A role's `documents_bytes` overrides it.
+    package static let partsOfMemory = 4
+
     package let limit: Int
     private let share: Share
 

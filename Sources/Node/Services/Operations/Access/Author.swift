@@ -57,7 +57,7 @@ package struct Author: Hashable, JSONRecord {
         if let signer = caller.identity.flatMap({ SignerRecord.signer(ofAnonymous: $0, tx.settings) }) {
             signers = [signer]
         }
-        if isPermanentOperator { cutoff = tx.cluster.tokenCutoff?.id }
+        if isUnrestrictedOperator { cutoff = tx.cluster.tokenCutoff?.id }
     }
 
     package var name: Name { subject.isEmpty ? "operator" : subject }
@@ -68,7 +68,7 @@ package struct Author: Hashable, JSONRecord {
     }
 
     /// Whether the author is an operator whose access ends only with a revocation of the cluster key.
-    package var isPermanentOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
+    package var isUnrestrictedOperator: Bool { token == nil && signers == nil && roles == Access.roles(.operator) }
 
     /// Whether some node has stopped trusting one of its signers, so that nodes may disagree about its rights.
     package func isDisputed(_ tx: borrowing Transaction) -> Bool {
@@ -114,7 +114,7 @@ package struct Authors: Sendable {
     ///
     /// - Throws: 403 if its access was revoked; 503 while an ancestor of its token has not reached this node.
     package mutating func caller(_ author: Author, _ tx: borrowing Transaction) throws(NodeError) -> Caller {
-        guard !author.isPermanentOperator else {
+        guard !author.isUnrestrictedOperator else {
             if let cutoff = tx.cluster.tokenCutoff, cutoff.id != author.cutoff {
                 throw .forbidden(
                     "an operator created it before the cluster key was revoked, or in another cluster; check the "

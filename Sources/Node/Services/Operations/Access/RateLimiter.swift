@@ -173,7 +173,7 @@ extension Rights.Limits {
             }
             return Int(exactly: min(amounts[0], amounts[1]).rounded(.down)) ?? .max
         }
-        let parentsShare = parent.documentsBytes ?? settings.documentsBytes / Engine.defaultShare
+        let parentsShare = parent.documentsBytes ?? settings.documentsBytes / Quota.partsOfMemory
         return Self(
             requests: lowerRate({ $0.requests }, defaultPerMs: RateLimiter.requestsPerMs),
             bytes: lowerRate({ $0.bytes }, defaultPerMs: RateLimiter.bytesPerMs), withinMs: windowMs,

@@ -144,7 +144,7 @@ struct ExecutionTerms: Equatable, JSONRecord {
 
     /// The definers of a child that `definer` has defined.
     func definers(adding definer: Author) -> [Author] {
-        definers.filter { $0 != definer && !$0.isPermanentOperator } + [definer]
+        definers.filter { $0 != definer && !$0.isUnrestrictedOperator } + [definer]
     }
 
     /// Refuses a child that would be nested too deeply.
