@@ -30,6 +30,7 @@ from langchain_core.prompts import PromptTemplate
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Send
 
+from programs.active_records import ACTIVE_RECORDS, ran
 from programs.langgraph_fixtures import chain, effect, effects, new_thread, noting, stored
 
 pytest_plugins = ["programs.langgraph_fixtures"]
@@ -83,6 +84,10 @@ def serialized(data, format="msgpack"):
     return {"$": "serde", "format": format, "value": base64.b64encode(ormsgpack.packb(data) if format == "msgpack" else data).decode()}
 
 
+def record(kind):
+    return extension(2 if dataclasses.is_dataclass(kind) else 5, kind.__module__, kind.__name__, {"x": "this"})
+
+
 MKDIR, FIELDS = extension(0, "os", "mkdir", "marker"), {"path": "marker"}
 ATTACKS = {
     "function": serialized(MKDIR),
@@ -100,6 +105,7 @@ ATTACKS = {
     "model as a message": {"$": "message", "class": f"{__name__}:Validated", "value": FIELDS},
     "model": {"$": "model", "class": f"{__name__}:ActiveModel", "value": FIELDS, "set": []},
     "model of a library": {"$": "model", "class": f"{PromptTemplate.__module__}:PromptTemplate", "value": {}, "set": []},
+    **{it.__name__: serialized(extension(0, "builtins", "set", [record(it)])) for it in ACTIVE_RECORDS},
 }
 
 
@@ -111,7 +117,7 @@ def test_an_item_of_a_store_runs_no_code(cluster, attack, tmp_path, monkeypatch)
     cluster.client.set_context("/notes/x", item | {"value": {"text": ATTACKS[attack]}}, namespace="langgraph")
     with pytest.raises(NonRetryableError, match="cannot be read"):
         store.get(("notes",), "x")
-    assert os.listdir() == [] and "this" not in sys.modules
+    assert os.listdir() == [] and "this" not in sys.modules and ran == []
 
 
 def test_a_thread_runs_no_code(run, tmp_path, monkeypatch):
@@ -169,13 +175,18 @@ class Verdict(pydantic.BaseModel):
         return text.strip()
 
 
+class Note(AIMessage):
+    author: str = ""
+
+
 class Ledger(TypedDict):
     amounts: list[Amount]
+    verdict: Verdict
     other: object
 
 
 def test_the_schema_of_a_state_declares_its_classes(run):
-    state = {"amounts": [Amount(5)], "other": [Verdict(text="a"), Box(Color.RED)]}
+    state = {"amounts": [Amount(5)], "verdict": Verdict(text="a"), "other": [Note(content="a"), Box(Color.RED)]}
     assert run.invoke(durable(chain(lambda _: state, state=Ledger)), {}, new_thread()).result() == state
 
 

@@ -5,6 +5,7 @@ import functools
 import re
 from typing import NamedTuple
 
+import pydantic
 import pytest
 from hypha_cluster import call, step
 from hypha_cluster._durable.arguments import digest
@@ -76,8 +77,15 @@ def test_a_preview_hides_all_names_that_a_node_removes_from_logs():
     source = (ROOT / "Sources/Node/JSON/Text/SecretScrubber.swift").read_text()
     labels = "".join(re.findall(r'"(.*?)"', re.search(r"let labels = Patterns\((.*?)by:", source, re.DOTALL)[1])).split()
     assert "password" in labels
-    for name in [*labels, "token", "STRIPE_KEY", "DB_PASS", "DB_PWD"]:
+    for name in [*labels, "token", "STRIPE_KEY", "DB_PASS", "DB_PWD", "password2", "pin", "cardPin", "otp"]:
         assert "hunter2" not in entry_of(functools.partial(do, "f", {name: "hunter2"}))["preview"]
+
+
+@pytest.mark.parametrize("alias", [{"alias": "api_key"}, {"validation_alias": pydantic.AliasChoices("k", "api_key")}])
+def test_a_preview_hides_a_field_by_its_alias(alias):
+    model = pydantic.create_model("Settings", k=(str, pydantic.Field(**alias)), shipping=int)
+    entry = entry_of(lambda: step(lambda _: None, model(api_key="hunter2", shipping=1), name="f"))
+    assert entry["preview"] == 'f({"k": "[removed]", "shipping": 1})'
 
 
 def test_the_preview_of_a_frameworks_tool_hides_secrets(monkeypatch):

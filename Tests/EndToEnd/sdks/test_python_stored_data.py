@@ -6,17 +6,15 @@ import re
 import sys
 import types
 from http import HTTPStatus
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 import pydantic
 import pytest
 from hypha_cluster import StepFailed, step, storable
 from hypha_cluster._frameworks.state import State
 
+from programs.active_records import ACTIVE_RECORDS, ran
 from support.durable_engine import Execution, do, fail
-
-#: The code that has run because of stored data.
-ran = []
 
 
 @pytest.fixture(autouse=True)
@@ -103,6 +101,34 @@ class Order:
     color: Color | None = None
 
 
+@pydantic.dataclasses.dataclass(slots=True)
+class Invoice:
+    LIMIT: "ClassVar[int]" = 5
+    total: Annotated[int, "in cents", pydantic.Field(ge=0)]
+    state: Literal["open", "paid"] = "open"
+    notes: dict[str, Any] = dataclasses.field(default_factory=dict)
+    previous: "Invoice | None" = None
+
+    @classmethod
+    def empty(cls):
+        return cls(0)
+
+    @property
+    def is_paid(self):
+        return self.state == "paid"
+
+    def __str__(self):
+        return self.state
+
+
+class Tree(pydantic.BaseModel):
+    leaves: list["Leaf"] = []
+
+
+class Leaf(pydantic.RootModel[list[int]]):
+    pass
+
+
 def replay_with(value, shape) -> str:
     async def function():
         return await do("load", [])
@@ -117,6 +143,7 @@ def replay_with(value, shape) -> str:
     ("kind", "value"),
     [
         *((it, {"x": "this"}) for it in (WithPostInit, WithInit, WithValidator, Inheriting, WithAnnotatedValidator, Importing, Compiling)),
+        *((it, {"x": "this"}) for it in ACTIVE_RECORDS),
         (Nesting, {"inner": [{"x": "this"}]}),
         (WithMissing, "b"),
         (ActiveTuple, [1]),
@@ -125,7 +152,7 @@ def replay_with(value, shape) -> str:
 )
 def test_a_journal_cannot_name_an_undeclared_class(kind, value, is_nested):
     shape = {"class": f"{kind.__module__}:{kind.__name__}"}
-    message = replay_with([value], {"class": "builtins:tuple", "parts": {"0": shape}}) if is_nested else replay_with(value, shape)
+    message = replay_with([value], {"class": "builtins:set", "parts": {"0": shape}}) if is_nested else replay_with(value, shape)
     assert f"storable({kind.__name__})" in message and ran == []
 
 
@@ -135,7 +162,7 @@ def test_a_name_in_a_journal_triggers_no_lazy_import(monkeypatch):
     assert "cannot be found" in replay_with({}, {"class": "lazy:Order"}) and ran == []
 
 
-@pytest.mark.parametrize("value", [Order([Line(count=1)], Color.RED), Point(1), HTTPStatus.OK, {"class": "os:system", "$": "serde"}])
+@pytest.mark.parametrize("value", [Order([Line(count=1)], Color.RED), Point(1), Invoice(1), Tree(), HTTPStatus.OK, {"class": "os:system", "$": "serde"}])
 def test_passive_classes_need_no_declaration(value):
     async def function():
         return await step(lambda: [value], name="load")

@@ -1,8 +1,8 @@
 """Decides which classes stored data may name. Every decoder asks here before it creates an instance.
 
 Other agents may have written a journal, a thread or a store. So a name in them is only looked up among the loaded classes,
-and the class has to be declared by the program, on the safe list, or *passive*. A passive class belongs to the program, and
-creating an instance runs none of its methods.
+and the class has to be declared by the program, on the safe list, or *passive*. A passive class is a plain record of the
+program, whose fields have only such classes.
 
 The decision does not depend on the steps that a process has run before, so the first run and a replay agree.
 """
@@ -17,7 +17,6 @@ import functools
 import inspect
 import ipaddress
 import pathlib
-import re
 import sys
 import weakref
 from decimal import Decimal
@@ -26,10 +25,12 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pydantic
+from typing_extensions import is_typeddict
 
-from ._annotations import field_annotations, has_fields, is_class, parts_of
+from ._annotations import has_fields, is_class, parts_of
 from ._definition import Definition, innermost
 from ._file import File
+from ._records import has_inert_attributes, is_inert_annotation
 from ._version import is_of_library
 
 T = TypeVar("T")
@@ -48,16 +49,9 @@ _SAFE_CLASSES = frozenset(
 #: The Pydantic models in these modules describe the responses of an API.
 _SAFE_MODULES = (f"{__package__}.models.", "openai.types.", "anthropic.types.")
 _NEUTRAL_BASES = frozenset({object, Generic, abc.ABC, pydantic.BaseModel, pydantic.RootModel})
-#: The methods that run when an instance is created or dropped.
-_HOOKS = (
-    *("__new__", "__init__", "__post_init__", "__setattr__", "__del__"),
-    *("model_post_init", "model_construct", "_make", "_missing_"),
-)
-_SCHEMA_HOOK = "__get_pydantic_core_schema__"
 
 _declared: weakref.WeakSet[type] = weakref.WeakSet()
-#: By `validates`, the classes that are known to be passive.
-_passive = {True: weakref.WeakSet[type](), False: weakref.WeakSet[type]()}
+_passive: weakref.WeakSet[type] = weakref.WeakSet()
 
 
 class UndeclaredClass(ValueError):
@@ -107,18 +101,13 @@ def declared_classes() -> list[type]:
     return list(_declared)
 
 
-def require_storable(kind: type, annotations: tuple[Any, ...] = (), *, validates: bool = True) -> None:
-    """Raises `UndeclaredClass` unless stored data may name this class.
-
-    Args:
-        annotations: They declare further classes for this value.
-        validates: False if the decoder runs no validators, and checks the values of the fields itself.
-    """
-    if kind in _passive[validates] or _is_trusted(kind) or kind in _classes_in(annotations) or kind in declared_classes():
+def require_storable(kind: type, annotations: tuple[Any, ...] = ()) -> None:
+    """Raises `UndeclaredClass` unless stored data may name this class. `annotations` declare classes for this value only."""
+    if kind in _passive or _is_trusted(kind) or kind in _classes_in(annotations) or kind in declared_classes():
         return
-    if not _is_passive(kind, validates):
+    if not _is_passive(kind):
         raise UndeclaredClass(kind)
-    _passive[validates].add(kind)
+    _passive.add(kind)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -131,10 +120,11 @@ def _is_trusted(kind: type) -> bool:
         return True
     if issubclass(kind, enum.Enum):
         # Its members exist already.
-        return all(it.__module__ == "enum" for it in kind.__mro__ if "_missing_" in vars(it))
+        has_standard_lookup = all(it.__module__ == "enum" for it in kind.__mro__ if "_missing_" in vars(it))
+        return has_standard_lookup and type(kind).__call__ is enum.EnumMeta.__call__
     if (generic := vars(kind).get("__pydantic_generic_metadata__")) and generic["origin"]:
         parts = parts_of([generic["origin"], *generic["args"]], enters=lambda _: False)
-        return all(map(_is_trusted, filter(is_class, parts)))
+        return all(is_inert_annotation(it) or (is_class(it) and _is_trusted(it)) for it in parts)
     return f"{kind.__module__}.".startswith(_SAFE_MODULES) and issubclass(kind, pydantic.BaseModel)
 
 
@@ -145,54 +135,15 @@ def _is_own(kind: type) -> bool:
     return package != __package__ and (not is_of_library(kind) or any(it.partition(".")[0] == package for it in modules))
 
 
-def _is_passive(kind: type, validates: bool) -> bool:
-    if not _has_passive_bases(kind, validates):
-        return False
-    parts = parts_of(field_annotations(kind), lambda it: has_fields(it) and not _is_trusted(it))
-    return not validates or all(map(_is_passive_field, parts))
-
-
-def _has_passive_bases(kind: type, validates: bool) -> bool:
-    trusted = _NEUTRAL_BASES.union(*(it.__mro__ for it in kind.__mro__ if _is_trusted(it)))
-    others = [it for it in kind.__mro__ if it not in trusted]
-    return _is_own(kind) and all(
-        _is_own(it) and not _has_hooks(it) and not (validates and _has_validators(it)) for it in others
+def _is_passive(kind: type) -> bool:
+    parts = parts_of([kind], enters=lambda it: has_fields(it) and not _is_trusted(it))
+    return _is_record(kind) and all(
+        is_inert_annotation(it) or (is_class(it) and (_is_trusted(it) or _is_record(it))) for it in parts
     )
 
 
-def _is_passive_field(part: Any) -> bool:
-    """Pydantic creates the values of fields too. It imports an `ImportString`, and compiles a pattern."""
-    if not is_class(part):
-        return not hasattr(part, _SCHEMA_HOOK)
-    if _is_trusted(part) or part.__module__ == "pydantic.networks":
-        return True
-    if issubclass(part, enum.Enum) or part is re.Pattern:
-        return False
-    if has_fields(part) and not issubclass(part, dict):
-        return _has_passive_bases(part, validates=True)
-    return not hasattr(part, _SCHEMA_HOOK)
-
-
-def _has_hooks(kind: type) -> bool:
-    """Those that `dataclass`, `NamedTuple` and Pydantic generate do not count."""
-    attributes = vars(kind)
-    if "_fields" in attributes and issubclass(kind, tuple):
-        return "__del__" in attributes
-    return not all(_is_generated(attributes[it]) for it in _HOOKS if it in attributes)
-
-
-def _is_generated(method: Any) -> bool:
-    if not inspect.isfunction(method):
-        return False
-    is_of_dataclass = method.__code__.co_filename == "<string>" and method.__name__ in ("__init__", "__setattr__")
-    return is_of_dataclass or method.__module__.startswith("pydantic.")
-
-
-def _has_validators(kind: type) -> bool:
-    attributes = vars(kind)
-    if (decorators := attributes.get("__pydantic_decorators__")) is None:
-        names = {name for name, it in attributes.items() if type(it).__module__ == "pydantic._internal._decorators"}
-    else:
-        names = {*decorators.validators, *decorators.root_validators}
-        names |= {*decorators.field_validators, *decorators.model_validators}
-    return any(it in attributes for it in (*names, _SCHEMA_HOOK))
+def _is_record(kind: type) -> bool:
+    """A library's `TypedDict` counts too, because its instances are dictionaries."""
+    trusted = _NEUTRAL_BASES.union(*(it.__mro__ for it in kind.__mro__ if _is_trusted(it)))
+    bases = [it for it in kind.__mro__ if it not in trusted]
+    return (is_typeddict(kind) or all(map(_is_own, [kind, *bases]))) and has_inert_attributes(kind, bases)

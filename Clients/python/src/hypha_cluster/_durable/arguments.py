@@ -26,7 +26,7 @@ from .._annotations import is_class, is_named_tuple
 from .._definition import Target
 from .._file import File
 from . import objects
-from .previews import NamedItems, preview, secret_positions, without_secrets
+from .previews import AliasedFields, NamedItems, fields_with_secret_aliases, preview, secret_positions, without_secrets
 from .results import SCALARS, STANDARD_VALUES, fields_of, return_type
 
 _ADDRESS = re.compile(r"0x[0-9a-fA-F]{6,}")
@@ -70,7 +70,8 @@ def canonical(value: Any, opens_objects: bool = True, around: tuple[int, ...] = 
         fields = objects.without_transient(value, fields)
         # A deployment may add a field with a default.
         forms, defaults = {name: inner(it) for name, it in fields.items()}, _defaults(value.__class__)
-        return {name: form for name, form in forms.items() if name not in defaults or form != defaults[name]}
+        forms = {name: form for name, form in forms.items() if name not in defaults or form != defaults[name]}
+        return AliasedFields(forms, secrets) if (secrets := fields_with_secret_aliases(value.__class__)) else forms
     return _canonical_object(value, inner) if opens_objects else f"<{type(value).__name__}>"
 
 

@@ -14,6 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from types import FunctionType
 from typing import Any
 
+from pydantic import AliasChoices, AliasPath
+
 from .._values import truncate
 
 _MAX_PREVIEW_BYTES = 256
@@ -22,7 +24,7 @@ _REMOVED = "[removed]"
 _SECRET_NAME = re.compile(
     r"(password|passwd|passphrase|secret|credential|cookie)s?(_|$)"
     r"|(token|authorization|bearer|(api|private|access|secret)_?keys?|_key)$"
-    r"|(^|_)(pass|pwd|auth)$"
+    r"|(^|_)(pass|pwd|auth|pin|t?otp)(_code)?$"
 )
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|[-. ]")
 _readable_json = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
@@ -34,6 +36,30 @@ class NamedItems(list[Any]):
     def __init__(self, items: Iterable[Any], names: Sequence[str]) -> None:
         super().__init__(items)
         self.names = names
+
+
+class AliasedFields(dict[str, Any]):
+    """The fields of a Pydantic class. `secrets` names those that have the alias of a secret."""
+
+    def __init__(self, fields: dict[str, Any], secrets: Collection[str]) -> None:
+        super().__init__(fields)
+        self.secrets = secrets
+
+
+@functools.lru_cache(maxsize=1024)
+def fields_with_secret_aliases(kind: Any) -> frozenset[str]:
+    fields = getattr(kind, "__pydantic_fields__", {})
+    return frozenset(
+        name for name, it in fields.items() if any(map(_is_secret_alias, (it.validation_alias, it.serialization_alias)))
+    )
+
+
+def _is_secret_alias(alias: object) -> bool:
+    if isinstance(alias, AliasChoices):
+        return any(map(_is_secret_alias, alias.choices))
+    if isinstance(alias, AliasPath):
+        return any(map(_is_secret_alias, alias.path))
+    return isinstance(alias, str) and _is_secret(alias)
 
 
 def shorten(text: str) -> str:
@@ -54,7 +80,8 @@ def without_secrets(forms: Sequence[Any], secret_positions: Collection[int] = ()
 
 def _cleaned(form: Any) -> Any:
     if isinstance(form, dict):
-        return {name: _REMOVED if _is_secret(name) else _cleaned(it) for name, it in form.items()}
+        secrets = form.secrets if isinstance(form, AliasedFields) else ()
+        return {name: _REMOVED if name in secrets or _is_secret(name) else _cleaned(it) for name, it in form.items()}
     if isinstance(form, NamedItems):
         return without_secrets(form, [index for index, name in enumerate(form.names) if _is_secret(name)])
     return without_secrets(form) if isinstance(form, list) else form
@@ -67,7 +94,7 @@ def _is_secret(name: str) -> bool:
 
 @functools.lru_cache(maxsize=4096)
 def _is_secret_name(name: str) -> bool:
-    return _SECRET_NAME.search(_WORD_BOUNDARY.sub("_", name).lower()) is not None
+    return _SECRET_NAME.search(_WORD_BOUNDARY.sub("_", name).lower().rstrip("_0123456789")) is not None
 
 
 def secret_positions(function: Callable[..., Any], count: int, keywords: Collection[str]) -> list[int]:

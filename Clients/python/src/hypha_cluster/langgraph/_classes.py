@@ -41,13 +41,13 @@ def subclasses(base: type[BaseModel]) -> Iterator[type[BaseModel]]:
         yield from subclasses(kind)
 
 
-def stored_class(name: str, *, validates: bool = True) -> Any:
+def stored_class(name: str) -> Any:
     """The storable class for `module:name`. Raises ValueError."""
     if (kind := find_class(name) or _search(name)) is None:
         raise ValueError(
             f"{name} is not a loaded class; define the class outside of functions and import it, or restore its name"
         )
-    require_storable(kind, validates=validates)
+    require_storable(kind)
     return kind
 
 

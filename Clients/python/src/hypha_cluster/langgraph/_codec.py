@@ -48,8 +48,7 @@ def is_encoded_as(message: BaseMessage, plain: Any) -> bool:
 
 
 def _model_class(name: str, base: type[BaseModel]) -> Any:
-    """Only messages are validated."""
-    if not issubclass(kind := stored_class(name, validates=base is BaseMessage), base):
+    if not issubclass(kind := stored_class(name), base):
         raise ValueError(f"{name} is not a {base.__name__}")
     return kind
 
@@ -86,7 +85,7 @@ class Codec:
 
     def _encode_model(self, model: BaseModel) -> Any:
         try:
-            require_storable(type(model), validates=isinstance(model, BaseMessage))
+            require_storable(type(model))
         except UndeclaredClass as error:
             raise NonRetryableError(str(error)) from None
         name, fields = class_name(type(model)), vars(model) | (model.model_extra or {})
