@@ -123,7 +123,9 @@ def test_only_an_operator_changes_an_operators_includes(shared, skill):
     # Repeating the list changes nothing, and does not make it the agent's.
     assert ada.ok("PUT", path, {"includes": ["a"]})["includes"] == ["a"]
     ada.denied("PUT", path, {"includes": []})
+    # An empty list releases the name.
     assert shared.operator.ok("PUT", path, {"includes": []})["includes"] == []
+    assert ada.ok("PUT", path, {"includes": ["b"]})["includes"] == ["b"]
 
 
 def test_only_an_operators_includes_extend_a_grant(shared, skill):

@@ -1,8 +1,6 @@
 """`hypha run` with the token of its guide: the capabilities of its agents, and the names that its files may use."""
 
 import json
-import re
-import shlex
 import time
 from pathlib import Path
 
@@ -12,9 +10,8 @@ from support import releases
 from support.callers import Client, Secured
 from support.cluster import poll
 from support.commands import hypha, succeeded
-from support.folders import Folder
+from support.folders import Folder, runner_token_commands
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/workers.md"
 WHO = "#!/bin/sh\necho $HYPHA_TOKEN"
 MCP_SERVER = """
     import json, sys
@@ -58,9 +55,7 @@ class Site:
 
     def token(self, subject: str = "workers", *flags: str) -> Client:
         """Runs the commands of the guide."""
-        commands = re.search(r"```sh\n(hypha role set runner.*?) > worker\.token", GUIDE.read_text(), re.DOTALL)[1]
-        commands = commands.replace("\\\n", "").replace(" --data /var/lib/hypha", "").replace("create workers", f"create {subject}")
-        role, token = (shlex.split(line)[1:] for line in commands.splitlines())
+        role, token = runner_token_commands(subject)
         succeeded(hypha(*role, "--node", self.cluster.url(0), HYPHA_KEY=self.cluster.key))
         made = json.loads(succeeded(hypha(*token, *flags, "--json", "--node", self.cluster.url(0), HYPHA_KEY=self.cluster.key)))
         return Client(self.cluster[0], made["token"], token_id=made["id"])
@@ -247,12 +242,15 @@ def test_a_file_takes_no_name_of_another_runner_while_replicas_share_theirs(site
     first = site.run(site.token("finance"), files("first"))
     site.await_workflow("payout")
     assert site.output(workflow="payout") == "first"
-    other = site.run(site.token("marketing"), files("other"))
-    await_log(other, "the agent bank belongs to the runner finance, in bank.py")
+    other = site.run(site.token("marketing"), files("first"))
+    await_log(other, "the agent bank belongs to the runner finance, in bank.py; to run a replica, use a token with the subject finance")
     await_log(other, "the workflow payout belongs to the runner finance")
-    replica = site.run(site.token("finance-2"), files("first"))
+    assert "hypha run --take-over payout" in other.log.read_text()
+    for name, text in files("other").items():
+        other.add(name, text)
+    replica = site.run(site.token("finance"), files("first"))
     await_log(replica, "bank takes tasks")
-    await_log(replica, "payout  is now defined by payout.workflow.json of finance, finance-2")
+    assert site.output(workflow="payout") == "first"
     first.stop()
     for name, text in files("edited").items():
         replica.add(name, text)
@@ -261,6 +259,24 @@ def test_a_file_takes_no_name_of_another_runner_while_replicas_share_theirs(site
     renamed = site.run(site.token("finance"), {"renamed.py": python_agent("bank", "renamed")})
     site.await_output("renamed", agent_id="bank")
     assert "was by bank.py" in renamed.log.read_text() and "takes tasks" not in other.log.read_text()
+
+
+def test_a_runner_logs_that_its_name_was_taken_over(site):
+    owner = site.run(site.token("finance"), {"bank": "#!/bin/sh\necho first"})
+    assert site.output(agent_id="bank") == "first"
+    site.run(site.token("marketing"), {"bank": "#!/bin/sh\necho other"}, "--take-over", "bank")
+    await_log(owner, "bank  was taken over by the runner marketing")
+
+
+def test_a_file_takes_no_prompt_agent(site):
+    site.operator.ok("PUT", "/api/prompt-agents/poet", {"model": "m"})
+    files = {"poet": "#!/bin/sh\necho file"}
+    folder = site.run(token := site.token(), files)
+    await_log(folder, "the agent poet is a prompt agent")
+    assert site.operator.ok("GET", "/api/agents/poet")["online_status"] != "online"
+    folder.stop()
+    site.run(token, files, "--take-over", "poet")
+    assert site.output(agent_id="poet") == "file"
 
 
 def test_a_file_takes_no_agent_of_its_neighbour_by_starting_faster(site):

@@ -12,7 +12,7 @@ import pytest
 from support.callers import Client, Secured, event, operator_token
 from support.cluster import clean_environment, free_ports, poll
 from support.commands import hypha, succeeded
-from support.folders import Folder
+from support.folders import Folder, runner_token_commands
 
 AGENT = """
 import sys
@@ -100,9 +100,10 @@ def test_after_the_steps_for_a_stolen_machine_the_thief_is_out_and_honest_agents
     admin.output("tenant", "create", "acme")
     admin.token = admin.output("token", "create", "alice", "--role", "operator")
     in_tenant = succeeded(hypha("token", "create", "cy", "--tenant", "acme", "--node", first.url, HYPHA_KEY=cluster.key)).strip()
-    ada, bob, host = (
-        Machine(tmp_path / name, first.secure_url, admin.output("token", "create", name, "--role", role)).log_in()
-        for name, role in [("ada", "agent"), ("bob", "agent"), ("host", "operator")])
+    ada, bob = (Machine(tmp_path / name, first.secure_url, admin.output("token", "create", name)).log_in() for name in ("ada", "bob"))
+    set_role, create_token = runner_token_commands("host")
+    admin.output(*set_role)
+    host = Machine(tmp_path / "host", first.secure_url, admin.output(*create_token)).log_in()
     cy = Machine(tmp_path / "cy", absent.secure_url, in_tenant).log_in()
     on_stolen_machine = admin.output("token", "create", "worker", "--role", "operator")
     admin.log_in()

@@ -152,9 +152,12 @@ def test_the_command_shows_the_tokens_first_and_asks_only_in_a_terminal(secured)
     cluster.tenant("acme")
     admin, cy = cluster.client("alice", role="operator"), cluster.client("cy", tenant="acme")
     bob = child(admin, "bob")
+    boss = cluster.client("boss", role="operator", tenant="acme")
+    dee = child(boss, "dee")
     command = "key", "rotate", "--revoke", "--node", cluster.url(0)
     rows = [line.split() for line in succeeded(hypha(*command, "--dry-run", HYPHA_TOKEN=admin.token)).splitlines()]
     assert [f"acme.{cy.token_id}", "cy", "acme"] in [row[:3] for row in rows]
+    assert [f"acme.{dee.token_id}", "dee", "token", f"acme.{boss.token_id}"] in [row[:2] + row[-2:] for row in rows]
     assert [bob.token_id, "bob", "token", admin.token_id] in [row[:2] + row[-2:] for row in rows]
 
     def answer(text: bytes) -> tuple[int, str]:

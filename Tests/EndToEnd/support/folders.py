@@ -1,10 +1,22 @@
 """Runs `hypha run` on a folder of programs."""
 
+import re
+import shlex
 import subprocess
 import sys
 import textwrap
+from pathlib import Path
 
 from support.cluster import clean_environment, hypha_binary, poll
+
+GUIDE = Path(__file__).parents[3] / "docs/guides/workers.md"
+
+
+def runner_token_commands(subject: str) -> list[list[str]]:
+    """The arguments of the guide's two commands, which define a runner's role and create its token."""
+    commands = re.search(r"```sh\n(hypha role set runner.*?) > worker\.token", GUIDE.read_text(), re.DOTALL)[1]
+    commands = commands.replace("\\\n", "").replace(" --data /var/lib/hypha", "").replace("create workers", f"create {subject}")
+    return [shlex.split(line)[1:] for line in commands.splitlines()]
 
 
 class Folder:

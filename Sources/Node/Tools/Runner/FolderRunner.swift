@@ -27,7 +27,9 @@ package struct FolderRunner {
         signal(SIGPIPE, SIG_IGN)
         let renewal = Task { [tokens = context.tokens] in try await tokens?.keepRenewing() }
         let maintenance = Task { [context] in try await context.maintainCredential() }
+        let takeovers = Task { [registry = context.registry] in try await registry?.reportTakeovers() }
         defer {
+            takeovers.cancel()
             shutDown(signals)
             maintenance.cancel()
             renewal.cancel()

@@ -1,16 +1,16 @@
 import CLISupport
 import HyphaClient
 import JSON
-import Transport
+import Synchronization
 
 /// Decides whether a file may use the name of an agent or a workflow in a cluster with tokens
 /// (docs/reference/runner.md, "Names").
 ///
 /// The nodes cannot decide that, because a runner may act as every agent and manage every workflow. So the runners record
 /// the owners of their names in a protected namespace of shared context. An owner is the subject of a runner's token, so a
-/// name survives restarts, edits, renamed files and new tokens. A runner that has an identical file is a replica, and
-/// becomes an owner too. A name without a record is free unless another client uses it.
-struct NameRegistry: Sendable {
+/// name survives restarts, edits, renamed files and new tokens, and replicas share it. A name without a record is free
+/// unless another client uses it.
+final class NameRegistry: Sendable {
     enum Kind: String { case agent, workflow }
 
     /// A name that a file may not use.
@@ -19,26 +19,30 @@ struct NameRegistry: Sendable {
     }
 
     private struct Record: Equatable, JSONRecord {
-        var owners: [String] = []
+        var owner = ""
         /// The name of the file that defines it; empty if only the process of a Python file acts under it.
         var file = ""
-        var digest = ""
 
-        static let fields: [JSONField<Self>] = [
-            .field("owners", \.owners, .list(of: .text)), .field("file", \.file, .text),
-            .field("digest", \.digest, .text),
-        ]
+        static let fields: [JSONField<Self>] = [.field("owner", \.owner, .text), .field("file", \.file, .text)]
+    }
+
+    private struct Claim: Hashable {
+        let kind: Kind, name: String
     }
 
     /// The records are in the private namespace of this agent, so no file may define it.
     private static let keeper = "hypha-run"
-    private static let maximumOwners = 1_000
-    private static let maximumHashedBytes = 256 << 20
 
-    let cluster: Client
-    let folder: FolderNames
+    private let cluster: Client
+    private let folder: FolderNames
     /// The names of `--take-over`.
-    let takenOver: Set<String>
+    private let takenOver: Set<String>
+    /// The names that this runner's files have obtained.
+    private let claims = Mutex<[Claim: Record]>([:])
+
+    init(cluster: Client, folder: FolderNames, takenOver: Set<String>) {
+        (self.cluster, self.folder, self.takenOver) = (cluster, folder, takenOver)
+    }
 
     /// Records that a file defines a name. An agent's name is also reserved in the folder.
     ///
@@ -49,13 +53,26 @@ struct NameRegistry: Sendable {
     ) async throws {
         let (old, new) = try await check(kind, name, for: path, isOwnDefinition: isOwnDefinition)
         if kind == .agent { try folder.reserve(name, for: path) }
-        guard new != old else { return }
-        try await store(new, kind, name)
-        guard let old, !old.file.isEmpty, old.file != new.file || old.owners != new.owners else { return }
-        RunnerContext.log(
-            name,
-            "is now defined by \(new.file) of \(Self.list(new.owners)), and was by \(old.file) of \(Self.list(old.owners))"
-        )
+        if new != old { try await store(new, kind, name) }
+        claims.withLock { $0[Claim(kind: kind, name: name)] = new }
+        guard let old, !old.file.isEmpty, old != new else { return }
+        RunnerContext.log(name, "is now defined by \(new.file) of \(new.owner), and was by \(old.file) of \(old.owner)")
+    }
+
+    /// Logs each name that another runner takes from this one, until the task is cancelled.
+    func reportTakeovers() async throws {
+        while true {
+            try await Task.sleep(for: .seconds(10))
+            for (claim, own) in claims.withLock({ $0 }) {
+                if folder.mayDefine(claim.kind, claim.name, in: own.file) {
+                    guard let now = try? await record(claim.kind, claim.name), now.owner != own.owner else { continue }
+                    RunnerContext.log(
+                        claim.name,
+                        "was taken over by the runner \(now.owner); rename it in \(own.file), or take it back")
+                }
+                claims.withLock { if $0[claim] == own { $0[claim] = nil } }
+            }
+        }
     }
 
     /// Whether the process of a Python file may act as an agent that the file need not define.
@@ -63,9 +80,7 @@ struct NameRegistry: Sendable {
         do {
             var (old, new) = try await check(.agent, agent, for: path) { _ in false }
             new.file = ""
-            if old == nil || old?.owners != new.owners && takenOver.contains(agent) {
-                try await store(new, .agent, agent)
-            }
+            if old?.owner != new.owner { try await store(new, .agent, agent) }
             return true
         } catch is Refusal { return false }
     }
@@ -78,12 +93,13 @@ struct NameRegistry: Sendable {
             throw Refusal(description: "the name \(name) is reserved; rename the agent")
         }
         let subject = try await cluster.request(.get, "/api/access/me")["subject"]?.string ?? "operator"
-        var new = Record(owners: [subject], file: AgentProgram.fileName(of: path), digest: try Self.digest(of: path))
-        func refuse(_ reason: String) throws {
+        let new = Record(owner: subject, file: AgentProgram.fileName(of: path))
+        func refuse(_ reason: String, advice: String = "") throws {
             guard !takenOver.contains(name) else { return }
             throw Refusal(
-                description: "the \(kind) \(name) \(reason); rename it in \(new.file), or replace it deliberately with "
-                    + "`hypha run --take-over \(name)`")
+                description:
+                    "the \(kind) \(name) \(reason); \(advice)rename it in \(new.file), or replace it deliberately "
+                    + "with `hypha run --take-over \(name)`")
         }
         // A replica writes its record before it uses a name. In this order, its use is never taken for another client's.
         let use = try await use(of: kind, name, isOwnDefinition: isOwnDefinition)
@@ -92,14 +108,15 @@ struct NameRegistry: Sendable {
             if use.exists { RunnerContext.log(name, "exists already, and now belongs to \(new.file) of \(subject)") }
             return (nil, new)
         }
-        guard old.owners.contains(subject) || old.digest == new.digest else {
-            try refuse("belongs to the runner \(Self.list(old.owners))" + (old.file.isEmpty ? "" : ", in \(old.file)"))
+        guard old.owner == subject else {
+            try refuse(
+                "belongs to the runner \(old.owner)" + (old.file.isEmpty ? "" : ", in \(old.file)"),
+                advice: "to run a replica, use a token with the subject \(old.owner); otherwise ")
             return (old, new)
         }
         guard old.file == new.file || !folder.mayDefine(kind, name, in: old.file) else {
             throw Refusal(description: "\(old.file) already defines the \(kind) \(name); rename one of them")
         }
-        new.owners = old.owners.contains(subject) ? old.owners : old.owners.suffix(Self.maximumOwners - 1) + [subject]
         return (old, new)
     }
 
@@ -111,6 +128,7 @@ struct NameRegistry: Sendable {
             guard let stored = try await find("/api/workflows/\(name)") else { return (false, nil) }
             return (true, isOwnDefinition(stored) ? nil : "was stored by another client")
         }
+        if try await find("/api/prompt-agents/\(name)") != nil { return (true, "is a prompt agent") }
         let manifest = try await find("/api/agents/\(name)")
         if let token = try await find("/api/access/check?subject=\(name)&grant=read%20cluster%20status") {
             let ids = token["tokens"]?.elements?.compactMap { $0["id"]?.string } ?? []
@@ -138,10 +156,6 @@ struct NameRegistry: Sendable {
 
     private static func path(_ kind: Kind, _ name: String) -> Client.Path {
         "/api/context/agent.\(keeper)/\(kind.rawValue).\(name)"
-    }
-
-    private static func digest(of path: String) throws -> String {
-        try OpenSSL.shared.get().mac(Array(keeper.utf8), readFile(path, enough: maximumHashedBytes)).hex
     }
 
     private static func list(_ names: [String]) -> String {

@@ -106,9 +106,9 @@ struct KeyRotateCommand: AsyncCommand {
             guard !tokens.isEmpty else { return none }
             var table = Table(["ID", "NAME", "TENANT", "ROLES", "CREATED", "PARENT"])
             for token in tokens {
-                let id = [token["tenant"], token["id"]].compactMap { $0?.string }.joined(separator: ".")
+                let listed = ListedToken(token)
                 let details = ["subject", "tenant", "roles", "created_at"].map { cell(token[$0]) }
-                table.add([id] + details + [ListedToken(token).parentText])
+                table.add([listed.qualified(listed.id)] + details + [listed.parentText])
             }
             return "\(title)\n\(table.text)\n"
         }

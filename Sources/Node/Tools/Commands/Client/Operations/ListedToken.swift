@@ -15,8 +15,12 @@ struct ListedToken {
 
     var parentText: String {
         guard let parent = json["parent"] else { return "from 0.3.0" }
-        return [parent["type"], parent["id"] ?? parent["subject"]].compactMap { $0?.plain }.joined(separator: " ")
+        let name = parentID.map(qualified) ?? (parent["id"] ?? parent["subject"])?.plain
+        return [parent["type"]?.plain, name].compactMap { $0 }.joined(separator: " ")
     }
+
+    /// An id as `--keep` takes it: `TENANT.ID` in a list that spans tenants.
+    func qualified(_ id: String) -> String { json["tenant"]?.string.map { "\($0).\(id)" } ?? id }
 
     static func table(_ tokens: [ListedToken]) -> String {
         let rows = tokens.map { token in
