@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.compatibility.openapi import CLOSED, breaking_changes
+from support.compatibility.openapi import CLOSED, breaking_changes, has_more_words
 
 PATH = "/api/tasks/{id}/fail"
 ROUTE, TASK = f"paths {PATH} post", "components schemas Task"
@@ -52,6 +52,11 @@ def test_a_planted_change_of_the_api(openapi, place, change, finding):
     old = openapi | {"paths": {PATH: openapi["paths"][PATH]}}
     found = breaking_changes(old, edited(old, place.split(), change))
     assert any(finding in line for line in found) if finding else not found, found
+
+
+def test_a_pattern_may_only_gain_words():
+    assert has_more_words("^(a|b|c) x$", "^(a|b) x$")
+    assert not has_more_words("^(a|c) x$", "^(a|b) x$") and not has_more_words("^(a|b|c) y$", "^(a|b) x$")
 
 
 def test_the_closed_enumerations_exist(openapi):

@@ -1,11 +1,12 @@
 """Finds the changes between two OpenAPI documents that can break a client of the earlier one.
 
 Every earlier request must still be valid, and every new response must be valid by the earlier schema, apart from the additions that
-docs/reference/compatibility.md allows. The comparison is conservative: it also reports a keyword that it cannot order, such as `pattern`.
+docs/reference/compatibility.md allows. The comparison is conservative: it also reports a keyword that it cannot order, such as most changes of a `pattern`.
 """
 
 import enum
 import math
+import re
 from collections.abc import Iterator
 
 # Clients reject other values of these fields. Any other enumeration in a response may grow.
@@ -33,6 +34,13 @@ def alternatives(schema: dict) -> list[dict]:
     if "anyOf" in schema:
         return [rest | one for choice in schema["anyOf"] for one in alternatives(choice)]
     return [rest | {"type": one} for one in schema["type"]] if isinstance(schema.get("type"), list) else [schema]
+
+
+def has_more_words(wide: str, narrow: str) -> bool:
+    """Whether two patterns differ only in groups such as `(read|write)`, where the first has all words of the second."""
+    parts = [re.split(r"\((\w+(?:\|\w+)+)\)", pattern) for pattern in (wide, narrow)]
+    return parts[0][::2] == parts[1][::2] and all(
+        set(more.split("|")) >= set(fewer.split("|")) for more, fewer in zip(parts[0][1::2], parts[1][1::2]))
 
 
 class Comparison:
@@ -105,7 +113,8 @@ class Comparison:
         if is_request:
             yield from (f"{at}: {key} has risen" for key in LOWER if new.get(key, -math.inf) > old.get(key, -math.inf))
             yield from (f"{at}: {key} has fallen" for key in UPPER if new.get(key, math.inf) < old.get(key, math.inf))
-        yield from (f"{at}: {key} has changed" for key in accepted.keys() - KNOWN if accepted[key] != sent.get(key))
+        yield from (f"{at}: {key} has changed" for key in accepted.keys() - KNOWN
+                    if accepted[key] != sent.get(key) and not (key == "pattern" and has_more_words(accepted[key], sent.get(key, ""))))
         for name in set(accepted.get("required", [])) - set(sent.get("required", [])):
             yield f"{at}.{name}: is now {'required' if is_request else 'optional'}"
         for name, field in old.get("properties", {}).items():
