@@ -28,7 +28,6 @@ extension NodeCore {
         var revokes = false
         var isForced = false
         var kept: [String] = []
-        var isDryRun = false
 
         static let fields: [JSONField<Self>] = [
             .field(
@@ -43,14 +42,13 @@ extension NodeCore {
             .field(
                 "keep", \.kept, .list(of: .text(bytes: 1...128), count: 0...TokenCutoff.maximumKept),
                 "The ids of the tokens that stay valid, without their descendants. For a tenant's token, `TENANT.ID`."),
-            .field("dry_run", \.isDryRun, .bool, "Change nothing, and list the tokens that would end."),
         ]
 
         var isRevocation: Bool { revokes || evicted != nil }
 
         func validate() throws(NodeError) {
             guard !isRevocation else { return }
-            for (field, isSet) in [("force", isForced), ("keep", !kept.isEmpty), ("dry_run", isDryRun)] where isSet {
+            for (field, isSet) in [("force", isForced), ("keep", !kept.isEmpty)] where isSet {
                 throw .invalid(
                     field: field,
                     "applies only to an eviction or a revocation; add `evict` or `revoke`, or omit `\(field)`")
@@ -59,13 +57,10 @@ extension NodeCore {
     }
 
     private struct NewKey: JSONView {
-        let key: ClusterKey, isShown: Bool, fingerprint: String?
+        let key: ClusterKey, fingerprint: String?
         static let fields: [JSONField<Self>] = [
             .computed("id", { "\($0.key.id)" }, .text),
-            .computed(
-                "key", { $0.isShown ? $0.key.text : nil }, .optional(.text),
-                "Only for a caller with the grant `read cluster secrets`."
-            ).omittingNull,
+            .computed("key", \.key.text, .text),
             .computed("fingerprint", \.fingerprint, .optional(.text), "Identifies the certificate authority.")
                 .omittingNull,
         ]
@@ -92,7 +87,7 @@ extension NodeCore {
             about: """
                 Members switch to the new key as soon as all linked peers have it. They accept the old key until it is \
                 dropped. With `revoke` or `evict`, all tokens end except those of `keep`, also in tenants, and also \
-                those that this node does not know yet. That needs the grant `read cluster secrets`.
+                those that this node does not know yet. The caller also needs the grant `read cluster secrets`.
                 """, label: "keys", needs: needs,
             statuses: [
                 201: "The new key. A machine that is offline when the old key is dropped must be given it by hand.",
@@ -103,19 +98,27 @@ extension NodeCore {
             ], audit: .byHandler(["key.created", "member.evicted", "authority.replaced", "tokens.ended"])
         ) {
             $0.attachment = KeyMaterial.self
-            $0.respond(200, "The result of `dry_run`.", CutoffPlan.Preview.self)
         } _: { (core, rotation: Rotation, request, reaction) -> Response<NewKey> in
-            guard let material = request.attachment as? KeyMaterial else {
-                throw NodeError.unavailable("this node has no source of random bytes")
-            }
-            // A node whose disk has an entry, such as an audit event, does not found a cluster by itself.
-            try core.engine.checkJoined()
+            let material = try core.keyMaterial(of: request)
             guard !rotation.isRevocation else { return try core.revoke(rotation, material, &reaction) }
-            let isShown = core.engine.currentRequest.caller.may(.read, .cluster, Name(Grants.secrets))
             let key = try core.engine.rotateKey(random: material.bytes, &reaction)
             try core.audit("key.created", "", &reaction)
             let fingerprint = core.engine.cluster.secrets.flatMap(material.fingerprint)
-            return .created(NewKey(key: key, isShown: isShown, fingerprint: fingerprint))
+            return .created(NewKey(key: key, fingerprint: fingerprint))
+        }
+        let preview = route(
+            .post, "/api/cluster/revocation-preview", "List the tokens that a revocation would end",
+            about: "It takes the input and needs the grants of `POST /api/cluster/keys`, and changes nothing.",
+            label: "keys", needs: needs,
+            statuses: [
+                200: "The tokens.", 401: forOperator, 404: "There is no such member, or no such token to keep.",
+                409: "The revocation would be refused.",
+            ], audit: .exempt(.readOnly)
+        ) {
+            $0.attachment = KeyMaterial.self
+        } _: { (core, rotation: Rotation, request, reaction) -> Response<CutoffPlan.Preview> in
+            let material = try core.keyMaterial(of: request)
+            return .ok(try core.plan(rotation, material, &reaction).preview())
         }
         let drop = route(
             .delete, "/api/cluster/keys/{id}", "Drop a key",
@@ -128,17 +131,32 @@ extension NodeCore {
             try core.audit("key.dropped", key.id, &reaction)
             return .noContent()
         }
-        return [list, rotate, drop]
+        return [list, rotate, preview, drop]
+    }
+
+    /// Throws unless the caller may obtain a key, and this node can create one.
+    private mutating func keyMaterial(of request: Request) throws -> KeyMaterial {
+        try engine.check(.read, .cluster, Grants.secrets)
+        guard let material = request.attachment as? KeyMaterial else {
+            throw NodeError.unavailable("this node has no source of random bytes")
+        }
+        // A node whose disk has an entry, such as an audit event, does not found a cluster by itself.
+        try engine.checkJoined()
+        return material
+    }
+
+    /// Throws if the revocation is not possible now, or cannot keep its tokens.
+    private mutating func plan(_ rotation: Rotation, _ material: KeyMaterial, _ reaction: inout Reaction) throws
+        -> CutoffPlan
+    {
+        try engine.checkRevocation(evicting: rotation.evicted, force: rotation.isForced)
+        return try withTransaction(&reaction) { try CutoffPlan(keep: rotation.kept, tenants: material.tenants, $0) }
     }
 
     private mutating func revoke(_ rotation: Rotation, _ material: KeyMaterial, _ reaction: inout Reaction) throws
         -> Response<NewKey>
     {
-        // Without the new key, the caller could lock itself and the absent members out.
-        try engine.check(.read, .cluster, Grants.secrets)
-        try engine.checkRevocation(evicting: rotation.evicted, force: rotation.isForced)
-        let plan = try withTransaction(&reaction) { try CutoffPlan(keep: rotation.kept, tenants: material.tenants, $0) }
-        guard !rotation.isDryRun else { return .other(Reply(status: 200), plan.preview()) }
+        _ = try plan(rotation, material, &reaction)
         let key = try engine.revokeKeys(
             random: material.bytes, evicting: rotation.evicted, keeping: Set(rotation.kept), force: rotation.isForced,
             &reaction)
@@ -146,6 +164,6 @@ extension NodeCore {
         try audit("authority.replaced", "", &reaction)
         try withTransaction(&reaction) { $0.audit("tokens.ended", ["kept": .texts(rotation.kept)] as JSONValue) }
         let fingerprint = engine.cluster.secrets.flatMap(material.fingerprint)
-        return .created(NewKey(key: key, isShown: true, fingerprint: fingerprint))
+        return .created(NewKey(key: key, fingerprint: fingerprint))
     }
 }

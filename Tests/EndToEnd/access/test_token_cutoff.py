@@ -125,8 +125,7 @@ def test_a_token_that_cannot_be_kept_is_refused_before_anything_changes(secured)
                                  (gone.token_id, 409, "has ended"), (descendant.token_id, 409, parent.token_id)]:
         reply = cluster.operator.request("POST", REVOKE, {"keep": [kept]})
         assert reply.status_code == status and reason in reply.text
-    for body in {"keep": [parent.token_id]}, {"dry_run": True}:
-        assert cluster.operator.request("POST", KEYS, body).status_code == 400
+    assert cluster.operator.request("POST", KEYS, {"keep": [parent.token_id]}).status_code == 400
     assert len(cluster.operator.ok("GET", KEYS)) == 1
     revoke(cluster, descendant.token_id, parent.token_id)
     assert works(descendant)
@@ -136,13 +135,12 @@ def test_a_token_that_cannot_be_kept_is_refused_before_anything_changes(secured)
 def test_obtaining_a_key_needs_a_grant_that_no_wildcard_covers(secured, wildcard):
     cluster = secured()
     keeper = cluster.client("keeper", "manage cluster >", wildcard)
-    assert "hyk1_" not in json.dumps(keeper.ok("POST", KEYS))
-    assert "new key is" in succeeded(hypha("key", "rotate", "--node", cluster.url(0), HYPHA_TOKEN=keeper.token))
-    for path, body in [(REVOKE, {}), (REVOKE, {"dry_run": True}), (f"{KEYS}?evict=n2", {})]:
-        reply = keeper.request("POST", path, body)
+    assert "hyk1_" not in json.dumps(keeper.ok("GET", KEYS))
+    for path in KEYS, REVOKE, "/api/cluster/revocation-preview?revoke=true", f"{KEYS}?evict=n2":
+        reply = keeper.request("POST", path, {})
         assert reply.status_code == 403 and "read cluster secrets" in reply.text
     for wider in {"roles": ["operator"]}, {"grants": ["manage cluster keys", "read cluster secrets"]}:
-        assert "key" not in child(keeper, "second", **wider).ok("POST", KEYS)
+        child(keeper, "second", **wider).denied("POST", KEYS, {})
     trusted = cluster.client("trusted", "manage cluster keys", "read cluster secrets")
     assert trusted.ok("POST", KEYS)["key"].startswith("hyk1_") and trusted.ok("POST", REVOKE)["key"].startswith("hyk1_")
 

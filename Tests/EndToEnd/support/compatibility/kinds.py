@@ -53,9 +53,9 @@ def missing(fixture: Fixture) -> list[str]:
     lines = [json.loads(line) for line in (fixture.folder / "export.ndjson").read_text().splitlines()]
     documents = {document["name"].partition("/")[0] for line in lines for document in line.get("documents", [])}
     documents |= {line["name"] for line in lines if line["kind"] == "omitted"}
-    # The export has no line for the first of these, and only the node without a key has the second.
+    # The export has no line for the first of these, and only the node without a key has the others.
     logs = b"".join(path.read_bytes() for pattern in ("log-*", "state-*") for path in (fixture.folder / "plain").glob(pattern))
-    documents |= {kind for kind in ("context-expiry", "overflow") if f"{kind}/".encode() in logs}
+    documents |= {kind for kind in ("context-expiry", "overflow", "erasure") if f"{kind}/".encode() in logs}
     present = {f"document {kind}": kind in documents for kind in re.findall(r'(?<!ReconcileQueue\()DocumentKind\(rawValue: "(.+?)"', swift)}
     declared = {
         "record": cases(source("Record.swift")),

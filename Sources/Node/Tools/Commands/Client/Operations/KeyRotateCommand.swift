@@ -43,10 +43,10 @@ struct KeyRotateCommand: AsyncCommand {
 
     private var isRevocation: Bool { revokes || evicted != nil }
 
-    private var path: Client.Path {
-        Client.Path("/api/cluster/keys").query([
-            "evict": evicted, "revoke": revokes ? "true" : nil, "force": isForced ? "true" : nil,
-        ])
+    private var path: Client.Path { withOptions("/api/cluster/keys") }
+
+    private func withOptions(_ path: Client.Path) -> Client.Path {
+        path.query(["evict": evicted, "revoke": revokes ? "true" : nil, "force": isForced ? "true" : nil])
     }
 
     func check() throws(UsageError) {
@@ -94,8 +94,9 @@ struct KeyRotateCommand: AsyncCommand {
 
     private func preview(_ client: Client) async throws -> JSONValue {
         do {
-            return try await client.request(.post, path, body: ["dry_run": true, "keep": .texts(kept)])
-        } catch let error as APIError where error.status == 400 && error.message.contains("dry_run") {
+            return try await client.request(
+                .post, withOptions("/api/cluster/revocation-preview"), body: ["keep": .texts(kept)])
+        } catch let error as APIError where error.status == 404 && error.message.contains("revocation-preview") {
             throw Problem("this node runs 0.3.0, which cannot end the tokens; use a node that is upgraded")
         }
     }
