@@ -7,6 +7,7 @@ from pathlib import Path
 
 import requests
 
+from support.access import signed
 from support.callers import Client, nats_api, secret
 from support.cluster import poll
 
@@ -234,3 +235,18 @@ def test_a_request_over_nats_is_audited_like_its_route(shared):
     auditor = Auditor(shared.operator)
     nats_api(eve.nats(), {"method": "DELETE", "path": "/api/context/tools/k"})
     assert auditor.summary() == [("eve", "context.deleted", {"namespace": "tools", "key": "k"})]
+
+
+def test_an_entry_has_no_credential_but_keeps_names(secured):
+    cluster = secured()
+    root, ada = cluster.operator, cluster.client("ada")
+    ticket = ada.ok("POST", "/api/access/tickets?path=/api/stream")["ticket"]
+    auditor = Auditor(root)
+    for credential in ada.token, root.token, cluster.key, ticket, signed():
+        root.ok("PUT", f"/api/context/notes/old-{credential}", {"value": 1})
+        root.ok("DELETE", f"/api/context/notes/old-{credential}")
+        assert [entry["data"]["key"] for entry in auditor.news()] == ["old-[removed]"]
+    for name in "ada@example.com", "sk-translator-agent", "surveyJournalist-for-the-northern-sales-region":
+        token = cluster.client(name)
+        [entry] = auditor.news()
+        assert {"subject": name, "id": token.token_id}.items() <= entry["data"].items()

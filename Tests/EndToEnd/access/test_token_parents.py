@@ -310,3 +310,16 @@ def test_rotating_the_key_of_a_soorma_administrator_ends_its_tokens(shared):
     tenant.admin = bearer(rotated.json()["tenant_admin_api_key"])
     _, new = tenant.issue("worker")
     assert [status(shared[0], "GET", "/v1/agents", token) for token in (old, new)] == [401, 200]
+
+
+def test_a_parent_cannot_prolong_a_token_that_an_operator_has_shortened(pair):
+    parent = pair.client("shortened-parent", *DELEGATE)
+    path, now = f"{TOKENS}/{child(parent, 'shortened').token_id}", int(time.time())
+
+    def move(caller: Client, hours: int) -> int:
+        return caller.request("PATCH", path, {"expires_at": (now + hours * 3_600) * 1_000}).status_code
+
+    assert [move(parent, hours) for hours in (1, 9)] == [200, 200]
+    assert move(pair.operator, 5) == 200
+    assert [move(parent, hours) for hours in (6, 1, 5, 6)] == [403, 200, 200, 403]
+    assert [move(pair.operator, 7), move(parent, 9)] == [200, 200]

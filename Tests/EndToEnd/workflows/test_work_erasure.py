@@ -161,3 +161,19 @@ def test_many_deletions_succeed_at_a_full_node_and_leave_no_records(secured):
         return sum(kind["count"] for owner in owners for kind in owner["kinds"] if kind["name"] == "erasure")
 
     poll(lambda: not records(), 60, "the records of the deletions are removed")
+
+
+def test_a_deletion_spares_messages_to_its_worker_and_those_of_other_work_with_its_id(secured):
+    cluster = secured()
+    eve, worker, bob = cluster.agent("eve"), cluster.agent("ada"), cluster.agent("bob")
+    received, shared, own = secret(), secret(), secret()
+    bob.ok("POST", "/api/executions?wait_ms=0", {"id": "both", "steps": [{"id": "a", "wait": {"for_ms": 600_000}}]})
+    for id in "both", "single":
+        eve.ok("POST", "/api/tasks", {"id": id, "description": "x", "assigned_to": ["ada"]})
+        report(worker, claim(worker), "complete", result=1)
+        send(bob, "ada", id, received)
+        send(worker, "bob", id, shared if id == "both" else own)
+        eve.ok("DELETE", f"/api/tasks?id={id}")
+    # Once the later deletion has taken effect, the first one is complete.
+    await_erasure(cluster.operator, own)
+    assert sorted(message["content"] for message in cluster.operator.ok("GET", "/api/bus/history")) == sorted([received, received, shared])

@@ -169,6 +169,7 @@ package struct Transaction: ~Copyable {
     /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.
     package mutating func audit(_ type: String, by source: String? = nil, _ data: some JSONRepresentable) {
         let source = Name(source ?? caller.subject ?? "operator")
+        let data = SecretScrubber.removingCredentials(from: data as? JSONValue ?? data.json)
         do throws(NodeError) { try publish(topic: SystemTopic.audit, type, source: source, data) } catch {
             log(.warning, "cannot publish \(type) by \(source.shown) on the topic hypha.audit: \(error.message)")
         }

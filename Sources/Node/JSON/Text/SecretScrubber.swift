@@ -1,4 +1,4 @@
-/// Removes secrets from log lines and error messages (docs/reference/access.md, "Secrets in logs and errors").
+/// Removes secrets from log lines, error messages and audit events (docs/reference/access.md, "Secrets in logs and errors").
 ///
 /// It recognizes a secret by its form, such as a known prefix, or by the name before it, such as `password`. In doubt
 /// it removes too much. All patterns are ASCII, so it compares bytes, and visits each a constant number of times.
@@ -35,6 +35,32 @@ package enum SecretScrubber {
         }
     }
 
+    /// Removes only tokens, cluster keys, tickets and JSON Web Tokens from all strings and keys. Names stay, even if they
+    /// look like an email address or follow a word such as `token`.
+    package static func removingCredentials(from value: JSONValue) -> JSONValue {
+        switch value {
+        case .string(let text): return .string(removingCredentials(fromText: text))
+        case .array(let elements): return .array(elements.map { removingCredentials(from: $0) })
+        case .object(let members):
+            var fields: [(key: String, value: JSONValue)] = []
+            for (key, value) in members {
+                let name = removingCredentials(fromText: key)
+                fields.append(
+                    (name.isSame(as: key) ? key : "\(name) \(fields.count)", removingCredentials(from: value)))
+            }
+            return .object(fields)
+        default: return value
+        }
+    }
+
+    private static func removingCredentials(fromText text: String) -> String {
+        var text = text
+        return text.withUTF8 { bytes in
+            var scanner = SecretScanner(bytes: bytes)
+            return scanner.withoutCredentials()
+        } ?? text
+    }
+
     private static func isLabel(_ name: String) -> Bool {
         var name = name
         return name.withUTF8 { SecretScanner(bytes: $0).label(0..<$0.count) != nil }
@@ -61,6 +87,7 @@ private struct SecretScanner {
     /// Hypha's tokens and keys, and the start of a JSON object in base64, as in JSON Web Tokens and tickets. These count
     /// anywhere in a word.
     private static let ownPrefixes = Patterns("hyt_ hyo_ hyk1_ eyJ", by: \.first)
+    private static let minimumCredentialBytes = 32
     /// These count only after a boundary, because `task-…` also contains `sk-`.
     private static let vendorPrefixes = Patterns(
         "sk- pk- sk_ rk_ gsk_ xai- pplx- nvapi- csk- r8_ hf_ ghp_ gho_ ghs_ ghu_ ghr_ github_pat_ glpat- xoxb- xoxp- "
@@ -106,8 +133,21 @@ private struct SecretScanner {
             if let secret = value(after: word) ?? userInfo(after: word) ?? privateKey(at: word) { remove(secret) }
             at = max(word.upperBound, done)
         }
-        return out.isEmpty ? nil : String(decoding: out + bytes[done...], as: UTF8.self)
+        return result
     }
+
+    /// Nil if the text has no credential of a cluster.
+    mutating func withoutCredentials() -> String? {
+        var at = 0
+        while at < bytes.count {
+            let start = end(from: at) { !Self.word[$0] }
+            at = end(from: start) { Self.word[$0] }
+            if let secret = credential(in: start..<at) { remove(secret) }
+        }
+        return result
+    }
+
+    private var result: String? { out.isEmpty ? nil : String(decoding: out + bytes[done...], as: UTF8.self) }
 
     private mutating func remove(_ secret: Range<Int>) {
         guard !secret.isEmpty else { return }
@@ -130,6 +170,16 @@ private struct SecretScanner {
             if at + 8 < word.upperBound, begins(Self.ownPrefixes) || isBoundary(at) && begins(Self.vendorPrefixes) {
                 return at..<word.upperBound
             }
+        }
+        return nil
+    }
+
+    /// The rest of a word from one of `ownPrefixes` on, if it is long enough for a credential.
+    private func credential(in word: Range<Int>) -> Range<Int>? {
+        for at in word.dropLast(Self.minimumCredentialBytes - 1) {
+            guard Self.ownPrefixes[bytes[at]].contains(where: { has($0, at: at) }) else { continue }
+            // A name such as `surveyJournal` also contains `eyJ`.
+            if bytes[at] != UInt8(ascii: "e") || isBoundary(at) { return at..<word.upperBound }
         }
         return nil
     }

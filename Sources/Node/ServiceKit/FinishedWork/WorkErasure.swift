@@ -17,7 +17,7 @@ package struct WorkErasure: JSONRecord {
     /// Earlier events belong to earlier work with the same id, which may have been another caller's.
     package private(set) var created = HybridTimestamp.never
     /// The starter and the workers. Anybody can choose the id of an execution, so a message with that `run_id` is deleted
-    /// only if one of them has sent or received it. Nil for an operator's work, all of whose messages are deleted.
+    /// only if one of them has sent it. Nil for an operator's work, all of whose messages are deleted.
     package private(set) var agents: [Name]?
 
     package static let fields: [JSONField<Self>] = [

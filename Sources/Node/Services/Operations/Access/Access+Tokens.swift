@@ -95,7 +95,17 @@ extension Access {
             try tokens.checkCapacity(toRevive: id, tx)
         }
         // An earlier expiry retires the token, so its holder must not extend it again.
-        let retirement = untilMs < token.ownUntilMs ? [Token.Field.lifetime.unset] : []
+        var retirement = untilMs < token.ownUntilMs ? [Token.Field.lifetime.unset] : []
+        let retiredAt = Token.Field.retiredAt
+        let limitMs = try retiredAt.value(in: tx.documents.fields(of: Token.document(id), prefix: retiredAt.name))
+        if untilMs > limitMs ?? .max {
+            guard Self.managesAccess(tx.caller) else {
+                throw .forbidden("an operator has shortened token \(id.shown); ask one to prolong it")
+            }
+            retirement.append(retiredAt.unset)
+        } else if untilMs < token.ownUntilMs, Self.managesAccess(tx.caller) {
+            retirement.append(retiredAt.set(untilMs))
+        }
         let stamp = try tx.put(Token.document(id), [Token.Field.until.set(untilMs)] + retirement)
         tx.audit("token.renewed", ["id": .name(id), "expires_at": .time(untilMs)] as JSONValue)
         return .ok(try Self.knownToken(id, tx), stamp: stamp)

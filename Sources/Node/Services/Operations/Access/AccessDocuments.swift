@@ -40,6 +40,8 @@ struct Token: JSONView {
         /// so they cannot undo an operator's concurrent change.
         static let lifetime = Stored<UInt64>(.access, "lifetime", .count)
         static let renewedUntil = Stored<UInt64>(.access, "renewed_until", .count)
+        /// The expiry to which a manager of access has shortened the token. Only such a caller may set a later one.
+        static let retiredAt = Stored<UInt64>(.access, "retired_at", .count)
         static let revoked = Stored<UInt64>(.access, "revoked", .count)
         /// Set instead of `revoked` if the work continues, so that it cannot replace a concurrent full revocation.
         static let superseded = Stored<UInt64>(.access, "superseded", .count)

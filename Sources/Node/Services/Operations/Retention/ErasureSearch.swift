@@ -112,11 +112,12 @@ struct ErasureSearch: Sendable {
             return !records(of: document, at: stamp, tx).isEmpty
         }
         guard let run = Mailboxes.run(ofMessage: json) else { return false }
-        let parties = [Name(canonical: json.extracting(event.agent)), Name(canonical: json.extracting(event.address))]
+        let sender = Name(canonical: json.extracting(event.agent))
         for kind in Workflows.workKinds {
-            for record in records(of: kind.name(run), at: stamp, tx) {
-                if record.agents?.contains(where: { parties.contains($0) }) ?? true { return true }
-            }
+            let deleted = records(of: kind.name(run), at: stamp, tx)
+            guard deleted.contains(where: { $0.agents?.contains { $0 == sender } ?? true }) else { continue }
+            // A task and an execution can have the same id, and a `run_id` does not say which one it means.
+            return !Workflows.workKinds.contains { $0 != kind && tx.documents.exists($0.name(run)) }
         }
         return false
     }

@@ -21,11 +21,13 @@ struct ExecutionRetry: JSONRecord {
     /// In milliseconds since the Unix epoch.
     var atMs: UInt64 = 0
     var incarnation: WorkIncarnation?
+    /// They apply to this round and all later ones.
+    var replacements: [DefinerReplacement]?
 
     static let fields: [JSONField<Self>] = [
         .required("round", \.round, .revision), .field("steps", \.steps, .list(of: .text)),
         .field("at", \.atMs, .moment),
-        .ifSet("incarnation", \.incarnation, .record),
+        .ifSet("incarnation", \.incarnation, .record), .ifSet("replacements", \.replacements, .list(of: .record)),
     ]
 }
 
@@ -37,9 +39,13 @@ struct Rounds: Sendable {
     private(set) var retriedMs: UInt64?
     /// The latest round that has continued each step.
     private(set) var byStep: [String: Int] = [:]
+    /// Those of all retries, the earliest first.
+    private(set) var replacements: [DefinerReplacement] = []
 
     init(in fields: [DocumentMap.Field], of incarnation: WorkIncarnation?) throws(NodeError) {
-        for retry in try ExecutionRetry.stored.entries(in: fields).map(\.value) where retry.incarnation == incarnation {
+        let retries = try ExecutionRetry.stored.entries(in: fields).sorted { $0.field.stamp < $1.field.stamp }
+        for retry in retries.map(\.value) where retry.incarnation == incarnation {
+            replacements += retry.replacements ?? []
             (current, retriedMs) = (max(current, retry.round), max(retriedMs ?? 0, retry.atMs))
             for step in retry.steps { byStep[step] = max(byStep[step] ?? 0, retry.round) }
         }

@@ -59,10 +59,12 @@ extension Workflows {
         for at in old.workflow.order where steps[at].dependsOn.contains(where: { isNew[$0] }) { isNew[at] = true }
         // A partitioned node may have deleted the old execution and then its version, so the fork has its own copy.
         let definition = old.terms.definition ?? old.workflow.definition.json
+        let forker = Author(tx.caller, tx)
+        let definers = old.terms.applying(try replacements(for: old, forker: forker, tx)).definers
         var terms = ExecutionTerms(
             workflow: old.terms.workflow, version: old.terms.version, input: request.input ?? old.terms.input,
-            by: tx.caller.name ?? "", author: Author(tx.caller, tx),
-            definers: old.terms.definers, definition: definition, timeoutMs: old.terms.timeoutMs,
+            by: tx.caller.name ?? "", author: forker,
+            definers: definers, definition: definition, timeoutMs: old.terms.timeoutMs,
             labels: old.terms.labels, concurrencyKey: old.terms.concurrencyKey, conversation: old.terms.conversation,
             trace: request.trace, forkOf: id, forkDigest: request.digest)
         try mandate(of: terms, tx).check(old.workflow, tx)

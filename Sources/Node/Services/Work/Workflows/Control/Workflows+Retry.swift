@@ -128,7 +128,13 @@ extension Workflows {
         if let reason = execution.undoneWork { throw refusal(reason) }
         if execution.cancellation?.state == .cancelled { throw refusal("was cancelled") }
         try execution.checkCapacity(for: [])
-        _ = try mandate(of: execution.terms, tx)
+        let starter = execution.terms.author
+        if try hasLostAccess(starter, tx) {
+            throw .forbidden(
+                "the access of \(starter.name.shown), who started execution \(execution.id.shown), was revoked, so it "
+                    + "cannot be retried; \(advice)")
+        }
+        _ = try mandate(of: execution.terms.applying(try replacements(for: execution, tx)), tx)
     }
 
     /// Refuses a retry that a descendant could not follow. Returns a descendant that has yet to stop, if there is one.
@@ -156,9 +162,10 @@ extension Workflows {
         -> HybridTimestamp
     {
         let (id, terms) = (execution.id, execution.terms)
+        let replaced = try replacements(for: execution, tx)
         let retry = ExecutionRetry(
             round: execution.rounds.current + 1, steps: execution.stepsToRetry.map { execution.workflow.steps[$0].id },
-            atMs: tx.nowMs, incarnation: execution.incarnation)
+            atMs: tx.nowMs, incarnation: execution.incarnation, replacements: replaced.isEmpty ? nil : replaced)
         var changes = [ExecutionRetry.stored["\(retry.round)/\(tx.cluster.myLog)"].set(retry)]
         if execution.isOrphan {
             changes.append(.set(field: ExecutionField.orphan.own(nil, tx), value: JSONValue.bool(false).encoded()))

@@ -167,11 +167,12 @@ struct Execution: Sendable {
         _ id: Name, _ terms: ExecutionTerms, _ workflow: Workflow, created: HybridTimestamp,
         _ fields: [DocumentMap.Field], _ meter: Meter
     ) throws(NodeError) {
-        (self.id, self.terms, self.workflow, self.created) = (id, terms, workflow, created)
+        (self.id, self.workflow, self.created) = (id, workflow, created)
         (createdMs, parent) = (fields.wallMs(of: created), ExecutionIndex.ParentLink(terms))
         let request = terms.requestDigest
         incarnation = try ExecutionField.incarnation.value(in: fields)
         rounds = try Rounds(in: fields, of: incarnation)
+        self.terms = terms.applying(rounds.replacements)
         requestDigest = request.adding(incarnation: incarnation)
         startKey = terms.startKey(withRequest: request)
         for field in fields { _ = try read(field, meter) }
