@@ -84,7 +84,7 @@ def record_plain(directory: Path, folder: Path, at: int) -> dict:
         backlog = overflow(world)
         state.entries(script, "logged", [None])
         script.post("/api/tasks", {"id": "erased", "description": "erase me", "created_by": "ada"})
-        script.post("/api/tasks/erased/cancel", {"agent_id": "ada"})
+        script.send("DELETE", "/api/tasks/erased")
         script.send("DELETE", "/api/tasks?id=erased")
         world.elapse(5 * MINUTE, 1)
         fill_in(script, node)
