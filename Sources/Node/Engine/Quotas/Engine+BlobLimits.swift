@@ -106,16 +106,17 @@ extension Engine {
         }
         let bytes = added.reduce(held.bytes) { $0 + BlobInfo.chargedBytes(forSize: $1.size) }
         let subject = "with the blobs in this write, \(owner.name.shown)\(isEnding ? ", who owns this work," : "")"
+        func exceeding(_ amount: String, of name: String, remedy: String) -> NodeError {
+            let cause = "\(subject) would exceed its share of \(amount)"
+            guard isEnding else { return refusal(name, "\(cause); \(remedy)") }
+            return refusal(name, cause).because(.blobShareExceeded, advice: remedy)
+        }
         if case let maximum = share(of: limit, used: used), bytes > maximum {
-            throw refusal(
-                Self.blobBytesName,
-                "\(subject) would exceed its share of \(maximum) \(blobBytesUnit); \(Self.blobBytesRemedy)")
+            throw exceeding("\(maximum) \(blobBytesUnit)", of: Self.blobBytesName, remedy: Self.blobBytesRemedy)
         }
         let maximum = share(of: CountLimit.blobs.value(settings), used: blobs.table.live.count)
         guard held.count + added.count > maximum else { return }
-        throw refusal(
-            CountLimit.blobs.name,
-            "\(subject) would exceed its share of \(maximum) blobs; \(CountLimit.blobs.remedy(settings))")
+        throw exceeding("\(maximum) blobs", of: CountLimit.blobs.name, remedy: CountLimit.blobs.remedy(settings))
     }
 
     /// Limits the blobs that a caller stores for accepted work, which may be that of another owner. The node only copies

@@ -348,7 +348,7 @@ package struct Workflows: Service {
         let text = try admit(terms, tx)
         let field = ExecutionField.termsPrefix + terms.key
         let (stamp, incarnation) = try tx.createWork(
-            .execution, id, [.set(field: field, value: text)] + fields, for: terms.author.owner)
+            .execution, id, [.set(field: field, value: text)] + fields, for: terms.owner)
         index.reserveStart(of: id, depth: terms.depth, for: terms.account)
         if terms.call == nil { index.reserve(text.count, for: id, of: terms.account) }
         counters.started += 1

@@ -182,7 +182,7 @@ public actor Worker {
             do {
                 return try await task.report(
                     "complete", ["result": result, "parts": parts.isEmpty ? nil : .array(parts), "metadata": metadata])
-            } catch let error as APIError where error.status == 507 {
+            } catch let error as APIError where error.mayFindSpace {
                 guard task.json["execution_id"]?.string != nil, running[task.id]?.execution.isCancelled == false
                 else { throw error }
                 try await Task.sleep(for: .seconds(1))
@@ -199,7 +199,7 @@ public actor Worker {
                 } catch let error as APIError where [400, 403, 413, 422, 507].contains(error.status) {
                     // The node rejected the result. Fail the task, or it would stay claimed until its lease expires.
                     let failure = TaskFailure(
-                        "the node rejected the result: \(error.message)", isRetryable: error.status == 507)
+                        "the node rejected the result: \(error.message)", isRetryable: error.mayFindSpace)
                     await report(.failure(failure), for: task)
                 }
             case .failure(let failure):
@@ -225,4 +225,9 @@ public struct RetiredError: Error, CustomStringConvertible {
 
     /// A sentence for a log.
     public var description: String { "the agent \(agent) was retired" }
+}
+
+extension APIError {
+    /// Whether a result was refused for lack of space that may become free without an action of the work's owner.
+    fileprivate var mayFindSpace: Bool { status == 507 && !has(.blobShareExceeded) }
 }

@@ -118,11 +118,14 @@ package struct Permits: Service {
 
     /// Queues new work for its concurrency key. Call it in the request that has created the work's document, so that no
     /// node sees one without the other.
+    ///
+    /// - Parameter owner: The owner of the key; by default that of the document.
     package static func request(
-        key: Name, for work: Permit.Work, in document: String, isStrict: Bool, _ tx: inout Transaction
+        key: Name, of owner: Owner? = nil, for work: Permit.Work, in document: String, isStrict: Bool,
+        _ tx: inout Transaction
     ) throws(NodeError) {
         var permit = Permit()
-        (permit.name, permit.owner) = (key, Owner(tx.documents.owner(of: document)).key)
+        (permit.name, permit.owner) = (key, (owner ?? Owner(tx.documents.owner(of: document))).key)
         (permit.document, permit.isStrict) = (document, isStrict)
         try add(permit, for: work, &tx)
     }

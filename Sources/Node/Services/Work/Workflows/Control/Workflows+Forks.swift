@@ -148,7 +148,7 @@ extension Workflows {
             {
                 let field = ExecutionField.taskPrefix(part, bases[at]) + commit.field
                 try tx.put(
-                    DocumentKind.execution.name(id), [.set(field: field, value: value)], for: fork.terms.author.owner)
+                    DocumentKind.execution.name(id), [.set(field: field, value: value)], for: fork.terms.owner)
                 index.reserve(value.count, for: id, of: fork.terms.account)
             }
         }

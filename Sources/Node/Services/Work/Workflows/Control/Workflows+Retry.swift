@@ -170,7 +170,7 @@ extension Workflows {
         if execution.isOrphan {
             changes.append(.set(field: ExecutionField.orphan.own(nil, tx), value: JSONValue.bool(false).encoded()))
         }
-        let stamp = try tx.put(DocumentKind.execution.name(id), changes, for: terms.author.owner)
+        let stamp = try tx.put(DocumentKind.execution.name(id), changes, for: terms.owner)
         try Self.requestKey(for: id, terms, execution.workflow, &tx)
         index.reserveStart(of: id, depth: terms.depth, for: terms.account)
         Self.publish(

@@ -131,6 +131,9 @@ struct ExecutionTerms: Equatable, JSONRecord {
         set { storedAccount = newValue == ExecutionAccount(starter: author.owner) ? nil : newValue }
     }
 
+    /// The owner of its document and its blobs. For the call of a posted task, that is the poster and not the author.
+    var owner: Owner { account.starter }
+
     /// The workflow in the topics of its events and log lines.
     var listedWorkflow: Name { isForPostedTask ? Workflows.unnamed : workflow }
 

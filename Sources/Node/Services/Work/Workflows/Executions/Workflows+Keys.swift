@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import JSON
@@ -15,7 +16,8 @@ extension Workflows {
     {
         guard let key = terms.concurrencyKey else { return }
         try Permits.request(
-            key: key, for: .execution(id), in: DocumentKind.execution.name(id), isStrict: workflow.hasStrictStep, &tx)
+            key: key, of: terms.author.owner, for: .execution(id), in: DocumentKind.execution.name(id),
+            isStrict: workflow.hasStrictStep, &tx)
     }
 
     /// Lets an execution begin after a grant.

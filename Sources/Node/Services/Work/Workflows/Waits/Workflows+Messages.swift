@@ -123,7 +123,7 @@ extension Workflows {
         guard parent.messages.hasUnread, parent.end == nil, let child = try delegate(of: parent, tx) else {
             return false
         }
-        let (slice, owner) = (tx.meter.slice(), parent.terms.author.owner)
+        let (slice, owner) = (tx.meter.slice(), parent.terms.owner)
         var moved: Set<Name> = []
         for message in parent.messages.unread where moved.isEmpty || !tx.meter.isOver(slice) {
             tx.meter.charge(steps: Self.stepsPerMessage + message.weight)
