@@ -7,12 +7,45 @@ import pytest
 
 from support.blob_requests import MIB, send, upload
 from support.callers import event, read_until
+from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.events import message
+from support.folders import Folder
 from support.history import SMALL_LOG, eventually, flood
 
 # An owner's share is 8 MiB, and the results of its accepted work may take 12 MiB.
 SPACE = ("--blob-bytes", "16MiB")
+STUDIO = """
+    # hypha: can=write agent painter
+    import os
+    from hypha_cluster import File, agent, call, receive, step, workflow
+
+    def picture() -> File:
+        return File.from_bytes(os.urandom(1 << 20), name="picture.bin")
+
+    @agent
+    def painter(_: int) -> File:
+        return picture()
+
+    @agent(durable=True, concurrency=1)
+    def sketcher(count: int) -> None:
+        for _ in range(count):
+            step(picture).result()
+
+    @agent(durable=True)
+    def desk(count: int) -> str:
+        for _ in range(count):
+            call("painter", 0).result()
+        return "done"
+
+    @workflow
+    def album(count: int) -> None:
+        try:
+            receive("begin").result()
+        finally:
+            for _ in range(count):
+                step(picture).result()
+    """
 
 
 def file_of(client, size: int = MIB) -> dict:
@@ -78,6 +111,7 @@ def test_tasks_that_were_posted_in_advance_fill_neither_the_worker_nor_the_node(
     replies = [paint(painter, task, verb, field) for task in tasks]
     assert [reply.ok for reply in replies] == [True] * 11 + [False] * 11
     assert replies[-1].status_code == 507 and "greedy, who owns this work" in replies[-1].text
+    assert replies[-1].json()["reason"] == "blob_share_exceeded" and "Retry-After" not in replies[-1].headers
     assert order(modest, "modest-1").ok and paint(painter, "modest-1").ok
     expect_charges(cluster.operator, greedy=11, modest=1)
 
@@ -191,3 +225,87 @@ def test_all_nodes_name_the_same_keepers_after_a_restart(secured):
         operator.ok("DELETE", path)
     for node in cluster:
         expect_charges(operator.at(node))
+
+
+@pytest.fixture
+def studio(secured, tmp_path):
+    """Starts a cluster with the agents and the workflow of `STUDIO`."""
+    folders = []
+
+    def start(*flags: str):
+        cluster = secured(durable=True, flags=SPACE + flags)
+        folders.append(Folder(tmp_path / "studio", cluster, "--drain", "1s", files={"studio.py": STUDIO}, HYPHA_TOKEN=cluster.operator.token))
+        poll(lambda: folders[0].log.read_text().count("takes tasks") == 4, 60, "the agents have started")
+        return cluster
+
+    yield start
+    for folder in folders:
+        folder.stop()
+
+
+def post(customer, task: str, agent: str, count: int):
+    customer.ok("POST", "/api/tasks", {"id": task, "description": "paint", "assigned_to": agent, "input": count})
+
+
+def ended(customer, path: str) -> dict:
+    poll(lambda: customer.ok("GET", path)["status"] in ("completed", "failed", "cancelled"), 60, f"{path} has ended", every=0.1)
+    return customer.ok("GET", path)
+
+
+def test_a_customer_without_room_for_results_does_not_occupy_a_worker(studio):
+    cluster = studio()
+    greedy, modest = cluster.agent("greedy"), cluster.agent("modest")
+    post(greedy, "many", "sketcher", 14)
+    post(modest, "one", "sketcher", 1)
+    failed = ended(greedy, "/api/tasks/many")
+    assert (failed["status"], failed["attempt"], failed["failure"]["code"]) == ("failed", 1, "limit")
+    assert "greedy, who owns this work" in failed["reason"] and "hypha task delete" in failed["reason"]
+    assert ended(modest, "/api/tasks/one")["status"] == "completed"
+
+
+def test_a_workflow_without_room_for_its_steps_can_be_cancelled_and_deleted(studio):
+    cluster = studio()
+    greedy = cluster.agent("greedy")
+    greedy.ok("POST", "/api/workflows/album/execute?wait_ms=0", {"id": "run", "input": 14})
+    poll(lambda: "begin" in greedy.get("/api/tasks/run:run/journal").text, 60, "the workflow waits")
+    greedy.ok("POST", "/api/executions/run/cancel")
+    ended(greedy, "/api/executions/run")
+    expect_charges(cluster.operator, greedy=11)
+    poll(lambda: greedy.request("DELETE", "/api/executions/run").ok, 60, "the execution is deleted")
+    expect_charges(cluster.operator)
+
+
+def test_the_files_of_a_posted_tasks_calls_count_only_for_its_poster(studio):
+    cluster = studio("--documents-bytes", "4MiB")
+    greedy, modest = cluster.agent("greedy"), cluster.agent("modest")
+    post(greedy, "many", "desk", 14)
+    failed = ended(greedy, "/api/tasks/many")
+    assert failed["status"] == "failed" and "greedy, who owns this work" in failed["reason"]
+    post(modest, "one", "desk", 1)
+    assert ended(modest, "/api/tasks/one")["status"] == "completed"
+    expect_charges(cluster.operator, greedy=11, modest=1)
+
+    # With little memory, large finished tasks make all finished work move to the disk.
+    [file] = [entry["value"] for entry in modest.ok("GET", "/api/tasks/one/journal")["entries"] if entry.get("value")]
+    filler = cluster.agent("filler")
+    for number in range(8):
+        filler.ok("POST", "/api/tasks", {"id": f"filler-{number}", "description": "fill", "assigned_to": "filler"})
+        filler.ok("POST", f"/api/tasks/filler-{number}/complete", claim(filler, f"filler-{number}") | {"result": "x" * 100_000})
+    eventually(lambda: sorted((kind, place[:6], owner) for kind, _, place, owner in referrers(cluster.operator, file)),
+               [("execution", "moved/", "modest"), ("task", "moved/", "modest")], "the task and its call have moved")
+    expect_charges(cluster.operator, greedy=11, modest=1)
+    greedy.ok("DELETE", "/api/tasks?id=many")
+    expect_charges(cluster.operator, modest=1)
+
+
+def test_the_calls_for_different_posters_share_the_workers_concurrency_keys(secured):
+    cluster = secured()
+    desk = cluster.agent("desk")
+    children = []
+    for name in "ada", "bob":
+        post(cluster.agent(name), name, "desk", 0)
+        entry = {"name": "paint", "kind": "call", "status": "open", "concurrency_key": "easel", "steps": [{"id": "a", "agent_id": "painter"}]}
+        desk.ok("POST", f"/api/tasks/{name}/journal", claim(desk, name) | {"after": None, "entries": [entry]})
+        children.append(desk.ok("GET", f"/api/tasks/{name}/journal")["entries"][-1]["execution_id"])
+    poll(lambda: children[0] in json.dumps(cluster.operator.ok("GET", f"/api/executions/{children[1]}")["waiting"]), 10,
+         "the second call waits for the first")

@@ -253,8 +253,7 @@ class Job:
             if error.status not in (400, 403, 413, 422, 507):
                 raise
             attempt.usage = [] if (error.field or "").startswith("usage") else attempt.usage
-            # A cluster that is full may have space again later.
-            await self._fail_with((HyphaError if error.status == 507 else NonRetryableError)(f"{problem}: {error}"))
+            await self._fail_with((HyphaError if _may_find_space(error) else NonRetryableError)(f"{problem}: {error}"))
 
     async def _send_result(self, fields: dict[str, Any]) -> None:
         """If the cluster has no room for the result of a step, this retries until the attempt ends."""
@@ -263,7 +262,7 @@ class Job:
                 await self.attempt.report("complete", fields)
                 return
             except APIError as error:
-                if error.status != 507 or not self.attempt.assignment.get("execution_id") or self.is_withdrawn:
+                if not _may_find_space(error) or not self.attempt.assignment.get("execution_id") or self.is_withdrawn:
                     raise
             await self.attempt.wait_for_change(1)
 
@@ -281,3 +280,8 @@ class Job:
         await attempt.flush()
         fields = {"reason": truncate(error["message"], _MAX_REASON_BYTES), "error": error, "usage": attempt.usage}
         await attempt.report("fail", fields | options | present(journal=self._journal.head))
+
+
+def _may_find_space(error: APIError) -> bool:
+    """Whether a result was refused for lack of space that may become free without an action of the work's owner."""
+    return error.status == 507 and error.reason != "blob_share_exceeded"

@@ -58,7 +58,10 @@ class RemoteJournal:
         return Receipt(outcomes, response.get("has_more", False), cancellation, response.get("nearly_full", False))
 
     async def _post(self, request: dict[str, Any]) -> Any:
-        """Waits for as long as the cluster is unavailable or full, because giving up would repeat a finished step."""
+        """Waits for as long as the cluster is unavailable or full, because giving up would repeat a finished step.
+
+        It does not wait for the work's owner to delete blobs, because that owner would hold the slots of a shared worker.
+        """
         while True:
             try:
                 return await self._attempt.report("journal", request, replicate_blobs=True)
@@ -67,7 +70,8 @@ class RemoteJournal:
             except (BlobError, TypeError) as error:
                 raise Refused(str(error)) from None
             except APIError as error:
-                if error.status in (400, 413, 422) or (error.status != 503 and (error.field or "").startswith("entries")):
+                names_entry = error.status != 503 and (error.field or "").startswith("entries")
+                if error.status in (400, 413, 422) or names_entry or error.reason == "blob_share_exceeded":
                     raise Refused(error.message) from None
                 if error.status not in (429, 502, 503, 504, 507):
                     raise
