@@ -367,10 +367,14 @@ extension Cluster {
                 }
                 return first.observer.place[place] == nil && !writeHistory.traits(of: place).isAnnouncement
             }
-            if !first.observer.missesHistory, unseen != nil || first.observer.shown.count > all.count {
+            let listed = Set(all.compactMap { $0["id"]?.text.flatMap(PostedID.init(text:)) })
+            let kept = first.observer.shown.count {
+                !deliveries.deletable.contains($0) || listed.contains(writeHistory[$0].key)
+            }
+            if !first.observer.missesHistory, unseen != nil || kept > all.count {
                 throw Violation(
                     "a node lists the events that it has delivered",
-                    "\(all.count) listed, \(first.observer.shown.count) shown, not "
+                    "\(all.count) listed, \(kept) shown, not "
                         + "\(unseen.map { "\($0)" } ?? "others")"
                 )
             }

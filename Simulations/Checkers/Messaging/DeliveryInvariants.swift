@@ -13,8 +13,12 @@ struct DeliveryInvariants {
     /// With limited retention: the number of events that were posted before the last time jump. Nodes have forgotten
     /// their ids, so a second copy of one may be delivered.
     var expiredIDs = 0
-    /// The places of the events that `BlobClient` may have erased or purged.
+    /// The places of the events that `BlobClient` may have erased, purged, or deleted with their task.
     var deletable: Set<Int> = []
+    /// The places of the events on `hypha.tasks`, by the id of their task.
+    private var eventsOfTasks: [String: [Int]] = [:]
+    /// The tasks whose deletion a client has requested.
+    private var deletedTasks: Set<String> = []
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
     /// session. Each is a stored event of its own, so it has the sessions that have received it.
     private var repeats: [SessionID: [EntryName: Set<SessionID>]] = [:]
@@ -135,6 +139,17 @@ struct DeliveryInvariants {
         }
         session.verified[observed.replica] = taken
         return nil
+    }
+
+    mutating func noteEvent(at place: Int, ofTask id: String) {
+        eventsOfTasks[id, default: []].append(place)
+        if deletedTasks.contains(id) { deletable.insert(place) }
+    }
+
+    /// A task's events are deleted with it.
+    mutating func noteDeletion(ofTask id: String) {
+        deletedTasks.insert(id)
+        deletable.formUnion(eventsOfTasks[id] ?? [])
     }
 
     /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,

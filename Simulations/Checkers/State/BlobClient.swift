@@ -165,7 +165,9 @@ final class BlobClient {
         switch holder {
         case .key(let key): send(.delete("/api/context/\(Self.name)/\(key)"), to: node)
         case .event(let id), .message(let id): send(.delete("/api/events/\(id.text)"), to: node)
-        case .task(let id, _): send(.delete("/api/tasks", query: ["id": id]), to: node)
+        case .task(let id, _):
+            cluster.deliveries.noteDeletion(ofTask: id)
+            send(.delete("/api/tasks", query: ["id": id]), to: node)
         }
     }
 

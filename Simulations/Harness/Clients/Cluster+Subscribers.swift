@@ -149,6 +149,11 @@ extension Cluster {
         {
             if let place = writeHistory.place(of: failed) { workerPool.done.insert(place) }
         }
-        return writeHistory.add(PostedEvent(key: observed.key, scope: topic, parents: [], body: [], traits: traits))
+        let place = writeHistory.add(
+            PostedEvent(key: observed.key, scope: topic, parents: [], body: [], traits: traits))
+        if topic == "hypha.tasks", let task = event["correlation_id"]?.text {
+            deliveries.noteEvent(at: place, ofTask: task)
+        }
+        return place
     }
 }
