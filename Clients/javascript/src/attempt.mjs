@@ -148,7 +148,7 @@ export class Attempt {
         await this.#report("complete", stored);
         return !this.#taskHasEnded;
       } catch (/** @type {any} */ error) {
-        const mayFindSpace = hasStatus(error, 507) && error.reason !== "blob_share_exceeded";
+        const mayFindSpace = hasStatus(error, 507) && error.reason !== "owner_share_exceeded";
         if (mayFindSpace && this.#claim.execution_id && !this.#cancellation.signal.aborted) continue;
         const isResultValid = stored && error instanceof APIError && !hasStatus(error, 400, 413, 422, 507);
         if (!isTransient(error) && !isResultValid) throw new NonRetryableError(`the result cannot be stored: ${error.message}`);

@@ -16,6 +16,6 @@ package enum ErrorReason: String, CaseIterable, Sendable {
     case tokenMissing = "token_missing"
     case grantMissing = "grant_missing"
     case upgradeUnfinished = "upgrade_unfinished"
-    /// The owner of a task or execution has no room for the blobs in its result. A worker must not wait for that.
-    case blobShareExceeded = "blob_share_exceeded"
+    /// The owner of a task or execution has no room for its results. A worker must not wait for that.
+    case ownerShareExceeded = "owner_share_exceeded"
 }

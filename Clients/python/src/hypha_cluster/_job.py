@@ -284,4 +284,4 @@ class Job:
 
 def _may_find_space(error: APIError) -> bool:
     """Whether a result was refused for lack of space that may become free without an action of the work's owner."""
-    return error.status == 507 and error.reason != "blob_share_exceeded"
+    return error.status == 507 and error.reason != "owner_share_exceeded"

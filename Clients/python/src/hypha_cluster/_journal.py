@@ -60,7 +60,7 @@ class RemoteJournal:
     async def _post(self, request: dict[str, Any]) -> Any:
         """Waits for as long as the cluster is unavailable or full, because giving up would repeat a finished step.
 
-        It does not wait for the work's owner to delete blobs, because that owner would hold the slots of a shared worker.
+        It does not wait for the work's owner to free its share, because that owner would hold the slots of a shared worker.
         """
         while True:
             try:
@@ -71,7 +71,7 @@ class RemoteJournal:
                 raise Refused(str(error)) from None
             except APIError as error:
                 names_entry = error.status != 503 and (error.field or "").startswith("entries")
-                if error.status in (400, 413, 422) or names_entry or error.reason == "blob_share_exceeded":
+                if error.status in (400, 413, 422) or names_entry or error.reason == "owner_share_exceeded":
                     raise Refused(error.message) from None
                 if error.status not in (429, 502, 503, 504, 507):
                     raise

@@ -33,7 +33,7 @@ extension ErrorReason {
         case .notAMember: "it must call chat_join first"
         case .turnRequired: "call chat_take_turn first"
         case .turnEnded: "call chat_take_turn again"
-        case .chatExists, .chatClosed, .tokenMissing, .grantMissing, .upgradeUnfinished, .blobShareExceeded: nil
+        case .chatExists, .chatClosed, .tokenMissing, .grantMissing, .upgradeUnfinished, .ownerShareExceeded: nil
         }
     }
 }

@@ -109,7 +109,7 @@ extension Engine {
         func exceeding(_ amount: String, of name: String, remedy: String) -> NodeError {
             let cause = "\(subject) would exceed its share of \(amount)"
             guard isEnding else { return refusal(name, "\(cause); \(remedy)") }
-            return refusal(name, cause).because(.blobShareExceeded, advice: remedy)
+            return refusal(name, cause).because(.ownerShareExceeded, advice: remedy)
         }
         if case let maximum = share(of: limit, used: used), bytes > maximum {
             throw exceeding("\(maximum) \(blobBytesUnit)", of: Self.blobBytesName, remedy: Self.blobBytesRemedy)

@@ -50,7 +50,7 @@ extension APIError {
             "log in with `hypha login URL`, or set HYPHA_TOKEN; on a node's machine, `hypha login URL --data DIR` needs no token"
         case .grantMissing: Self.advice(forGrantIn: cause)
         case .upgradeUnfinished: "upgrade all nodes, and run `hypha upgrade finish`"
-        case .blobShareExceeded: "that owner can free space with `hypha task delete` or `hypha execution delete`"
+        case .ownerShareExceeded: "that owner can free space with `hypha task delete` or `hypha execution delete`"
         }
     }
 

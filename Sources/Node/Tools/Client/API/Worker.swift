@@ -229,5 +229,5 @@ public struct RetiredError: Error, CustomStringConvertible {
 
 extension APIError {
     /// Whether a result was refused for lack of space that may become free without an action of the work's owner.
-    fileprivate var mayFindSpace: Bool { status == 507 && !has(.blobShareExceeded) }
+    fileprivate var mayFindSpace: Bool { status == 507 && !has(.ownerShareExceeded) }
 }

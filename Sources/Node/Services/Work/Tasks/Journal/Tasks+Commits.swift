@@ -169,7 +169,13 @@ extension Tasks {
         }
         let (limit, owner) = (tx.settings.documentsBytes, tx.documents.owner(of: state.address.document))
         let held = owner.map { tx.documents.byteCount(of: $0) } ?? 0
-        guard tx.documents.usedBytes > limit / 4 * 5 || held > limit / 4 * 3 else { return }
+        guard held <= limit / 4 * 3 else {
+            throw NodeError(.limitReached, "the poster of task \(state.id.shown) has no memory left for its journal")
+                .because(
+                    .ownerShareExceeded, advice: "it must delete some data (`hypha usage` shows it), and retry the task"
+                )
+        }
+        guard tx.documents.usedBytes > limit / 4 * 5 else { return }
         throw NodeError(
             .limitReached,
             "there is no memory for the journal of task \(state.id.shown); delete some data (`hypha usage` shows it), "
