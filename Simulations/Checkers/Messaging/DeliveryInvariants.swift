@@ -15,8 +15,8 @@ struct DeliveryInvariants {
     var expiredIDs = 0
     /// The places of the events that `BlobClient` may have erased, purged, or deleted with their task.
     var deletable: Set<Int> = []
-    /// The places of the events on `hypha.tasks`, by the id of their task.
-    private var eventsOfTasks: [String: [Int]] = [:]
+    /// The task of each event on `hypha.tasks`, by place.
+    private var tasks: [Int: String] = [:]
     /// The tasks whose deletion a client has requested.
     private var deletedTasks: Set<String> = []
     /// The duplicates that each node has delivered after forgetting an event's id, keyed by the node's observer
@@ -132,7 +132,7 @@ struct DeliveryInvariants {
             // A session may miss causes that precede its subscription or do not match its filter.
             let before = observer.place[cause].map { $0 < session.openedAfter } ?? false
             if !before, session.wants(cause, writeHistory), !precededObserver(cause, observer, writeHistory),
-                !wasDropped(cause, observer)
+                !wasDropped(cause, observer), !isOfDeletedTask(cause)
             {
                 return cause
             }
@@ -142,15 +142,18 @@ struct DeliveryInvariants {
     }
 
     mutating func noteEvent(at place: Int, ofTask id: String) {
-        eventsOfTasks[id, default: []].append(place)
+        tasks[place] = id
         if deletedTasks.contains(id) { deletable.insert(place) }
     }
 
     /// A task's events are deleted with it.
     mutating func noteDeletion(ofTask id: String) {
         deletedTasks.insert(id)
-        deletable.formUnion(eventsOfTasks[id] ?? [])
+        deletable.formUnion(tasks.filter { $0.value == id }.keys)
     }
+
+    /// Whether an event may have been deleted with its task, so that a client that reads the log later misses it.
+    func isOfDeletedTask(_ place: Int) -> Bool { tasks[place].map(deletedTasks.contains) ?? false }
 
     /// Whether the node's observer session cannot have received an event: the node applied it just before a restart,
     /// when the session was already closed, and retention has dropped it since. Or the node has read its deletion first.
