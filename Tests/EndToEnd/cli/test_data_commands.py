@@ -69,15 +69,18 @@ def test_show_reports_the_identity_and_size_of_the_data(filled):
     """`show` reports the same id, cluster, starts, log positions and counts as the node, whether it is running or not.
     """
     me, now, read = replica(filled), shown(filled), own_read(filled)
+    audited = filled.get("/api/events/topic/hypha.audit").json()
+    assert all(event["type"].startswith("graph") for event in audited)
+    events = len(now.events) + len(audited)
     for _ in range(2):
         found = json.loads(succeeded(data_command("show", "--json", filled.data)))
         assert (found["replica"], found["cluster"], found["epoch"]) == (me, "hypha", 2)
-        assert found["events"] == len(now.events) and found["documents"] == len(now.graph)
+        assert found["events"] == events and found["documents"] == len(now.graph)
         # The report also lists the retired log of the first start, which has the node's id.
         assert found["logs"].keys() == read.keys() | {me} and read.items() <= found["logs"].items()
         assert found["damage"] == [] and {file["name"] for file in found["files"]} == {p.name for p in files(filled.data)}
         text = succeeded(data_command("show", filled.data))
-        assert me in text and "intact" in text and str(len(now.events)) in text
+        assert me in text and "intact" in text and str(events) in text
         if filled.running:
             filled.kill()
 
