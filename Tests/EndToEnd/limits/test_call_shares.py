@@ -96,3 +96,18 @@ def test_more_partners_do_not_give_one_caller_all_the_memory(secured, side):
             break
     assert "mallory" in error and not job.calls
     assert Job(cluster.client("ada"), cluster.agent("bob")).call(input=1).ok
+
+
+def test_a_worker_need_not_wait_for_a_poster_without_memory_for_journals(secured):
+    cluster = secured(flags=("--documents-bytes", "16MiB"))
+    worker, greedy = cluster.agent("worker"), cluster.agent("greedy")
+    claims = {}
+    for task in "abcdefgh":
+        greedy.ok("POST", "/api/tasks", {"id": task, "description": "write", "assigned_to": "worker"})
+        claims[task] = {"token": worker.ok("POST", f"/api/tasks/{task}/claim", {})["token"], "after": None}
+    for number, task in enumerate("abcdefgh" * 40):
+        entry = {"name": f"step{number}", "value": "x" * 50_000}
+        if not (reply := worker.request("POST", f"/api/tasks/{task}/journal", claims[task] | {"entries": [entry]})).ok:
+            break
+        claims[task]["after"] = reply.json()["head"]
+    assert (reply.status_code, reply.json().get("reason")) == (507, "owner_share_exceeded")
