@@ -32,6 +32,14 @@ STUDIO = """
         for _ in range(count):
             step(picture).result()
 
+    def text() -> str:
+        return os.urandom(25_000).hex()
+
+    @agent(durable=True, concurrency=8)
+    def writer(count: int) -> None:
+        for _ in range(count):
+            step(text).result()
+
     @agent(durable=True)
     def desk(count: int) -> str:
         for _ in range(count):
@@ -235,7 +243,7 @@ def studio(secured, tmp_path):
     def start(*flags: str):
         cluster = secured(durable=True, flags=SPACE + flags)
         folders.append(Folder(tmp_path / "studio", cluster, "--drain", "1s", files={"studio.py": STUDIO}, HYPHA_TOKEN=cluster.operator.token))
-        poll(lambda: folders[0].log.read_text().count("takes tasks") == 4, 60, "the agents have started")
+        poll(lambda: folders[0].log.read_text().count("takes tasks") == 5, 60, "the agents have started")
         return cluster
 
     yield start
@@ -250,6 +258,16 @@ def post(customer, task: str, agent: str, count: int):
 def ended(customer, path: str) -> dict:
     poll(lambda: customer.ok("GET", path)["status"] in ("completed", "failed", "cancelled"), 60, f"{path} has ended", every=0.1)
     return customer.ok("GET", path)
+
+
+def test_a_customer_without_memory_for_journals_does_not_occupy_a_worker(studio):
+    cluster = studio("--documents-bytes", "16MiB")
+    greedy, modest = cluster.agent("greedy"), cluster.agent("modest")
+    for number in range(8):
+        post(greedy, f"long-{number}", "writer", 70)
+    post(modest, "short", "writer", 1)
+    assert ended(modest, "/api/tasks/short")["status"] == "completed"
+    assert any("no memory left for its journal" in str(ended(greedy, f"/api/tasks/long-{number}")) for number in range(8))
 
 
 def test_a_customer_without_room_for_results_does_not_occupy_a_worker(studio):

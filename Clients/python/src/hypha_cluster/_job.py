@@ -23,6 +23,8 @@ from ._values import present, references, truncate
 from .errors import APIError, BlobError, Conflict, HyphaError, JournalChanged, NonRetryableError, NotFound
 
 _MAX_REASON_BYTES = 1000
+#: With this much, the record of a failure stays within the 1 KiB that a full node accepts.
+_SHORT_REASON_BYTES = 120
 #: How long a durable function keeps its claim while it waits for a call, if there are free slots. In seconds.
 _LINGER_TIME = 2.0
 #: How often a waiting function collects outcomes without a notification, in seconds.
@@ -279,7 +281,15 @@ class Job:
             attempt.log(trace, "error", is_limited=False)
         await attempt.flush()
         fields = {"reason": truncate(error["message"], _MAX_REASON_BYTES), "error": error, "usage": attempt.usage}
-        await attempt.report("fail", fields | options | present(journal=self._journal.head))
+        fields |= options | present(journal=self._journal.head)
+        try:
+            await attempt.report("fail", fields)
+        except APIError as refusal:
+            if refusal.status != 507:
+                raise
+            # A full node still accepts a short failure. The log has the details.
+            message = truncate(error["message"], _SHORT_REASON_BYTES)
+            await attempt.report("fail", fields | {"reason": message, "error": {"code": error["code"], "message": message}})
 
 
 def _may_find_space(error: APIError) -> bool:
