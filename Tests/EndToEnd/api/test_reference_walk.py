@@ -145,6 +145,7 @@ def keys(walk, make_cluster, path):
     assert walk("GET", "/api/access/tenants", at=node) == [{"name": "acme"}]
     walk("DELETE", "/api/access/tenants/{name}", "acme", at=node)
     old = walk("GET", "/api/cluster/keys", at=node)[0]["id"]
+    walk("POST", "/api/cluster/revocation-preview", query={"revoke": "true"}, at=node)
     walk("POST", "/api/cluster/keys", at=node)
     walk("DELETE", "/api/cluster/keys/{id}", old, at=node)
     walk("GET", "/authority.pem", at=node)
