@@ -80,7 +80,7 @@ package struct CutoffPlan {
         for tenant in [nil] + tenants.keys.sorted().map(Optional.some) {
             guard let documents = documents(of: tenant) else { continue }
             for id in Access.names(Token.prefix, documents) where kept[TokenCutoff.name(of: id, in: tenant)] == nil {
-                // An unreadable token admits nobody, and must not prevent the revocation.
+                // Skip an unreadable token. It cannot be used, and must not prevent the revocation.
                 guard let token = try? Token(id, documents), isValid(token, in: tenant) else { continue }
                 guard preview.ending.count < Self.maximumListed else {
                     preview.isTruncated = true

@@ -7,7 +7,7 @@ import ModelAPI
 /// After each call of such a tool, the model reads its context again, with all results so far, and the provider bills
 /// that as input. So under a budget the calls must have a limit, and all those readings are reserved.
 struct HostedToolUse: Sendable {
-    /// Stands for "no limit". No response has time for more calls.
+    /// The number of calls to assume for a request without a valid limit.
     static let mostCalls = 1_000
     /// Anthropic pauses a turn after this many readings, whatever the tools are.
     private static let readingsOfMessages = 10
