@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// Kills and restarts each of five in-memory nodes `rounds` times under light load, and checks their `GrowthLimits`.
@@ -25,6 +26,7 @@ private struct RestartLoop {
     func run(_ cluster: Cluster) throws(Violation) {
         cluster.startAll()
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 1_000)
+        if cluster.options.keptEntries > 0 { try shortenAuditLog(cluster) }
         cluster.startClientPool()
         try cluster.run(milliseconds: 2_000)
         var bounded = GrowthLimits()
@@ -47,6 +49,13 @@ private struct RestartLoop {
         cluster.stopClientPool()
         try cluster.awaitConvergence(trustMs: 10_000, eventsMs: 10_000)
         try cluster.checkFinalState()
+    }
+
+    /// Makes the audit log expire like everything else. It records the clients' deletions, by default for 400 days, and a
+    /// node tracks a log for as long as it stores one of its events.
+    private func shortenAuditLog(_ cluster: Cluster) throws(Violation) {
+        let policy = Array(#"{"max_age_ms":\#(cluster.options.memoryMs)}"#.utf8)
+        try cluster.expect(200..<201, "an operator can set a policy", .put("/api/retention/hypha.audit"), policy, at: 0)
     }
 
     /// The limit of each gauge. It depends only on the processes that ended within a recent window, not on their total.
