@@ -32,7 +32,7 @@ TIMES = "created_at", "updated_at", "createdAt", "updatedAt", "lastInteraction"
 READS = {
     "/api/executions/done": (), "/api/executions/small": (), "/api/tasks/paid": ("decided_by",), "/api/tasks/paid/journal": (),
     "/api/tasks/paid/events": (*PLACE, "cursor", "decided_by"), "/api/context/plans": (), "/api/workflows": (),
-    "/api/schedules": ("last_at", "last_execution", "next_at", "paused"),
+    "/api/schedules": ("last_at", "last_execution", "next_at", "paused", "stopped"),
     "/api/agents/ada": TIMES, "/api/prompt-agents": (), "/api/capabilities": (),
     "/api/access/roles": (), "/api/prices": (), "/api/model-limits": (),
     "/api/retention/kept": (), "/api/votes/closed": TIMES, "/api/graph/nodes": TIMES,
@@ -209,6 +209,7 @@ def test_an_import_starts_no_work_creates_no_credits_and_grants_no_login(source,
     assert without(call(node, "GET", "/api/agents/bob/reputation"), "agent_id") == without(call(node, "GET", "/api/agents/cy/reputation"), "agent_id")
     assert call(node, "GET", "/api/budgets/cluster")["tokens_left"] == 1_000 and not call(node, "GET", "/api/costs/summary")["by_model"]
     assert Client(node, source.author.token).get("/api/access/me").status_code == 401
+    assert "another cluster" in call(node, "GET", "/api/schedules/yearly")["stopped"]
 
     published = [one for topic in ("%3E", "hypha.%3E") for one in items(node, f"/api/events?topic={topic}") if one["origin"] != "data import"]
     assert {one["topic"] for one in published} - {"hypha.cluster"} == {"hypha.audit"}
