@@ -7,107 +7,56 @@ docs/explanation/benchmarks.md gives the method and the required tools. The run 
 
 import argparse
 import collections
-import contextlib
 import datetime
 import os
 import re
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks import bench_steps
 from benchmarks.bench_durable import file_system
-from benchmarks.brokers import NATS, Broker, Hypha, Redis
+from benchmarks.brokers import Setup
+from benchmarks.workloads import CLIENTS, Chat, Generator, Publish, PythonPublish, Sample, Signal, Store, Tasks
 from support import environments
 from support.cluster import ROOT, hypha_binary
 
 METHOD = "docs/explanation/benchmarks.md"
 PEERS = "NATS", "Redis", "DBOS"
-CLIENTS = 16
 #: These versions added `sync_interval` and WAITAOF.
 OLDEST = {"NATS": (2, 10), "Redis": (7, 2)}
-
-
-@dataclass
-class Sample:
-    """Operations a second, and the shares of a core that the servers and the client have used."""
-
-    rate: float
-    servers: float
-    client: float
-
 
 #: The samples of each workload and system.
 Results = dict[str, dict[str, list[Sample]]]
 
-
-class Generator:
-    """Compiles and runs load.c."""
-
-    def __init__(self, directory: Path, seconds: float):
-        self.program, self.seconds = directory / "load", seconds
-        subprocess.run(["cc", "-O2", "-o", self.program, Path(__file__).with_name("load.c")], check=True)
-
-    def run(self, mode: str, arguments: list[str], request: bytes, sockets: list[socket.socket], servers=()) -> tuple[int, Sample]:
-        """Closes the sockets afterwards, and returns the number of messages, too."""
-        def server_seconds() -> float:
-            return sum(bench_steps.tree_cpu_ms(server.pid) for server in servers) / 1000
-
-        with contextlib.ExitStack() as cleanup:
-            for connection in sockets:
-                cleanup.enter_context(connection).setblocking(True)
-            descriptors, before = [connection.fileno() for connection in sockets], server_seconds()
-            result = subprocess.run([*bench_steps.ON_WORKER_CORE, self.program, mode, str(self.seconds), *arguments, *map(str, descriptors)],
-                                    input=request, pass_fds=descriptors, capture_output=True, timeout=self.seconds + 60)
-            assert result.returncode == 0, result.stderr.decode()
-            count, seconds, client = map(float, result.stdout.split())
-            return int(count), Sample(count / seconds, (server_seconds() - before) / seconds, client / seconds)
-
-
-@dataclass
-class Publish:
-    subscribers: int
-
-    def measure(self, system: type[Broker], generator: Generator) -> Sample:
-        with system(1, is_synced=False) as broker:
-            broker.start()
-            sockets = [broker.publisher(), *(broker.subscriber() for _ in range(self.subscribers))]
-            return generator.run("publish", ["256"], broker.publish_request, sockets, broker.servers)[1]
-
-
-@dataclass
-class Store:
-    size: int
-    is_synced: bool
-    window: int = 1
-
-    def measure(self, system: type[Broker], generator: Generator) -> Sample:
-        with system(self.size, self.is_synced) as broker:
-            broker.start()
-            sockets = [broker.writer() for _ in range(CLIENTS)]
-            count, sample = generator.run("store", [str(self.window), broker.ack], broker.store_request, sockets, broker.servers)
-            if self.is_synced:
-                broker.kill()
-                broker.start()
-            stored = sorted(broker.stored())
-            assert stored == list(range(count)), f"{system.__name__} acknowledged {count} messages, but has {len(stored)}, {len(set(stored))} of them distinct"
-            return sample
-
-
+SYNCED, SECURED = Setup(is_synced=True), Setup(is_synced=True, is_secured=True)
+PYTHON = {
+    "Python client, one at a time": PythonPublish("1"),
+    "Python client, 16 at once": PythonPublish("16"),
+    "Python client, in bulk": PythonPublish("bulk"),
+}
+LATENCY = "Publish across three nodes, one at a time"
 MESSAGING = {
     "Publish to 1 subscriber": Publish(1),
     "Publish to 100 subscribers": Publish(100),
-    "Store in memory": Store(1, is_synced=False),
-    "Store in memory, pipelined": Store(1, is_synced=False, window=16),
-    "Store in memory at 2 of 3 nodes": Store(3, is_synced=False),
-    "Sync to disk": Store(1, is_synced=True),
-    "Sync to disk at 2 of 3 nodes": Store(3, is_synced=True),
+    LATENCY: Publish(1, window=1, size=3),
+    "Store in memory": Store(Setup()),
+    "Store in memory, pipelined": Store(Setup(), window=16),
+    "Store in memory at 2 of 3 nodes": Store(Setup(3)),
+    "Sync to disk": Store(SYNCED),
+    "Sync to disk at 2 of 3 nodes": Store(Setup(3, is_synced=True)),
+    "Sync to disk with TLS and tokens": Store(SECURED),
+    "Sync to disk with TLS and tokens, pipelined": Store(SECURED, window=16),
+    "Signal": Signal(),
+    "Chat message": Chat(),
+    "Task": Tasks(),
+    **PYTHON,
 }
+#: The README shows these rows, and all in which Hypha is slower than another system.
+HEADLINES = "Publish to 1 subscriber", "Publish to 100 subscribers", "Store in memory", "Sync to disk with TLS and tokens", "Workflow step"
 #: The kind of loop in Hypha and in DBOS, and its length for each of `--seconds`.
 WORKFLOWS = {"Workflow step": ("plain", "plain", 50), "Call from a workflow": ("call", "child", 10)}
 
@@ -121,6 +70,9 @@ def in_turns(systems: list, round: int) -> list:
 def measure(options) -> Results:
     results: Results = collections.defaultdict(lambda: collections.defaultdict(list))
 
+    def selected(workloads: dict) -> dict:
+        return {title: workload for title, workload in workloads.items() if re.search(options.only, title)}
+
     def record(title: str, system: str, sample: Sample):
         results[title][system].append(sample)
         print(f"{title}: {system} {sample.rate:,.0f}/s", file=sys.stderr)
@@ -128,12 +80,14 @@ def measure(options) -> Results:
     with tempfile.TemporaryDirectory() as directory:
         generator = Generator(Path(directory), options.seconds)
         for round in range(options.rounds):
-            for title, workload in MESSAGING.items():
-                for system in in_turns([Hypha, NATS, Redis], round):
+            for title, workload in selected(MESSAGING).items():
+                for system in in_turns(list(workload.systems), round):
                     record(title, system.__name__, workload.measure(system, generator))
+    if not selected(WORKFLOWS):
+        return results
     with bench_steps.hypha(1) as (ours, _), bench_steps.dbos(options) as (theirs, _):
         for round in range(options.rounds):
-            for title, (our_kind, their_kind, length) in WORKFLOWS.items():
+            for title, (our_kind, their_kind, length) in selected(WORKFLOWS).items():
                 for name, worker, kind in in_turns([("Hypha", ours, our_kind), ("DBOS", theirs, their_kind)], round):
                     if round == 0:
                         worker.run_loops(kind, 2, CLIENTS, CLIENTS)
@@ -164,6 +118,21 @@ def ratios(results: Results) -> str:
     return table(["Workload", "Hypha, per second", *(f"Hypha ÷ {peer}" for peer in PEERS)], rows)
 
 
+def summary(results: Results) -> str:
+    def is_lost(systems: dict[str, list[Sample]]) -> bool:
+        return any(float(rounded(median(systems["Hypha"]) / median(samples))) < 1 for samples in systems.values())
+
+    return ratios({title: systems for title, systems in results.items() if title in HEADLINES or is_lost(systems)})
+
+
+def times(results: Results) -> str:
+    measures = [(f"Latency across three nodes, {field}", LATENCY, field) for field in ("p50", "p99")]
+    measures += [(f"{title}: its processor time", title, "client_seconds") for title in PYTHON]
+    systems = "Hypha", "NATS", "Redis"
+    rows = [[label, *(rounded(median(results[title][name], field) * 1e6) for name in systems)] for label, title, field in measures if title in results]
+    return table(["Microseconds for one message", *systems], rows)
+
+
 def details(results: Results) -> str:
     rows = []
     for title, systems in results.items():
@@ -188,10 +157,10 @@ def conditions(options) -> str:
             f"on two cores ({model[1] if model else os.uname().machine}).\nVersions: {listed}.\n")
 
 
-def write_pages(summary: str, report: str):
+def write_pages(short_table: str, report: str):
     """Replaces the table after the README's link to the method, and the last section of the method's page."""
     readme, page = ROOT / "README.md", ROOT / METHOD
-    text, count = re.subn(rf"(\]\({METHOD}\).*\n)(?:\n(?:\|.*\n)+)?", lambda found: f"{found[1]}\n{summary}", readme.read_text())
+    text, count = re.subn(rf"(\]\({METHOD}\).*\n)(?:\n(?:\|.*\n)+)?", lambda found: f"{found[1]}\n{short_table}", readme.read_text())
     assert count == 1, f"README.md must have one link to {METHOD}, in the line before the table"
     readme.write_text(text)
     heading = "\n## Results\n\n"
@@ -200,25 +169,28 @@ def write_pages(summary: str, report: str):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1, help="the length of one measurement")
+    parser.add_argument("--only", default="", metavar="REGEX", help="measure only the workloads with a matching title")
     parser.add_argument("--postgres", type=Path, default=bench_steps.POSTGRES, help="the folder of initdb")
     parser.add_argument("--write", action="store_true", help=f"put the results into README.md and {METHOD}")
     options = parser.parse_args()
     for is_met, problem in [
         (options.rounds > 0 and options.seconds > 0, "--rounds and --seconds must be positive"),
+        (not (options.only and options.write), "--write needs all workloads; leave out --only"),
         (len(os.sched_getaffinity(0)) > 1, "the servers and the client need a core each; use a machine with two"),
         (file_system(Path(tempfile.gettempdir())) != "tmpfs", "the temporary directory is in memory; set TMPDIR to a folder on a disk"),
         (options.postgres, "install PostgreSQL, or pass the folder of its programs as --postgres"),
-        *((shutil.which(tool), f"install {tool}, and put it on the PATH") for tool in ("cc", "taskset", "nats-server", "redis-server")),
+        (Path("/usr/include/openssl/ssl.h").exists(), "install the headers of OpenSSL, as in `apt-get install libssl-dev`"),
+        *((shutil.which(tool), f"install {tool}, and put it on the PATH") for tool in ("cc", "openssl", "taskset", "nats-server", "redis-server")),
     ]:
         if not is_met:
             parser.error(problem)
     heading, results = conditions(options), measure(options)
-    report = "\n".join([heading, ratios(results), details(results)])
+    report = "\n".join([heading, ratios(results), times(results), details(results)])
     print(report, end="")
     if options.write:
-        write_pages(ratios(results), report)
+        write_pages(summary(results), report)
 
 
 if __name__ == "__main__":

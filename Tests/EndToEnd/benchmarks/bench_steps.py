@@ -39,6 +39,16 @@ DEFAULT_CACHE_SIZE = 1000
 WAKE_UPS = 10
 
 
+@contextlib.contextmanager
+def on_worker_core():
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, [max(cores)])
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, cores)
+
+
 def tree_cpu_ms(root: int) -> float:
     """The processor time of a process and its children, living or reaped."""
     seconds = 0.0

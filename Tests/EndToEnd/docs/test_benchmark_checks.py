@@ -1,5 +1,6 @@
 """The benchmark behind the README's table runs, and notices lost messages."""
 
+import dataclasses
 import shutil
 import socket
 import subprocess
@@ -7,8 +8,9 @@ import sys
 
 import pytest
 
-from benchmarks.bench_peers import MESSAGING, METHOD, WORKFLOWS, Generator, Store
-from benchmarks.brokers import MESSAGE, Hypha
+from benchmarks.bench_peers import MESSAGING, METHOD, SECURED, WORKFLOWS
+from benchmarks.brokers import MESSAGE, Client, Hypha
+from benchmarks.workloads import Generator, Store
 from support.cluster import ROOT, SUITE
 
 
@@ -25,7 +27,7 @@ def deliver(generator: Generator, numbers: list[int]) -> int:
         with source:
             for byte in b"".join(b"@ @@%09d" % number for number in numbers):
                 source.send(bytes([byte]))
-        return generator.run("publish", ["3"], MESSAGE, [publisher, subscriber])[0]
+        return generator.publish(3, [Client(publisher, MESSAGE), Client(subscriber)])[0]
 
 
 @pytest.mark.soak
@@ -39,12 +41,12 @@ def test_a_subscriber_must_receive_each_message_once_and_in_order(generator):
 @pytest.mark.soak
 def test_synced_messages_must_survive_a_crash(generator):
     class WithoutDisk(Hypha):
-        def __init__(self, size, is_synced):
-            super().__init__(size, is_synced=False)
+        def __init__(self, setup):
+            super().__init__(dataclasses.replace(setup, is_synced=False))
 
-    assert Store(1, is_synced=True).measure(Hypha, generator).rate > 0
+    assert Store(SECURED).measure(Hypha, generator).rate > 0
     with pytest.raises(AssertionError, match="acknowledged 16 messages, but has 0"):
-        Store(1, is_synced=True).measure(WithoutDisk, generator)
+        Store(SECURED).measure(WithoutDisk, generator)
 
 
 @pytest.mark.soak
@@ -55,6 +57,7 @@ def test_the_command_measures_every_workload():
     assert all(f"| {title} |" in output for title in MESSAGING | WORKFLOWS)
 
 
-def test_the_readme_shows_all_ratios_of_the_last_run():
-    readme, page = ([block for block in (ROOT / path).read_text().split("\n\n") if "Hypha ÷" in block] for path in ("README.md", METHOD))
-    assert readme == page
+def test_the_readme_shows_the_ratios_of_the_last_run_and_omits_none_below_one():
+    readme, page = (next(block for block in (ROOT / path).read_text().split("\n\n") if "Hypha ÷" in block).splitlines() for path in ("README.md", METHOD))
+    assert set(readme) <= set(page)
+    assert {row for row in page if "| 0." in row} <= set(readme)
