@@ -173,14 +173,14 @@ extension ClientServer {
     package func write(_ id: ConnectionID, _ bytes: RawSpan) -> Int {
         guard let connection = connection(id), !connection.isDead, !connection.isFull, !bytes.isEmpty else { return 0 }
         precondition(bytes.byteCount <= connection.unwrittenBytes, "a body is longer than its Content-Length")
-        guard let sent = bytes.withUnsafeBytes({ Socket.send(connection.descriptor, $0) }) else {
+        guard let sent = bytes.withUnsafeBytes({ connection.socket.send($0) }) else {
             sendFailed(connection)
             return 0
         }
         count { $0.bytesOut += sent }
         connection.unwrittenBytes -= sent
         connection.lastActivity = seconds
-        if sent < bytes.byteCount { becomeFull(connection) }
+        if sent < bytes.byteCount || connection.socket.hasUnsent { becomeFull(connection) }
         if connection.unwrittenBytes == 0 {
             connection.waiting = 0
             didRespond(connection)

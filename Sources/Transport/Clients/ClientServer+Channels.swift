@@ -165,7 +165,7 @@ extension ClientServer {
         connection.fanout = fanout
         connection.joinedAt = fanout.ring.head
         connection.member = fanout.add(
-            connection.descriptor, slot: Int32(connection.id.slot),
+            connection.socket, slot: Int32(connection.id.slot),
             isHeld: connection.isFull || !connection.output.isEmpty)
     }
 
@@ -263,8 +263,7 @@ extension ClientServer {
         }
         for slot in found.full {
             guard let connection = connections[Int(slot)] else { continue }
-            connection.isFull = true
-            updateInterest(connection)
+            becomeFull(connection)
         }
         for slot in found.failed {
             guard let connection = connections[Int(slot)] else { continue }

@@ -8,9 +8,10 @@ extension ClientServer {
     private static let maximumWaiting = 256
 
     func read(_ connection: ClientConnection) {
-        let size = connection.isVerified || connection.phase == .lingering ? readBuffer.count : Self.unverifiedBytes
-        switch Socket.receive(connection.descriptor, into: .init(start: readBuffer.baseAddress, count: size)) {
-        case .nothing: return
+        let isLimited = !connection.isVerified && connection.phase != .lingering
+        let size = isLimited ? Self.unverifiedBytes + connection.socket.readAhead : readBuffer.count
+        switch connection.socket.receive(into: .init(start: readBuffer.baseAddress, count: size)) {
+        case .nothing: break
         case .failed: markDead(connection)
         case .end:
             connection.hasEnded = true
@@ -110,7 +111,7 @@ extension ClientServer {
             if connection.isWaiting, !connection.isResuming { handler.closing(connection.id) }
             if connection.isWaiting || connection.isResuming { return }
             if !connection.input.isEmpty, connection.output.count > connection.unsentLimit { return }
-            if connection.output.isEmpty { markDead(connection) } else { finish(connection) }
+            if connection.output.isEmpty, !connection.isFull { markDead(connection) } else { finish(connection) }
         case .finishing: markDirty(connection)
         case .webSocket, .lines, .eventStream, .closing, .lingering: markDead(connection)
         }

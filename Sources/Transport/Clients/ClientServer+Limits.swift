@@ -70,7 +70,8 @@ extension ClientServer {
         guard bytes > 0 || connection.holding.amounts[.input] > 0 else { return }
         usage.set(.input, of: connection.holding, to: bytes)
         if !connection.isVerified, connection.phase != .http, !connection.isYielding,
-            connection.input.count + (connection.receiver?.assembly.count ?? 0) > Self.unverifiedBytes
+            connection.input.count + (connection.receiver?.assembly.count ?? 0)
+                > Self.unverifiedBytes + connection.socket.readAhead
         {
             refuseInput(of: connection)
         }
@@ -111,7 +112,7 @@ extension ClientServer {
     /// the next `limitOutput`.
     func chargeOutput(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
-        connection.chargedOutput = connection.output.reserved
+        connection.chargedOutput = connection.outputBytes
         usage.set(.output, of: connection.holding, to: connection.chargedOutput)
         if usage.total[.output] > settings.totalOutputBytes { hasTooMuchOutput = true }
     }
@@ -148,7 +149,7 @@ extension ClientServer {
         shrinkChannels()
         let holders = connections.compactMap { connection -> (connection: ClientConnection, bytes: Int)? in
             guard let connection else { return nil }
-            let bytes = connection.output.reserved + (connection.fanout?.pendingBytes(connection.member) ?? 0)
+            let bytes = connection.outputBytes + (connection.fanout?.pendingBytes(connection.member) ?? 0)
             return bytes > 0 ? (connection, bytes) : nil
         }
         usage.shed(

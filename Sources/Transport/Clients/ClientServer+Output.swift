@@ -1,5 +1,3 @@
-import Glibc
-
 /// Writes responses and flushes pending output to client sockets.
 extension ClientServer {
     // MARK: HTTP
@@ -200,9 +198,10 @@ extension ClientServer {
     /// Writes as much of a connection's pending output as its socket accepts.
     func flush(_ connection: ClientConnection) {
         guard !connection.isDead else { return }
-        if !connection.output.isEmpty {
+        let socket = connection.socket
+        if !connection.output.isEmpty || socket.hasUnsent {
             let waiting = UnsafeRawBufferPointer(connection.output.readable)
-            guard let sent = Socket.send(connection.descriptor, waiting) else { return sendFailed(connection) }
+            guard let sent = socket.send(waiting) else { return sendFailed(connection) }
             count { $0.bytesOut += sent }
             if sent > 0 {
                 connection.output.consume(sent)
@@ -214,7 +213,7 @@ extension ClientServer {
                 case .webSocket, .lines, .eventStream, .closing, .lingering: break
                 }
             }
-            if !connection.output.isEmpty { return becomeFull(connection) }
+            if !connection.output.isEmpty || socket.hasUnsent { return becomeFull(connection) }
             if connection.chargedOutput > 0 { chargeOutput(connection) }
         }
         if let channel = connection.fanout {
@@ -238,7 +237,7 @@ extension ClientServer {
         switch connection.phase {
         case .finishing:
             if connection.hasEnded { return markDead(connection) }
-            shutdown(connection.descriptor, Int32(SHUT_WR))
+            guard socket.endOutput() else { return becomeFull(connection) }
             connection.phase = .lingering
             connection.deadline = seconds + 2
         case .http where connection.input.count > 0 && !connection.isWaiting && !connection.isProcessing:

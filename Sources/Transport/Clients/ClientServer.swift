@@ -4,7 +4,8 @@ import Glibc
 ///
 /// Output is buffered and written at the end of each event loop iteration, so that many responses share a system call.
 /// A broadcast message is framed once and sent from a ring that all members of its channel share (see `Fanout`). A
-/// connection's direct output (responses, `send` and pongs) precedes the broadcasts of the same iteration.
+/// connection's direct output (responses, `send` and pongs) precedes the broadcasts of the same iteration. All buffers
+/// hold plaintext: with TLS, a connection's `StreamSocket` decrypts as it reads and encrypts as it writes.
 package final class ClientServer: EventHandler, LoopObserver {
     let loop: EventLoop
     package let settings: ClientSettings
@@ -15,9 +16,8 @@ package final class ClientServer: EventHandler, LoopObserver {
     private var freeSlots: [Int32] = []
     private var serial: UInt64 = 0
     private var listeners: [(socket: Listener, isLineProtocol: Bool)] = []
-    /// The TLS terminators for HTTP listeners (`proxy`) and line-protocol listeners (`lineProxy`).
-    private var proxy: TLSProxy?
-    private var lineProxy: TLSProxy?
+    /// Nil if no listener uses TLS.
+    private var handshakes: TLSHandshakes?
     private(set) var isDraining = false
     /// Set when the last connection closes after `drain`. The handler is notified at the end of the iteration.
     private var isDrainComplete = false
@@ -151,25 +151,22 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     /// Presents this certificate to new TLS clients.
     package func use(_ identity: TLSIdentity) {
-        guard proxy == nil else {
-            proxy?.identity = identity
-            lineProxy?.identity = identity
+        if let handshakes {
+            handshakes.identity = identity
+        } else {
+            handshakes = TLSHandshakes(loop, identity) { [unowned self] in adopt($0, input: $1) }
+        }
+    }
+
+    private func adopt(_ client: TLSHandshakes.Client, input: UnsafeRawBufferPointer) {
+        guard let connection = add(client.socket, from: client.remote, isLineProtocol: client.isLineProtocol) else {
             return
         }
-        func makeProxy(isLineProtocol: Bool) -> TLSProxy {
-            let proxy = TLSProxy(loop, identity, usage) { [unowned self] descriptor, remote, peer in
-                guard let id = adopt(descriptor, from: remote, isLineProtocol: isLineProtocol),
-                    let connection = connection(id)
-                else { return nil }
-                (connection.isSecured, connection.peer) = (true, peer)
-                return connection.holding
-            }
-            proxy.onFull = { [unowned self] in
-                counts.evictions += TLSProxy.shed([self.proxy, lineProxy].compactMap(\.self), usage)
-            }
-            return proxy
-        }
-        (proxy, lineProxy) = (makeProxy(isLineProtocol: false), makeProxy(isLineProtocol: true))
+        connection.peer = client.socket.tls?.peer(trusting: client.authorities)
+        counts.bytesIn += input.count
+        connection.input.append(input)
+        resume(connection)
+        markDirty(connection)
     }
 
     private func accept(
@@ -179,21 +176,19 @@ package final class ClientServer: EventHandler, LoopObserver {
         if isLineProtocol {
             handler.greeting(remote, isSecured: isSecured).withUnsafeBytes { _ = Socket.send(descriptor.raw, $0) }
         }
-        guard isSecured, let proxy = isLineProtocol ? lineProxy : proxy else {
+        guard isSecured, let handshakes else {
             adopt(descriptor, from: remote, isLineProtocol: isLineProtocol)
             return
         }
-        // A TLS connection needs three descriptors.
-        guard makeRoom(for: 3) else {
+        guard makeRoom() else {
             counts.refusedConnections += 1
             return handler.connectionLimitReached()
         }
-        proxy.accept(descriptor, from: remote)
+        handshakes.accept(descriptor, from: remote, isLineProtocol: isLineProtocol)
     }
 
-    /// The number of file descriptors that connections use: one for each plaintext connection, and three for each TLS
-    /// one.
-    private var taken: Int { counts.open + (proxy?.descriptors ?? 0) + (lineProxy?.descriptors ?? 0) }
+    /// The number of file descriptors that connections use.
+    private var taken: Int { counts.open + (handshakes?.count ?? 0) }
 
     /// The file descriptors that connections use, and their limit.
     package var connectionUse: (used: Int, limit: Int) { (taken, settings.connections) }
@@ -203,13 +198,19 @@ package final class ClientServer: EventHandler, LoopObserver {
     package func adopt(
         _ descriptor: consuming FileDescriptor, from remote: SocketAddress? = nil, isLineProtocol: Bool = false
     ) -> ConnectionID? {
+        add(StreamSocket(plain: descriptor.release()), from: remote, isLineProtocol: isLineProtocol)?.id
+    }
+
+    /// Takes ownership of the socket's descriptor.
+    private func add(_ socket: StreamSocket, from remote: SocketAddress?, isLineProtocol: Bool) -> ClientConnection? {
         let isSpare = taken >= settings.connections
         if isSpare, !isDraining { handler.connectionLimitReached() }
-        guard !isDraining, makeRoom(for: 1) else {
+        guard !isDraining, makeRoom() else {
+            _ = Glibc.close(socket.descriptor)
             counts.refusedConnections += 1
             return nil
         }
-        Socket.setNoDelay(descriptor.raw)
+        Socket.setNoDelay(socket.descriptor)
         let slot: Int
         if let free = freeSlots.popLast() {
             slot = Int(free)
@@ -219,7 +220,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         }
         serial += 1
         let id = ConnectionID(serial: serial, slot: slot)
-        let connection = ClientConnection(id, descriptor.release(), now: seconds)
+        let connection = ClientConnection(id, socket, now: seconds)
         do {
             try loop.register(connection.descriptor, for: .read, handler: self, token: UInt32(slot))
         } catch {
@@ -238,7 +239,7 @@ package final class ClientServer: EventHandler, LoopObserver {
         counts.accepted += 1
         counts.open += 1
         if nextSweep == .max { nextSweep = loop.now + 1_000_000 }
-        return id
+        return connection
     }
 
     /// Returns a unique id that belongs to no connection, for requests that the handler generates internally.
@@ -251,7 +252,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     package func isSpare(_ id: ConnectionID) -> Bool { connection(id)?.isSpare ?? false }
 
     /// Returns whether the connection uses TLS.
-    package func isSecured(_ id: ConnectionID) -> Bool { proxy != nil && connection(id)?.isSecured ?? false }
+    package func isSecured(_ id: ConnectionID) -> Bool { connection(id)?.isSecured ?? false }
 
     /// Returns whether the client connected from a loopback address without TLS.
     package func isLocal(_ id: ConnectionID) -> Bool { connection(id)?.isLocal ?? false }
@@ -264,23 +265,23 @@ package final class ClientServer: EventHandler, LoopObserver {
         connection(id)?.remote.map { SocketAddress(high: $0.high, low: $0.low, port: 0) }
     }
 
-    /// Returns whether the server's end of the connection has a loopback address.
+    /// Returns whether the server's end of the connection has a loopback address, and uses no TLS.
     package func isOverLoopback(_ id: ConnectionID) -> Bool {
-        connection(id).flatMap { SocketAddress.local(of: $0.descriptor) }?.isLoopback ?? false
+        guard let connection = connection(id), !connection.isSecured else { return false }
+        return SocketAddress.local(of: connection.descriptor)?.isLoopback ?? false
     }
 
-    /// Frees descriptors for a new connection if all `spareConnections` are in use, and returns whether it fits.
+    /// Frees a descriptor for a new connection if all `spareConnections` are in use, and returns whether it fits.
     ///
     /// It closes the oldest spare connections that await no response, and then TLS handshakes. A client that sends its
     /// request immediately is therefore unlikely to be closed.
-    private func makeRoom(for descriptors: Int) -> Bool {
+    private func makeRoom() -> Bool {
         spares.removeAll { connection($0)?.isSpare != true }
-        while taken + descriptors > settings.connections + settings.spareConnections {
+        while taken >= settings.connections + settings.spareConnections {
             let open = spares.compactMap(connection)
             if let spare = open.first(where: { $0.isFull || !$0.isWaiting && $0.output.isEmpty }) {
                 destroy(spare)
-                if spare.isSecured { (spare.isLineProtocol ? lineProxy : proxy)?.close(spare.holding) }
-            } else if proxy?.evictUnserved() != true, lineProxy?.evictUnserved() != true {
+            } else if handshakes?.evict() != true {
                 return false
             }
         }
@@ -319,7 +320,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Zero if work is pending, so that the loop does not sleep. Otherwise the time of the next timeout check.
     package var deadline: UInt64 {
         dirty.isEmpty && dirtyChannels.isEmpty && resuming.isEmpty && dead.isEmpty && notices.isEmpty
-            && !isDrainComplete && yielding.isEmpty ? nextSweep : 0
+            && !isDrainComplete && yielding.isEmpty ? min(nextSweep, handshakes?.deadline ?? .max) : 0
     }
 
     package func ready(_ token: UInt32, _ readiness: Readiness) {
@@ -361,6 +362,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             isDrainComplete = false
             handler.drained()
         }
+        handshakes?.expire(now: now)
         if now >= nextSweep {
             sweep(late: UInt32(truncatingIfNeeded: (now - nextSweep) / 1_000_000))
             nextSweep = counts.open == 0 ? .max : now + 1_000_000
@@ -424,7 +426,11 @@ package final class ClientServer: EventHandler, LoopObserver {
         connection.isDead = true
         leaveChannel(connection)
         releaseCharges(of: connection)
-        if case .active? = connection.loan.take() { shutdown(connection.descriptor, Int32(SHUT_RDWR)) }
+        if case .active? = connection.loan.take() {
+            shutdown(connection.descriptor, Int32(SHUT_RDWR))
+        } else {
+            connection.socket.tls?.sendCloseNotify()
+        }
         loop.deregister(connection.descriptor)
         connections[slot] = nil
         freeSlots.append(Int32(slot))
@@ -466,8 +472,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Closes all listeners and connections immediately, without notifying the handler.
     package func shutDown() {
         closeListeners()
-        proxy?.shutDown()
-        lineProxy?.shutDown()
+        handshakes?.expire(now: .max)
         for slot in connections.indices {
             guard let connection = connections[slot] else { continue }
             loop.deregister(connection.descriptor)

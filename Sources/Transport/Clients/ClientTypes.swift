@@ -183,7 +183,8 @@ final class ClientConnection {
     }
 
     let id: ConnectionID
-    let descriptor: Int32
+    let socket: StreamSocket
+    var descriptor: Int32 { socket.descriptor }
     var phase = Phase.http
     var input = ByteBuffer()
     var output = ByteBuffer()
@@ -194,7 +195,7 @@ final class ClientConnection {
     var isVerified = false
     /// Reading pauses while the pending output exceeds this.
     var unsentLimit = ClientServer.unverifiedBytes
-    /// The size of `output` when it was last charged.
+    /// The value of `outputBytes` when it was last charged.
     var chargedOutput = 0
     /// The input that the handler holds (`ClientServer.retainInput`).
     var retainedBytes = 0
@@ -224,7 +225,7 @@ final class ClientConnection {
     var isDirty = false
     /// Whether the connection is in `ClientServer.resuming`, the list of connections with buffered input to process.
     var isResuming = false
-    /// Whether the socket's send buffer is full.
+    /// Whether the socket's send buffer is full. With TLS, ciphertext may then be waiting even if `output` is empty.
     var isFull = false
     /// Whether the client has closed its sending side.
     var hasEnded = false
@@ -251,7 +252,7 @@ final class ClientConnection {
     /// Whether the connection was accepted beyond the connection limit, for one request only.
     var isSpare = false
     /// Whether the client uses TLS.
-    var isSecured = false
+    var isSecured: Bool { socket.tls != nil }
     var remote: SocketAddress?
     /// Whether input processing is deferred to a later iteration.
     var isYielding = false
@@ -285,16 +286,21 @@ final class ClientConnection {
     /// Whether the handler can send messages.
     var isOpen: Bool { phase == .webSocket || phase == .eventStream || phase == .lines }
 
-    init(_ id: ConnectionID, _ descriptor: Int32, now: UInt32) {
+    /// Takes ownership of the socket's descriptor.
+    init(_ id: ConnectionID, _ socket: StreamSocket, now: UInt32) {
         self.id = id
-        self.descriptor = descriptor
+        self.socket = socket
         lastActivity = now
     }
 
     /// The memory that the connection's input takes.
     var inputBytes: Int {
         input.reserved + parser.decoded.capacity + (receiver?.assembly.capacity ?? 0) + retainedBytes
+            + socket.reservedInput
     }
+
+    /// The memory that the connection's own output takes.
+    var outputBytes: Int { output.reserved + socket.reservedOutput }
 
     func discardInput() {
         input.clear()

@@ -32,8 +32,6 @@ final class ClientUsage {
         case input
         /// The bytes allocated for unsent responses and broadcasts.
         case output
-        /// The bytes that a `TLSProxy` holds in either direction.
-        case proxied
     }
 
     struct Amounts: Equatable {

@@ -2,13 +2,13 @@ import Glibc
 
 /// One broadcast channel: a ring of frames, and the member connections that each read from it at their own position.
 ///
-/// Members are stored as plain 32-byte values in manually managed memory, so that a delivery needs neither reference
-/// counting nor exclusivity checks. This object is the sole owner of that memory, every access is limited by `count`,
-/// and `flush` calls no code that could change the members.
+/// Members are stored as small values in manually managed memory, so that a delivery does not touch the connection's
+/// object. This object is the sole owner of that memory, every access is limited by `count`, and `flush` calls no code
+/// that could change the members.
 final class Fanout {
     struct Member {
         var reader: FrameReader
-        let descriptor: Int32
+        let socket: StreamSocket
         /// The connection's index in `ClientServer.connections`.
         let slot: Int32
         /// Whether broadcasts to this subscriber are paused, because its socket is full or because output queued for it
@@ -50,13 +50,16 @@ final class Fanout {
         members = .allocate(capacity: capacity)
     }
 
-    deinit { members.deallocate() }
+    deinit {
+        members.deinitialize(count: count)
+        members.deallocate()
+    }
 
     /// Whether the channel is in `ClientServer.dirtyChannels`.
     var isDirty = false
 
     /// Adds a member that receives all future messages, and returns its index.
-    func add(_ descriptor: Int32, slot: Int32, isHeld: Bool) -> Int32 {
+    func add(_ socket: StreamSocket, slot: Int32, isHeld: Bool) -> Int32 {
         if count == capacity {
             let larger = UnsafeMutablePointer<Member>.allocate(capacity: capacity * 2)
             larger.moveInitialize(from: members, count: count)
@@ -65,7 +68,7 @@ final class Fanout {
             capacity *= 2
         }
         (members + count).initialize(
-            to: Member(reader: FrameReader(at: ring), descriptor: descriptor, slot: slot, isHeld: isHeld))
+            to: Member(reader: FrameReader(at: ring), socket: socket, slot: slot, isHeld: isHeld))
         count += 1
         return Int32(count - 1)
     }
@@ -74,8 +77,9 @@ final class Fanout {
     func remove(_ index: Int32) -> Int32? {
         let at = checked(index)
         count -= 1
+        let last = (members + count).move()
         guard at < count else { return nil }
-        members[at] = members[count]
+        members[at] = last
         return members[at].slot
     }
 
@@ -158,10 +162,10 @@ final class Fanout {
                 if Int(head - position) > budget { report.slow.append(member.pointee.slot) }
             } else {
                 let (first, second) = ring.pieces(position, to: head)
-                let sent = Socket.send(member.pointee.descriptor, first, second)
+                let sent = member.pointee.socket.send(first, second)
                 sends += 1
                 bytes += sent ?? 0
-                if let sent, sent == Int(head - position) {
+                if let sent, sent == Int(head - position), !member.pointee.socket.hasUnsent {
                     member.pointee.reader.sentAll(to: head)
                     continue
                 }
@@ -186,11 +190,11 @@ final class Fanout {
         let position = members[at].reader.position
         if position == ring.head { return true }
         let (first, second) = ring.pieces(position, to: ring.head)
-        guard let sent = Socket.send(members[at].descriptor, first, second) else { return nil }
+        guard let sent = members[at].socket.send(first, second) else { return nil }
         bytes += sent
         if sent == first.count + second.count {
             members[at].reader.sentAll(to: ring.head)
-            return true
+            return !members[at].socket.hasUnsent
         }
         members[at].reader.sent(sent, of: ring)
         return false

@@ -17,7 +17,7 @@ package final class LentSocket: @unchecked Sendable {
 
     private static let pieceBytes = 128 << 10
 
-    /// Only the loop's thread may use more of it than the descriptor.
+    /// Only the loop's thread may use more of it than the socket.
     let connection: ClientConnection
     /// The rest of the request's body; nil once it has been read.
     private(set) var body: UnreadBody?
@@ -45,10 +45,14 @@ package final class LentSocket: @unchecked Sendable {
         switch body?.framing {
         case nil: return
         case .length(let left)?:
-            let count = try input.isEmpty ? fillBuffer(atMost: left) : min(left, input.count)
+            let count: Int
             if input.isEmpty {
+                let received = try fillBuffer()
+                count = min(left, received)
+                buffer.withUnsafeBytes { input.append(UnsafeRawBufferPointer(rebasing: $0[count..<received])) }
                 try buffer.withUnsafeBytes { try consume($0.bytes.extracting(0..<count)) }
             } else {
+                count = min(left, input.count)
                 try consume(UnsafeRawBufferPointer(input.readable).bytes.extracting(0..<count))
                 input.consume(count)
             }
@@ -65,12 +69,13 @@ package final class LentSocket: @unchecked Sendable {
     /// Sends the next bytes of the body that `ClientServer.beginResponse` has announced.
     package func send(_ bytes: UnsafeRawBufferPointer) throws(Failure) {
         var rest = bytes
-        while !rest.isEmpty {
-            guard let count = Socket.send(connection.descriptor, rest) else { throw .closed }
+        let socket = connection.socket
+        while !rest.isEmpty || socket.hasUnsent {
+            guard let count = socket.send(rest) else { throw .closed }
             sentBytes += count
             earn(count)
             rest = UnsafeRawBufferPointer(rebasing: rest[count...])
-            if !rest.isEmpty { try wait(for: POLLOUT) }
+            if !rest.isEmpty || socket.hasUnsent { try wait(for: POLLOUT) }
         }
     }
 
@@ -85,18 +90,17 @@ package final class LentSocket: @unchecked Sendable {
                 throw .malformed(error)
             }
             if chunks.isDone || !decoded.isEmpty { return }
-            let count = try fillBuffer(atMost: Self.pieceBytes)
+            let count = try fillBuffer()
             buffer.withUnsafeBytes { input.append(UnsafeRawBufferPointer(rebasing: $0[..<count])) }
         }
     }
 
     /// Reads at least one byte into `buffer`, and returns their number.
-    private func fillBuffer(atMost limit: Int) throws(Failure) -> Int {
-        if buffer.isEmpty { buffer = [UInt8](repeating: 0, count: min(limit, Self.pieceBytes)) }
-        let descriptor = connection.descriptor
+    private func fillBuffer() throws(Failure) -> Int {
+        let socket = connection.socket
+        if buffer.isEmpty { buffer = [UInt8](repeating: 0, count: Self.pieceBytes + socket.readAhead) }
         while true {
-            switch buffer.withUnsafeMutableBytes({ Socket.receive(descriptor, into: .init(rebasing: $0.prefix(limit))) }
-            ) {
+            switch buffer.withUnsafeMutableBytes({ socket.receive(into: $0) }) {
             case .bytes(let count):
                 receivedBytes += count
                 return count

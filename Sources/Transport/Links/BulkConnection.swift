@@ -20,7 +20,9 @@ package final class BulkConnection: @unchecked Sendable {
     /// Nil at the accepting end.
     let dialled: SocketAddress?
     private let socket: FileDescriptor
-    private let stream: LinkStream?
+    private let stream: StreamSocket
+    /// Retained because OpenSSL refers to it.
+    private let session: LinkStream?
     private let stallMs: Int32
     /// The link's pending output. It must be sent, because the other end may have received a part of a frame.
     private let unsent: [UInt8]
@@ -28,15 +30,18 @@ package final class BulkConnection: @unchecked Sendable {
     private var remainingMicroseconds: UInt64?
     /// Whether the connection broke because of `limitWaiting`, although it had not stalled.
     package private(set) var isOverdue = false
-    private lazy var ciphertext = [UInt8](repeating: 0, count: Self.bufferBytes)
+    private lazy var buffer = [UInt8](repeating: 0, count: Self.bufferBytes + stream.readAhead)
+    /// The part of `buffer` that was received and not returned yet.
+    private var unread = 0..<0
 
     init(
-        _ socket: consuming FileDescriptor, _ stream: LinkStream?, dialled: SocketAddress?, unsent: [UInt8],
+        _ socket: consuming FileDescriptor, _ session: LinkStream?, dialled: SocketAddress?, unsent: [UInt8],
         stallMs: Int32
     ) {
         Socket.set(socket.raw, Int32(IPPROTO_TCP), TCP_USER_TIMEOUT, stallMs)
+        if let session { stream = StreamSocket(session.tls) } else { stream = StreamSocket(plain: socket.raw) }
         self.socket = socket
-        (self.stream, key, self.dialled, self.unsent, self.stallMs) = (stream, stream?.key, dialled, unsent, stallMs)
+        (self.session, key, self.dialled, self.unsent, self.stallMs) = (session, session?.key, dialled, unsent, stallMs)
     }
 
     /// Exchanges the markers. Both ends must call this first.
@@ -67,46 +72,34 @@ package final class BulkConnection: @unchecked Sendable {
 
     package func send(_ bytes: UnsafeRawBufferPointer) throws(Broken) {
         var rest = bytes
-        while !rest.isEmpty {
-            let taken = if let stream { stream.tls.write(rest) } else { Socket.send(socket.raw, rest) }
-            guard let taken, taken > 0 || wait(for: POLLOUT) else { throw Broken() }
+        while true {
+            guard let taken = stream.send(rest) else { throw Broken() }
             rest = UnsafeRawBufferPointer(rebasing: rest[taken...])
+            if rest.isEmpty, !stream.hasUnsent { return }
+            guard wait(for: POLLOUT) else { throw Broken() }
         }
     }
 
     /// Receives exactly `count` bytes.
     package func receive(count: Int) throws(Broken) -> [UInt8] {
-        let bytes = [UInt8](unsafeUninitializedCapacity: count) { buffer, filled in
-            let raw = UnsafeMutableRawBufferPointer(buffer)
-            while filled < count, let more = read(into: .init(rebasing: raw[filled..<count])) { filled += more }
+        var bytes: [UInt8] = []
+        bytes.reserveCapacity(count)
+        while bytes.count < count {
+            if unread.isEmpty { unread = try 0..<fillBuffer() }
+            let piece = unread.prefix(count - bytes.count)
+            bytes += buffer[piece]
+            unread = piece.upperBound..<unread.upperBound
         }
-        guard bytes.count == count else { throw Broken() }
         return bytes
     }
 
-    /// Waits for some plaintext, and returns its size. Nil if the connection is broken.
-    private func read(into buffer: UnsafeMutableRawBufferPointer) -> Int? {
-        guard let tls = stream?.tls else { return readSocket(into: buffer) }
+    /// Waits for some plaintext, and returns its size.
+    private func fillBuffer() throws(Broken) -> Int {
         while true {
-            switch tls.read(into: buffer) {
+            switch buffer.withUnsafeMutableBytes({ [stream] in stream.receive(into: $0) }) {
             case .bytes(let count): return count
-            case .end, .failed: return nil
-            case .nothing:
-                let hasMore = ciphertext.withUnsafeMutableBytes { raw in
-                    guard let count = readSocket(into: raw) else { return false }
-                    return tls.wire.receive(UnsafeRawBufferPointer(rebasing: raw[..<count]))
-                }
-                guard hasMore else { return nil }
-            }
-        }
-    }
-
-    private func readSocket(into buffer: UnsafeMutableRawBufferPointer) -> Int? {
-        while true {
-            switch Socket.receive(socket.raw, into: buffer) {
-            case .bytes(let count): return count
-            case .end, .failed: return nil
-            case .nothing: guard wait(for: POLLIN) else { return nil }
+            case .end, .failed: throw Broken()
+            case .nothing: guard wait(for: POLLIN) else { throw Broken() }
             }
         }
     }

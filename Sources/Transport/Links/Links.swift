@@ -21,7 +21,6 @@ package final class Links: EventHandler, LoopObserver {
     private var dead: [Int] = []
     private var timed = 0
     private let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
-    private let plaintextBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 64 << 10, alignment: 64)
     private var counts = LinkCounters()
     private var bulk = BulkConnections()
 
@@ -67,6 +66,7 @@ package final class Links: EventHandler, LoopObserver {
         var output = ByteBuffer()
         /// Nil for a plaintext link.
         var stream: LinkStream?
+        var socket: StreamSocket { stream.map { StreamSocket($0.tls) } ?? StreamSocket(plain: descriptor) }
         /// The number of keys with which earlier attempts to connect to this peer have failed.
         var keysTried = 0
         var isFull = false
@@ -107,10 +107,7 @@ package final class Links: EventHandler, LoopObserver {
         loop.add(self)
     }
 
-    deinit {
-        readBuffer.deallocate()
-        plaintextBuffer.deallocate()
-    }
+    deinit { readBuffer.deallocate() }
 
     package var counters: LinkCounters {
         var now = counts
@@ -372,6 +369,7 @@ package final class Links: EventHandler, LoopObserver {
         if timed > 0 {
             for case let link? in links where now >= link.deadline { markDead(link) }
         }
+        guard !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty else { return }
         var waiting: [Int] = []
         defer { dirty += waiting }
         for _ in 0..<8 where !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty {
@@ -410,7 +408,8 @@ package final class Links: EventHandler, LoopObserver {
             startTimer(link, milliseconds: settings.dialMs)
             link.stream = security.dial(link.descriptor, with: keys[link.keysTried])
             watch(link)
-            continueHandshake(link)
+            link.stream?.tls.continueHandshake()
+            checkHandshake(link)
         } else if link.realm.isEmpty {
             open(link)
         } else {
@@ -435,10 +434,10 @@ package final class Links: EventHandler, LoopObserver {
         handler.linkOpened(link.id, dialled: link.dialled, key: link.stream?.key)
     }
 
-    private func continueHandshake(_ link: Link) {
+    private func checkHandshake(_ link: Link) {
         guard let stream = link.stream else { return }
-        let progress = stream.continueHandshake()
-        switch progress {
+        if link.socket.hasUnsent { markDirty(link) }
+        switch stream.handshake {
         case .inProgress: return
         case .done: open(link)
         case .failed(let reason):
@@ -457,40 +456,42 @@ package final class Links: EventHandler, LoopObserver {
     }
 
     private func read(_ link: Link) {
-        switch Socket.receive(link.descriptor, into: readBuffer) {
-        case .nothing: return
+        if link.phase == .handshake, link.stream == nil, !detectTLS(link) { return }
+        let received = link.socket.receive(into: readBuffer)
+        if link.phase == .handshake { checkHandshake(link) }
+        var count = 0
+        switch received {
+        case .bytes(let bytes): count = bytes
+        case .nothing: break
         case .end: markDead(link)
         case .failed:
-            counts.errors += 1
+            if !link.isDead { counts.errors += 1 }
             markDead(link)
-        case .bytes(let count):
-            counts.bytesIn += count
-            link.bytesIn += count
-            let fresh = UnsafeRawBufferPointer(rebasing: readBuffer[..<count])
-            if link.phase == .handshake, link.stream == nil {
-                // A TLS handshake record starts with 22, 3 and a non-zero byte. A plaintext link cannot start like
-                // that, because as a frame length these bytes would exceed `helloBytes`.
-                let isTLS = fresh[0] == 22 && (count < 3 || fresh[1] == 3 && fresh[2] > 0)
-                if isTLS { link.stream = security?.accept(link.descriptor) } else { open(link) }
-            }
-            guard let stream = link.stream else { return take(link, fresh: fresh) }
-            if !stream.tls.wire.receive(fresh, during: { decrypt(link, stream) }) { markDead(link) }
         }
+        countTraffic(link, received: count)
+        take(link, fresh: UnsafeRawBufferPointer(rebasing: readBuffer[..<count]))
     }
 
-    private func decrypt(_ link: Link, _ stream: LinkStream) {
-        if link.phase == .handshake { continueHandshake(link) }
-        // The buffer can hold a whole TLS record, so no decrypted data stays behind inside OpenSSL.
-        while link.phase != .handshake, !link.isDead, stream.tls.wire.waitingBytes > 0 {
-            switch stream.tls.read(into: plaintextBuffer) {
-            case .bytes(let count): take(link, fresh: UnsafeRawBufferPointer(rebasing: plaintextBuffer[..<count]))
-            case .nothing: return
-            case .end: markDead(link)
-            case .failed:
-                counts.errors += 1
-                markDead(link)
-            }
+    /// Looks at the first bytes of an inbound link if keys are optional. Returns whether the link can be read.
+    private func detectTLS(_ link: Link) -> Bool {
+        let count = recv(link.descriptor, readBuffer.baseAddress, 3, Int32(MSG_PEEK))
+        guard count > 0 else {
+            if count == 0 || errno != EAGAIN { markDead(link) }
+            return false
         }
+        // A TLS handshake record starts with 22, 3 and a non-zero byte. A plaintext link cannot start like that, because
+        // as a frame length these bytes would exceed `helloBytes`.
+        let isTLS = readBuffer[0] == 22 && (count < 3 || readBuffer[1] == 3 && readBuffer[2] > 0)
+        if isTLS { link.stream = security?.accept(link.descriptor) } else { open(link) }
+        return !link.isDead
+    }
+
+    /// Counts the bytes on the wire, which with TLS are more than the given amounts of plaintext.
+    private func countTraffic(_ link: Link, received: Int = 0, sent: Int = 0) {
+        let (bytesIn, bytesOut) = link.stream?.tls.traffic ?? (link.bytesIn + received, link.bytesOut + sent)
+        counts.bytesIn += bytesIn - link.bytesIn
+        counts.bytesOut += bytesOut - link.bytesOut
+        (link.bytesIn, link.bytesOut) = (bytesIn, bytesOut)
     }
 
     /// Splits received plaintext into frames. A frame is copied only if it spans several reads.
@@ -555,17 +556,17 @@ package final class Links: EventHandler, LoopObserver {
 
     private func flush(_ link: Link) {
         guard !link.isDead, link.phase != .dialling, !isCutOff(link) else { return }
-        while !link.output.isEmpty, link.phase != .handshake {
-            let waiting = UnsafeRawBufferPointer(link.output.readable)
-            guard let taken = send(link, waiting) else {
+        let socket = link.socket
+        if !link.output.isEmpty || socket.hasUnsent {
+            guard let taken = socket.send(UnsafeRawBufferPointer(link.output.readable)) else {
                 counts.errors += 1
                 return markDead(link)
             }
-            if taken > 0 { link.output.consume(taken) }
-            link.needsDrainedCall = true
-            if taken == 0 || link.stream == nil { break }
+            countTraffic(link, sent: taken)
+            if !link.output.isEmpty { link.needsDrainedCall = true }
+            link.output.consume(taken)
         }
-        let isFull = link.output.count > 0
+        let isFull = !link.output.isEmpty || socket.hasUnsent
         if isFull != link.isFull {
             link.isFull = isFull
             watch(link)
@@ -578,23 +579,6 @@ package final class Links: EventHandler, LoopObserver {
             link.needsDrainedCall = false
             handler.linkDrained(link.id)
         }
-    }
-
-    /// Writes to the socket, through TLS if the link uses it. Returns the number of plaintext bytes accepted, or nil on
-    /// failure.
-    private func send(_ link: Link, _ bytes: UnsafeRawBufferPointer) -> Int? {
-        var taken: Int?
-        let sent: Int
-        if let stream = link.stream {
-            taken = stream.tls.write(bytes)
-            sent = stream.tls.wire.bytesSent - link.bytesOut
-        } else {
-            taken = Socket.send(link.descriptor, bytes)
-            sent = taken ?? 0
-        }
-        counts.bytesOut += sent
-        link.bytesOut += sent
-        return taken
     }
 
     private func markDead(_ link: Link) {

@@ -62,7 +62,6 @@ package final class LinkSecurity {
         precondition(isReady, "this OpenSSL has no TLS 1.3: \(library.takeError())")
         _ = library.SSL_CTX_set_options(context, 1 << 14)  // SSL_OP_NO_TICKET: links are never resumed
         _ = library.SSL_CTX_ctrl(context, 44, 0, nil)  // SSL_CTX_set_session_cache_mode: off
-        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
         return context
     }
 
@@ -112,9 +111,8 @@ final class LinkStream {
         return session
     }
 
-    /// Continues the handshake after more input has arrived.
-    func continueHandshake() -> TLSStream.Progress {
-        let progress = tls.continueHandshake()
+    var handshake: TLSStream.Handshake {
+        let progress = tls.handshake
         // A handshake that completes without the pre-shared key has not authenticated the other end.
         guard progress == .done, key == nil || library.SSL_session_reused(tls.ssl) != 1 else { return progress }
         return .failed("the other end did not use the key")

@@ -11,8 +11,7 @@ public enum TLSTrust: Equatable, Sendable {
     case unverified
 }
 
-/// The client side of a TLS connection. The caller reads the socket and passes the data to `receive`; output is written
-/// to the socket directly.
+/// The client side of a TLS connection. Receive from its `socket` until the handshake is complete.
 package final class TLSClient {
     private let library: OpenSSL
     private static let systemContext = Mutex(0)
@@ -21,7 +20,7 @@ package final class TLSClient {
     private let isContextShared: Bool
     private let stream: TLSStream
 
-    /// `host` is the DNS name or IP address that the server's certificate must match.
+    /// `host` is the DNS name or IP address that the server's certificate must match. This starts the handshake.
     package init(_ library: OpenSSL, descriptor: Int32, host: String, trust: TLSTrust) {
         self.library = library
         // Loading the system's certificates takes about 30 ms and a megabyte, so connections share that context.
@@ -47,13 +46,13 @@ package final class TLSClient {
             }
         }
         library.ERR_clear_error()
+        stream.continueHandshake()
     }
 
     deinit { if !isContextShared { library.SSL_CTX_free(context) } }
 
     private static func makeContext(_ library: OpenSSL, _ trust: TLSTrust) -> OpaquePointer? {
         let context = library.SSL_CTX_new(library.TLS_method())
-        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2, nil)  // SSL_CTX_set_mode: partial writes, moving write buffer
         switch trust {
         case .system(let file):
             _ = library.SSL_CTX_set_default_verify_paths(context)
@@ -67,35 +66,17 @@ package final class TLSClient {
         return context
     }
 
-    /// Buffers encrypted bytes that the caller has read from the socket.
-    package func receive(_ bytes: UnsafeRawBufferPointer) { _ = stream.wire.receive(bytes) }
+    package var socket: StreamSocket { StreamSocket(stream) }
 
-    /// Continues the handshake, and returns whether it is complete. Throws if it has failed.
-    package func continueHandshake() throws(TLSError) -> Bool {
-        switch stream.continueHandshake() {
+    /// Returns whether the handshake is complete. Throws if it has failed.
+    package func isEstablished() throws(TLSError) -> Bool {
+        switch stream.handshake {
         case .inProgress: return false
         case .done: return true
         case .failed(let reason):
             let code = library.SSL_get_verify_result(stream.ssl)
             let message = code == 0 ? reason : String(cString: library.X509_verify_cert_error_string(code))
             throw TLSError(description: message)
-        }
-    }
-
-    /// Encrypts and sends bytes. Returns the number accepted, or nil if the connection has failed.
-    package func write(_ bytes: UnsafeRawBufferPointer) -> Int? { stream.write(bytes) }
-
-    /// Decrypts the buffered input. Returns an empty array if more input is needed, and nil once the connection has
-    /// ended or failed.
-    package func read() -> [UInt8]? {
-        var found: [UInt8] = []
-        var buffer = [UInt8](repeating: 0, count: 16 << 10)
-        while true {
-            switch buffer.withUnsafeMutableBytes({ stream.read(into: $0) }) {
-            case .bytes(let count): found += buffer[..<count]
-            case .nothing: return found
-            case .end, .failed: return found.isEmpty ? nil : found
-            }
         }
     }
 }

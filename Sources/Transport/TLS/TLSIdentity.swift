@@ -26,8 +26,8 @@ package final class TLSIdentity: Sendable {
         // Allow TLS 1.2 for older clients. Earlier versions are deprecated (RFC 8996).
         let isReady = library.SSL_CTX_ctrl(context, 123, 0x0303, nil) == 1  // SSL_CTX_set_min_proto_version
         precondition(isReady, "this OpenSSL has no TLS 1.2: \(library.takeError())")
-        // SSL_CTX_set_mode: partial writes, moving write buffer, release the buffers of idle connections
-        _ = library.SSL_CTX_ctrl(context, 33, 1 | 2 | 0x10, nil)
+        // SSL_CTX_set_mode: release the buffers of idle connections
+        _ = library.SSL_CTX_ctrl(context, 33, 0x10, nil)
         guard !byHost.isEmpty else { return }
         let choose: OpenSSL.ChooseCertificate = { ssl, identity in
             guard let identity else { return 0 }

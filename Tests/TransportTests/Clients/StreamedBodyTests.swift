@@ -132,9 +132,9 @@ struct StreamedBodyTests {
 
     @Test(
         "A download follows the pace of its client without a buffer, and ends if that stops reading",
-        arguments: [true, false])
-    func download(reads: Bool) throws {
-        let world = try ServerWorld()
+        arguments: [true, false], [false, true])
+    func download(reads: Bool, usesTLS: Bool) throws {
+        let world = try ServerWorld(usesTLS: usesTLS)
         world.handler.holds = true
         let peer = world.connect()
         peer.send("GET /blob HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
@@ -148,7 +148,7 @@ struct StreamedBodyTests {
         #expect(world.server.beginResponse(id, status: 200, headers: HTTPHeaderLines(), length: body.count))
         world.handler.onWritable()
         world.world.settle()
-        #expect(sent < body.count && world.server.counters.outputBytes == 0)
+        #expect(sent < body.count && world.server.counters.outputBytes <= (usesTLS ? 17 << 10 : 0))
         guard reads else {
             world.world.pass(seconds: 200)
             #expect(world.handler.events == ["abandoned"])

@@ -36,9 +36,11 @@ final class World {
     }
 }
 
-/// The client end of a test connection: a plain non-blocking socket.
+/// The client end of a test connection: a non-blocking socket.
 final class Peer {
     let descriptor: Int32
+    /// Set by `ServerWorld.connect`.
+    var tls: StreamSocket?
     private(set) var received: [UInt8] = []
     private(set) var hasEnded = false
     private(set) var wasReset = false
@@ -60,7 +62,8 @@ final class Peer {
     /// Sends as much as the socket accepts, and returns the number of bytes.
     @discardableResult
     func send(_ bytes: [UInt8]) -> Int {
-        Glibc.send(descriptor, bytes, bytes.count, Int32(MSG_NOSIGNAL))
+        if let tls { return bytes.withUnsafeBytes { tls.send($0) } ?? -1 }
+        return Glibc.send(descriptor, bytes, bytes.count, Int32(MSG_NOSIGNAL))
     }
 
     func send(_ text: String) { #expect(send(Array(text.utf8)) == text.utf8.count) }
@@ -69,6 +72,7 @@ final class Peer {
 
     /// Reads the available bytes into `received`.
     func read(atMost limit: Int = .max) {
+        if let tls { return decrypt(from: tls) }
         var buffer = [UInt8](repeating: 0, count: min(limit, 1 << 16))
         var left = limit
         while left > 0 {
@@ -79,6 +83,18 @@ final class Peer {
             }
             received += buffer[..<count]
             left -= count
+        }
+    }
+
+    private func decrypt(from tls: StreamSocket) {
+        var buffer = [UInt8](repeating: 0, count: 1 << 16)
+        while true {
+            switch buffer.withUnsafeMutableBytes({ tls.receive(into: $0) }) {
+            case .bytes(let count): received += buffer[..<count]
+            case .nothing: return
+            case .end: return hasEnded = true
+            case .failed: return wasReset = true
+            }
         }
     }
 
@@ -219,18 +235,43 @@ final class ServerWorld {
     let server: ClientServer
     let address: SocketAddress
 
-    init(_ change: (inout ClientSettings) -> Void = { _ in }) throws {
+    private let usesTLS: Bool
+
+    init(usesTLS: Bool = false, _ change: (inout ClientSettings) -> Void = { _ in }) throws {
+        self.usesTLS = usesTLS
         world = try World()
         var settings = ClientSettings()
         change(&settings)
         server = ClientServer(world.loop, handler: handler, settings: settings)
         handler.server = server
-        address = try server.listen(on: .loopback(port: 0))
+        address = try server.listen(on: .loopback(port: 0), as: usesTLS ? Self.identity() : nil)
+    }
+
+    private static func identity() throws -> TLSIdentity {
+        let secret = [UInt8](repeating: 7, count: 40)
+        let authority = CertificateAuthority(
+            try OpenSSL.shared.get(), secret: Array(secret[..<32]), cluster: "test", constraints: NameConstraints())
+        return authority.identity(for: []) { secret }
     }
 
     deinit { server.shutDown() }
 
-    func connect() -> Peer { Peer(to: address) }
+    /// With TLS, this returns before the server has read the last message of the handshake.
+    func connect() -> Peer {
+        let peer = Peer(to: address)
+        guard usesTLS, let library = try? OpenSSL.shared.get() else { return peer }
+        Socket.setNoDelay(peer.descriptor)
+        let client = TLSClient(library, descriptor: peer.descriptor, host: "localhost", trust: .unverified)
+        peer.tls = client.socket
+        var isEstablished = false
+        world.turn {
+            if !isEstablished { peer.read() }
+            isEstablished = (try? client.isEstablished()) == true
+            return isEstablished
+        }
+        #expect(isEstablished)
+        return peer
+    }
 
     /// Runs the loop until the text received by `peer` satisfies `isDone` or the connection ends, and returns that
     /// text.

@@ -9,7 +9,7 @@ import Transport
 package actor Connection {
     package nonisolated let descriptor: Int32
     nonisolated let node: NodeURL
-    private var tls: TLSClient?
+    private var stream: StreamSocket
     private var unsent: ArraySlice<UInt8> = []
 
     /// Connects to the first of the node's addresses that accepts. The timeout applies to the name lookup and to each
@@ -58,6 +58,7 @@ package actor Connection {
         setsockopt(descriptor, Int32(IPPROTO_TCP), TCP_NODELAY, &isOn, socklen_t(MemoryLayout<Int32>.size))
         self.descriptor = descriptor
         self.node = node
+        stream = StreamSocket(plain: descriptor)
     }
 
     deinit { close(descriptor) }
@@ -92,13 +93,15 @@ package actor Connection {
     private func startTLS(trust: TLSTrust, until deadline: ContinuousClock.Instant) async throws {
         do {
             let tls = TLSClient(try OpenSSL.shared.get(), descriptor: descriptor, host: node.target.host, trust: trust)
-            while try !tls.continueHandshake() {
-                guard let bytes = try await receiveFromSocket(until: deadline) else {
+            stream = tls.socket
+            while try !tls.isEstablished() {
+                try await send([], until: deadline)
+                try await wait(for: EPOLLIN, until: deadline)
+                let result = readOnce().result
+                if result == .end || result == .failed, try !tls.isEstablished() {
                     throw ConnectionError(.closed, node, "the server closed the connection during the handshake")
                 }
-                bytes.withUnsafeBytes { tls.receive($0) }
             }
-            self.tls = tls
         } catch let error where !(error is CancellationError) {
             throw ConnectionError(.handshakeFailed, node, (error as? ConnectionError)?.reason ?? "\(error)")
         }
@@ -112,43 +115,35 @@ package actor Connection {
 
     func send(_ bytes: [UInt8], until deadline: ContinuousClock.Instant) async throws {
         unsent += bytes
-        while !unsent.isEmpty {
-            guard let count = unsent.withUnsafeBytes({ write($0) }) else {
+        while !unsent.isEmpty || stream.hasUnsent {
+            guard let count = unsent.withUnsafeBytes({ [stream] in stream.send($0) }) else {
                 throw ConnectionError(.closed, node, "the server closed the connection")
             }
             unsent = count == unsent.count ? [] : unsent.dropFirst(count)
-            if count == 0 { try await wait(for: EPOLLOUT, until: deadline) }
+            if !unsent.isEmpty || stream.hasUnsent { try await wait(for: EPOLLOUT, until: deadline) }
         }
-    }
-
-    /// Returns the number of bytes written, which is 0 if the socket is full, or nil if the connection has failed.
-    private func write(_ bytes: UnsafeRawBufferPointer) -> Int? {
-        if let tls { return tls.write(bytes) }
-        let count = Glibc.send(descriptor, bytes.baseAddress, bytes.count, Int32(MSG_NOSIGNAL))
-        return count >= 0 ? count : errno == EAGAIN ? 0 : nil
     }
 
     /// Returns the next bytes, or nil at the end of the stream.
     func receive(until deadline: ContinuousClock.Instant) async throws -> [UInt8]? {
-        while let bytes = try await receiveFromSocket(until: deadline) {
-            guard let tls else { return bytes }
-            bytes.withUnsafeBytes { tls.receive($0) }
-            guard let plaintext = tls.read() else { break }
-            if !plaintext.isEmpty { return plaintext }
-        }
-        return nil
-    }
-
-    private func receiveFromSocket(until deadline: ContinuousClock.Instant) async throws -> [UInt8]? {
         try Task.checkCancellation()
         while true {
-            let (bytes, code) = withUnsafeTemporaryAllocation(byteCount: 64 << 10, alignment: 1) { buffer in
-                let count = recv(descriptor, buffer.baseAddress, buffer.count, 0)
-                return count < 0 ? ([], errno) : (Array(buffer[..<count]), 0)
+            let (result, bytes, code) = readOnce()
+            switch result {
+            case .bytes: return bytes
+            case .end: return nil
+            case .failed: throw ConnectionError(.closed, node, code == 0 ? "TLS has failed" : systemMessage(code))
+            case .nothing: try await wait(for: EPOLLIN, until: deadline)
             }
-            if code == 0 { return bytes.isEmpty ? nil : bytes }
-            guard code == EAGAIN else { throw ConnectionError(.closed, node, systemMessage(code)) }
-            try await wait(for: EPOLLIN, until: deadline)
+        }
+    }
+
+    private func readOnce() -> (result: Socket.Received, bytes: [UInt8], code: Int32) {
+        withUnsafeTemporaryAllocation(byteCount: 80 << 10, alignment: 1) { [stream] buffer in
+            errno = 0
+            let result = stream.receive(into: buffer)
+            guard case .bytes(let count) = result else { return (result, [], errno) }
+            return (result, Array(buffer[..<count]), 0)
         }
     }
 
