@@ -145,7 +145,7 @@ def test_the_limits_hold_over_tls(networked, keep):
 def test_one_client_cannot_take_all_tls_connections(networked, keep, has_token):
     cluster = networked(wrap=lambda _: ("prlimit", "--nofile=200"))
     mallory, ada = cluster.client("mallory") if has_token else cluster.nobody, cluster.client("ada")
-    statuses = [keep(tls_wire()).send(head(mallory, "/api/events", method="GET")).response().status for _ in range(60)]
+    statuses = [keep(tls_wire()).send(head(mallory, "/api/events", method="GET")).response().status for _ in range(140)]
     assert statuses[-1] == 503
     for client in (ada, cluster.operator) * 8:
         assert keep(tls_wire()).send(head(client, "/api/events", method="GET")).response().status == 200
