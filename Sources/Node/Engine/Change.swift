@@ -84,6 +84,8 @@ package enum Occurrence: Sendable {
     indirect case blobs(BlobNotice)
     /// A cluster key was added or removed.
     case keysChanged
+    /// The cluster's version has changed.
+    case upgraded
     /// Clients of other nodes started or stopped consuming queue groups (`Presence.takeChanges`).
     case consumersChanged
     /// This node has caught up with its peers and can serve again.

@@ -37,11 +37,11 @@ extension NodeCore {
         try services.admit(credential, request, bodyBytes: nil, &engine, silent)
         let rights = engine.currentRequest.caller.rights
         guard addedBytes > 0, rights.limits.bytes != nil else { return }
-        try services.access.rates.charge(requests: 0, bytes: addedBytes, to: rights, now: now)
+        try services.rates.charge(requests: 0, bytes: addedBytes, to: rights, now: now)
     }
 
     /// The error for an owner who has used up its processor time, or that of its tenant.
     package mutating func rateRefusal(of owner: Owner, now: Instant) -> NodeError? {
-        services.access.rates.timeRefusal(of: owner, now: now)
+        services.rates.timeRefusal(of: owner, now: now)
     }
 }

@@ -87,8 +87,7 @@ package struct NodeCore: ~Copyable, Sendable {
     package mutating func withTransaction<Result>(
         _ reaction: inout Reaction, _ work: (inout Transaction) throws -> Result
     ) throws -> Result {
-        defer { services.due = nil }
-        return try engine.withTransaction(services.directory, &reaction, work)
+        try engine.withTransaction(services.directory, &reaction, work)
     }
 
     package var prices: ClusterPrices { services.directory[Spending.self].service.clusterPrices }
@@ -108,7 +107,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// The core's entry point. `bytes` belong to the input and are borrowed; effects are appended to `effects`.
     package mutating func handle(_ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout Effects) {
         if case .processorTime(let owner, let microseconds) = input {
-            return services.access.rates.charge(
+            return services.rates.charge(
                 microseconds: microseconds, to: owner, inTenant: engine.settings.tenant != nil, now: now)
         }
         var reaction = Reaction(now: now, taking: &effects)
@@ -122,7 +121,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .turnEnded: engine.endTurn(&reaction)
         case .disk(let result):
             engine.receive(result, &reaction)
-            services.schedule(&engine)
+            services.updatePlans(&engine)
             engine.finish(.earliest(services.wake, gate.wake), &reaction)
         case .request(let id, let request, let credential, _, _) where request.isAboutNode:
             // Respond to a status request at once: it does not depend on unsynced writes, and must work while the disk
@@ -199,9 +198,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .signers(let source, let signers): services.trust(signers, from: source, &engine, &reaction)
         case .authenticationFailed(let host, let reason):
             services.noteFailedAuthentication(from: host, reason, reaction.now)
-        case .archive(let result):
-            engine.receive(result, &reaction)
-            services.due = nil
+        case .archive(let result): engine.receive(result, &reaction)
         case .blob(let result):
             engine.receive(result, &reaction)
             gate.noteProgress(now: reaction.now)
@@ -297,7 +294,7 @@ package struct NodeCore: ~Copyable, Sendable {
     /// The engine goes first, because it can change the node's mode, which determines the work that services may do.
     private mutating func runDueWork(_ reaction: inout Reaction) {
         engine.advance(&reaction)
-        services.schedule(&engine)
+        services.updatePlans(&engine)
         if let wake = services.wake, wake <= reaction.now { services.advance(&engine, &reaction) }
         follow(&reaction)
     }
@@ -318,7 +315,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// Requests one wake-up for the earliest deadline. Inputs and lists that still wait are checked again in 1 ms.
     private mutating func requestWakeUp(_ reaction: inout Reaction) {
-        services.schedule(&engine)
+        services.updatePlans(&engine)
         var wake = Instant.earliest(services.wake, earlyStreams.isEmpty ? nil : engine.settledAt)
         if !earlyLists.isEmpty || !postponed.isEmpty {
             wake = .earliest(wake, reaction.now.advanced(milliseconds: 1))
@@ -366,7 +363,7 @@ package struct NodeCore: ~Copyable, Sendable {
     mutating func follow(_ reaction: inout Reaction) {
         var hasAdvanced = false
         while !engine.notifications.isEmpty {
-            services.schedule(&engine)
+            services.updatePlans(&engine)
             engine.notifications.take(&changes, &occurrences)
             var concernsServices = !occurrences.isEmpty
             for change in changes {
@@ -575,7 +572,6 @@ package struct NodeCore: ~Copyable, Sendable {
                 try services.run(
                     handler, parameters, source, call, changed == nil ? body : bytes.span.bytes, &engine, &reaction)
             case .node(let handler):
-                services.due = nil
                 var decision = try Decision(handler(&self, request, body, &reaction))
                 endpoint.linkNextPage(&decision.head, of: request.parameters)
                 reaction.reply(call.request ?? RequestID(.max), decision.head) { $0 += decision.body }

@@ -10,6 +10,12 @@ extension ServiceSet {
         nonmutating _modify { yield &accessEntry.service }
     }
 
+    /// The rate limits. No background work reads them, so charging a request does not wake `Access`.
+    var rates: RateLimiter {
+        _read { yield accessEntry.unobserved.rates }
+        nonmutating _modify { yield &accessEntry.unobserved.rates }
+    }
+
     /// Verifies a client's credential, makes the client the current caller, and checks its rate limits and its
     /// permissions for the request.
     ///
@@ -56,17 +62,16 @@ extension ServiceSet {
         var silent = Reaction(now: reaction.now, taking: &none)
         let access = accessEntry
         do throws(NodeError) {
-            let (caller, isDueEarlier) = try engine.withTransaction(directory, &silent) { (tx) throws(NodeError) in
+            let caller = try engine.withTransaction(directory, &silent) { (tx) throws(NodeError) in
                 let caller = try access.service.admit(credential, tx)
                 // Schedule a check for when the credential expires, because the caller may still be waiting or
                 // connected then.
-                return (caller, access.service.watchExpiry(of: caller, tx))
+                access.service.watchExpiry(of: caller, tx)
+                return caller
             }
             engine.currentRequest.caller = caller
-            if isDueEarlier { due = nil }
         } catch {
             if error.category != .notReady { access.service.refusals.note(failed: credential, error, reaction.now) }
-            due = nil
             throw error
         }
     }
@@ -82,10 +87,7 @@ extension ServiceSet {
         _ input: SubjectInput, _ bytes: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         let (subjects, work) = (directory[Subjects.self], engine.meter.beginRequest())
-        defer {
-            endRequest(work, &engine)
-            due = nil
-        }
+        defer { endRequest(work, &engine) }
         do throws(NodeError) {
             switch input {
             case .opened(_, _, let identity):
@@ -116,7 +118,6 @@ extension ServiceSet {
         guard engine.sessions[session] != nil else { return }
         let models = directory[Models.self]
         engine.withTransaction(directory, &reaction) { models.service.receive(message, from: session, &$0) }
-        reschedule(Models.self, engine)
     }
 
     /// Counts requests of the current caller, and refuses those beyond its limits.
@@ -127,7 +128,7 @@ extension ServiceSet {
         guard !isOperator || engine.settings.tenant != nil else { return }
         // A busy tenant must not keep the cluster's operator from setting its cap.
         if isOperator, case .key? = engine.currentRequest.caller.identity { return }
-        try access.rates.charge(
+        try rates.charge(
             requests: requests, bytes: bytes, to: engine.currentRequest.caller.rights, now: reaction.now)
         // Charge for parsing the body.
         if !isOperator { engine.meter.charge(bytes: 4 * bytes) }
@@ -137,14 +138,12 @@ extension ServiceSet {
     mutating func denied(_ error: NodeError, _ engine: borrowing Engine, _ reaction: borrowing Reaction) -> NodeError {
         guard error.status == 401 || error.status == 403 else { return error }
         access.refusals.note(denied: engine.currentRequest.caller, error, reaction.now)
-        due = nil
         return error
     }
 
     /// Records in the audit log that the server has refused a credential.
     mutating func noteFailedAuthentication(from host: String, _ reason: String, _ now: Instant) {
         access.refusals.note(failedFrom: host, reason, now)
-        due = nil
     }
 
     /// Changes the trusted keys of one source.
@@ -152,13 +151,12 @@ extension ServiceSet {
         _ signers: Set<String>, from source: SignerSource, _ engine: inout Engine, _ reaction: inout Reaction
     ) {
         engine.withTransaction(directory, &reaction) { access.trust(signers, from: source, &$0) }
-        due = nil
     }
 
     /// Checks all connections again if a credential may have ended or changed.
     mutating func checkConnections(_ engine: inout Engine, _ reaction: inout Reaction) {
-        guard engine.withTransaction(directory, &reaction, { access.checkConnections(&$0) }) else { return }
-        due = nil
+        guard access.mustCheckConnections(at: reaction.now) else { return }
+        engine.withTransaction(directory, &reaction) { access.checkConnections(&$0) }
         let subjects = directory[Subjects.self]
         engine.withTransaction(directory, &reaction) { tx in
             for session in subjects.service.sessions {

@@ -4,20 +4,26 @@ import JSON
 import ServiceKit
 
 /// The services of one node, and the dispatcher that runs their handlers.
+///
+/// A change or an occurrence goes only to the services that follow it, and wakes them. So does a mutating access through
+/// the directory, such as that of a handler. A *round* (`advance`) runs the background work of the services that are
+/// awake. The cost of an input therefore depends on the services that it concerns, and not on how many there are.
 struct ServiceSet: Sendable {
     let directory = ServiceDirectory()
     var dispatcher: Dispatcher
     /// The `Access` service, cached because every request needs it.
     let accessEntry: ServiceDirectory.Entry<Access>
-    private let hosts: [any ServiceHost], hostsByType: [ObjectIdentifier: any ServiceHost]
-    /// The earliest wake time of any service, and the event kinds that any service follows; nil if `schedule` must
-    /// recompute them.
-    var due: (wake: Instant?, events: EventKinds)?
+    /// In the order of `Router.services`, which numbers them.
+    private let hosts: [any ServiceHost]
+    private let followers: Followers
+    private var schedule: ServiceSchedule
     private var postponed: Instant?
-    /// The level for which `due` was computed.
+    /// The level for which the plans in `schedule` were computed.
     private var level = BackgroundLevel.nothing
     /// Whether the services have run since their invariants were last checked.
     private var isUnchecked = false
+    /// The service whose sleep `checkInvariants` has tested last.
+    private var lastProbed = 0
 
     init(_ router: Router) {
         func host<Owner: Service>(_ type: Owner.Type, _ directory: ServiceDirectory) -> any ServiceHost {
@@ -25,21 +31,32 @@ struct ServiceSet: Sendable {
         }
         dispatcher = Dispatcher(directory, router)
         hosts = router.services.map { [directory] in host($0, directory) }
-        hostsByType = Dictionary(hosts.map { ($0.type, $0) }) { first, _ in first }
+        followers = Followers(hosts.map(\.interests))
+        schedule = ServiceSchedule(count: hosts.count)
         accessEntry = directory[Access.self]
+        schedule.wake(followers.everyone)
         for type in router.services { type.configure(directory) }
         directory[Imports.self].service.rules = router.exports
     }
 
-    /// The earliest wake time of any service; nil for never.
-    var wake: Instant? { .earliest(due?.wake, postponed) }
+    /// When the next round is due; nil for never. Call `updatePlans` first.
+    var wake: Instant? {
+        // Connections end with their credentials in every mode.
+        let others = Instant.earliest(dispatcher.wake, access.connectionsDue)
+        return .earliest(.earliest(schedule.firstDeadline, postponed), others)
+    }
+
+    /// The kinds of events that a service or a waiting request may need.
+    private var followedEvents: EventKinds {
+        directory.hasTouched || schedule.hasOutdated ? .all : schedule.events.union(dispatcher.followedEvents)
+    }
 
     /// The progress counter (`Reconciler.backlog`) of the service whose index a list request reads, if that index is
     /// behind; nil if the request need not wait.
     func backlog(for request: Request) -> Int? {
         guard case .service(_, let owner)? = request.endpoint?.target else { return nil }
         let source = request.endpoint?.operation.listSource.map { ObjectIdentifier($0) } ?? owner
-        return hostsByType[source]?.backlog
+        return hosts[directory.number(of: source)].backlog
     }
 
     // MARK: - Requests
@@ -50,7 +67,6 @@ struct ServiceSet: Sendable {
         _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
         guard case .direct(let handler) = handler else {
-            due = nil
             let source = source()
             // A node that cannot write refuses the request before it parses the body.
             if case .route(let endpoint, _) = source, endpoint.operation.traits.needsWritable {
@@ -67,7 +83,7 @@ struct ServiceSet: Sendable {
         direct handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {
-        try engine.run(handler, parameters, body, for: client, directory, followed: due?.events ?? .all, &reaction)
+        try engine.run(handler, parameters, body, for: client, directory, followed: followedEvents, &reaction)
     }
 
     // MARK: - Following the log
@@ -75,42 +91,67 @@ struct ServiceSet: Sendable {
     /// Defers `advance` to the next event loop iteration, because this one has used its budget.
     mutating func postpone(from now: Instant) { postponed = now.advanced(milliseconds: 1) }
 
-    /// Passes a change to the services. Returns false if none of them follows it; otherwise `advance` must be called
-    /// afterwards.
+    /// Passes a change to its followers. Returns false for an event that nothing follows; otherwise `advance` must be
+    /// called afterwards.
     mutating func follow(_ change: Change, _ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
-        if case .event(let event) = change, let due, !due.events.contains(EventKinds(event.kind)) { return false }
+        var services: ServiceMask
+        switch change {
+        case .event(let event):
+            services = schedule.followers(of: event.kind)
+            if services.isEmpty, !dispatcher.followedEvents.contains(EventKinds(event.kind)) { return false }
+        case .document(let kind, _):
+            services = followers.of(kind)
+            services.formUnion(schedule.followingEverything)
+        case .everything: services = followers.everyone
+        }
+        schedule.wake(services)
         engine.withTransaction(directory, &reaction) { [hosts] tx in
-            for host in hosts { host.follow(change, tx) }
+            while let number = services.popFirst() { hosts[number].follow(change, tx) }
             dispatcher.follow(change, tx)
         }
         return true
     }
 
-    /// Sends an event of a private kind to the clients that may see it.
+    /// Sends an event of a private kind to the clients that may see it. Call it after `follow`.
     func deliver(_ event: AppliedEvent, _ engine: inout Engine, _ reaction: inout Reaction) {
-        engine.withTransaction(directory, &reaction) { tx in for host in hosts { host.deliver(event, &tx) } }
+        var services = schedule.followers(of: event.kind)
+        engine.withTransaction(directory, &reaction) { tx in
+            while let number = services.popFirst() { hosts[number].deliver(event, &tx) }
+        }
     }
 
     mutating func notice(_ occurrence: Occurrence, _ engine: inout Engine, _ reaction: inout Reaction) {
-        engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.notice(occurrence, &tx) }
+        var services = followers.of(occurrence)
+        schedule.wake(services)
+        engine.withTransaction(directory, &reaction) { [hosts] tx in
+            while let number = services.popFirst() { hosts[number].notice(occurrence, &tx) }
         }
         dispatcher.notice(occurrence, &engine, &reaction)
-        due = nil
     }
 
-    /// Runs the services' due work, and then continues the waiting requests.
+    /// Runs the background work of the services that are awake or due, and then continues the waiting requests.
     mutating func advance(_ engine: inout Engine, _ reaction: inout Reaction) {
         // Check credentials first, so that no service delivers anything to a client whose access has ended.
         checkConnections(&engine, &reaction)
         // If notifications are pending, such as for sessions that the check has just closed, services must get them
         // first. `NodeCore.follow` delivers them and then calls this method again.
         guard !engine.notifications.hasOccurrences else { return }
-        (postponed, level, isUnchecked) = (nil, engine.backgroundLevel, true)
-        engine.withTransaction(directory, &reaction) { [hosts, level] tx in
-            for host in hosts { host.advance(at: level, &tx) }
+        followLevel(of: engine)
+        (postponed, isUnchecked) = (nil, true)
+        schedule.wake(directory.takeTouched())
+        schedule.beginRound(at: reaction.now)
+        engine.withTransaction(directory, &reaction) { [directory] tx in
+            var next = 0
+            // A service that an earlier one wakes runs in this round. One that a later one wakes runs in the next.
+            while let number = schedule.awake.first(from: next) {
+                let hasWorkLeft = hosts[number].advance(at: level, &tx)
+                schedule.noteRun(of: number, hasWorkLeft: hasWorkLeft)
+                schedule.wake(directory.takeTouched())
+                schedule.wake(directory.dependents(of: number))
+                next = number + 1
+            }
         }
         dispatcher.advance(&engine, &reaction)
-        due = nil
     }
 
     /// Responds to the peers that take over keys from this node, unless a service still has to finish a decision.
@@ -119,35 +160,61 @@ struct ServiceSet: Sendable {
         if !isHeld { engine.handOver(&reaction) }
     }
 
-    /// Recomputes the services' next wake time, if it may have changed.
-    mutating func schedule(_ engine: inout Engine) {
-        let before = exchange(&level, with: engine.backgroundLevel)
-        guard due == nil || level != before else { return }
-        // The work that the earlier mode has forbidden is due at once.
-        if level > before { postponed = Instant(microseconds: 0) }
+    /// Asks the services whose state may have changed for their new plans.
+    mutating func updatePlans(_ engine: inout Engine) {
+        followLevel(of: engine)
         dispatcher.takeWakeups(&engine)
-        // Connections end with their credentials in every mode.
-        var plan = (wake: Instant.earliest(dispatcher.wake, access.connectionsDue), events: dispatcher.followedEvents)
-        for host in hosts { host.plan(at: level, &plan.wake, &plan.events) }
-        due = plan
+        guard directory.hasTouched || schedule.hasOutdated else { return }
+        schedule.wake(directory.takeTouched())
+        while let number = schedule.popOutdated() { schedule.update(number, to: hosts[number].plan(at: level)) }
     }
 
-    /// Updates `due` after a call into one service that affects the others only through its writes. The wake time may
-    /// stay earlier than necessary.
-    mutating func reschedule(_ service: any Service.Type, _ engine: borrowing Engine) {
-        guard var plan = due, engine.notifications.wakeups.isEmpty else { return due = nil }
-        hostsByType[ObjectIdentifier(service)]?.plan(at: level, &plan.wake, &plan.events)
-        due = plan
+    /// Wakes all services if the node's mode allows more or less work than before.
+    private mutating func followLevel(of engine: borrowing Engine) {
+        let before = exchange(&level, with: engine.backgroundLevel)
+        guard level != before else { return }
+        schedule.wake(followers.everyone)
+        // The work that the earlier mode has forbidden is due at once.
+        if level > before { postponed = Instant(microseconds: 0) }
     }
+
+    // MARK: - Checks and metrics
 
     /// Checks the services' invariants, if they have run since the last call and their state is complete.
     mutating func checkInvariants(_ engine: inout Engine, _ reaction: inout Reaction) {
         dispatcher.checkInvariants()
         guard engine.allows(.read), engine.notifications.isEmpty, exchange(&isUnchecked, with: false) else { return }
-        engine.meter.unmetered {
+        let meter = engine.meter
+        meter.unmetered {
             engine.withTransaction(directory, &reaction) { [hosts] tx in for host in hosts { host.checkInvariants(tx) }
             }
+            guard !directory.hasTouched, !schedule.hasOutdated, level == engine.backgroundLevel else { return }
+            for number in hosts.indices { checkPlan(of: number) }
+            probeNextSleeper(&engine, &reaction)
         }
+    }
+
+    private func checkPlan(of number: Int) {
+        let (plan, recorded) = (hosts[number].plan(at: level), schedule.plans[number])
+        precondition(plan == recorded, "\(hosts[number].name) has the plan \(plan), but the core has \(recorded)")
+    }
+
+    /// Runs the background work of one sleeping service, and traps if it had any. Such work depends on state that the
+    /// service does not follow. Each call takes one service, because running them all would hide stale indexes.
+    private mutating func probeNextSleeper(_ engine: inout Engine, _ reaction: inout Reaction) {
+        lastProbed = (lastProbed + 1) % hosts.count
+        let (host, plan) = (hosts[lastProbed], schedule.plans[lastProbed])
+        let isDue = plan.deadline.map { $0 <= reaction.now } ?? false
+        guard !schedule.awake.contains(lastProbed), !plan.followsEverything, !isDue else { return }
+        let (head, wakeups) = (engine.lastOwnEntry, engine.notifications.wakeups.count)
+        _ = engine.withTransaction(directory, &reaction) { [level] tx in host.advance(at: level, &tx) }
+        let effects = reaction.effects
+        precondition(engine.lastOwnEntry == head, "\(host.name) was asleep, but had something to write")
+        precondition(effects.isEmpty, "\(host.name) was asleep, but had the effects \(effects)")
+        precondition(
+            engine.notifications.isEmpty && engine.notifications.wakeups.count == wakeups,
+            "\(host.name) was asleep, but had notifications")
+        checkPlan(of: lastProbed)
     }
 
     /// The levels of the engine's quotas, and of those that services count themselves.
@@ -162,113 +229,5 @@ struct ServiceSet: Sendable {
     func measure(into out: inout MetricsWriter, _ engine: inout Engine, _ reaction: inout Reaction) {
         engine.withTransaction(directory, &reaction) { tx in for host in hosts { host.measure(into: &out, tx) } }
         dispatcher.measure(into: &out)
-    }
-}
-
-/// A type-erased service with its reconcilers.
-private protocol ServiceHost: AnyObject, Sendable {
-    var type: ObjectIdentifier { get }
-    var backlog: Int? { get }
-    func levels(_ settings: NodeSettings) -> [Level]
-    func delaysHandover(_ tx: borrowing Transaction) -> Bool
-    func follow(_ change: Change, _ tx: borrowing Transaction)
-    func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
-    func notice(_ occurrence: Occurrence, _ tx: inout Transaction)
-    func advance(at level: BackgroundLevel, _ tx: inout Transaction)
-    func plan(at level: BackgroundLevel, _ wake: inout Instant?, _ events: inout EventKinds)
-    func checkInvariants(_ tx: borrowing Transaction)
-    func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction)
-}
-
-/// A reconciler that is bound to its service.
-private struct BoundReconciler: Sendable {
-    let follow: @Sendable (Change) -> Void
-    let notice: @Sendable (Occurrence) -> Void
-    let run: @Sendable (inout Transaction) -> Void
-    let wake: @Sendable (BackgroundLevel) -> Instant?
-    let backlog: @Sendable () -> Int?
-
-    init<Owner>(_ reconciler: Reconciler<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
-        follow = { reconciler.follow($0, &entry.service) }
-        notice = { reconciler.follow($0, &entry.service) }
-        run = { reconciler.run(&entry.service, &$0) }
-        wake = { reconciler.wake(&entry.service, at: $0) }
-        backlog = { reconciler.backlog(&entry.service) }
-    }
-}
-
-/// Background work that is bound to its service.
-private struct BoundWork: Sendable {
-    let level: BackgroundLevel
-    let run: @Sendable (inout Transaction) -> Void
-    let wake: @Sendable () -> Instant?
-
-    init<Owner>(_ work: BackgroundWork<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
-        level = work.level
-        run = { work.run(&entry.service, &$0) }
-        wake = { work.wake?(&entry.service) }
-    }
-}
-
-/// The methods run for every service on most inputs. The arrays are not generic, because each loop over a generic array
-/// looks up metadata, which costs more than the work of an idle service.
-private final class Host<Owner: Service>: ServiceHost {
-    private let entry: ServiceDirectory.Entry<Owner>
-    private let reconcilers: [BoundReconciler]
-    private let background: [BoundWork]
-
-    init(entry: ServiceDirectory.Entry<Owner>) {
-        self.entry = entry
-        reconcilers = Owner.reconcilers.map { BoundReconciler($0, entry) }
-        background = Owner.background.map { BoundWork($0, entry) }
-    }
-
-    var type: ObjectIdentifier { ObjectIdentifier(Owner.self) }
-    var backlog: Int? { reconcilers.compactMap { $0.backlog() }.first }
-
-    func delaysHandover(_ tx: borrowing Transaction) -> Bool { entry.service.delaysHandover(tx) }
-
-    /// Accesses the service in place. Reading it through the class would copy it.
-    private func inPlace<Result>(_ work: (inout Owner) -> Result) -> Result { work(&entry.service) }
-
-    func follow(_ change: Change, _ tx: borrowing Transaction) {
-        if case .event(let event) = change {
-            guard inPlace({ $0.followedEvents }).contains(EventKinds(event.kind)) else { return }
-        } else {
-            for reconciler in reconcilers { reconciler.follow(change) }
-        }
-        entry.service.apply(change, tx)
-    }
-
-    func deliver(_ event: AppliedEvent, _ tx: inout Transaction) { entry.service.deliver(event, &tx) }
-
-    func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        for reconciler in reconcilers { reconciler.notice(occurrence) }
-        entry.service.notice(occurrence, &tx)
-    }
-
-    func advance(at level: BackgroundLevel, _ tx: inout Transaction) {
-        for reconciler in reconcilers { reconciler.run(&tx) }
-        for work in background where work.level <= level {
-            tx.meter.beginUnit()
-            work.run(&tx)
-        }
-    }
-
-    func plan(at level: BackgroundLevel, _ wake: inout Instant?, _ events: inout EventKinds) {
-        for reconciler in reconcilers { wake = .earliest(wake, reconciler.wake(level)) }
-        for work in background where work.level <= level { wake = .earliest(wake, work.wake()) }
-        events.formUnion(inPlace { $0.followedEvents })
-    }
-
-    func checkInvariants(_ tx: borrowing Transaction) { inPlace { $0.checkInvariants(tx) } }
-
-    func levels(_ settings: NodeSettings) -> [Level] { inPlace { $0.levels(settings) } }
-
-    func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
-        inPlace { service in
-            service.measure(into: &out)
-            service.measureAgents(into: &out, tx)
-        }
     }
 }

@@ -36,14 +36,21 @@ package protocol Service: Sendable {
     /// Configures other services that this one uses. Called once, before the first input.
     static func configure(_ services: ServiceDirectory)
 
-    /// The kinds of events for which the core calls `apply`. `apply` must not change this value.
+    /// The changes and occurrences that `apply` and `notice` get, and that wake the service's background work.
+    static var interests: Interests { get }
+
+    /// The kinds of events for which the core calls `apply`. `apply` must not add to them.
     var followedEvents: EventKinds { get }
+
+    /// Whether `apply` gets the documents of all kinds, and the background work runs whenever that of any service does.
+    /// This slows down every write, so use it only while the service waits for the log itself.
+    var followsEverything: Bool { get }
 
     /// Updates the service's indexes. The same change may arrive twice, so re-read the document instead of
     /// accumulating.
     mutating func apply(_ change: Change, _ tx: borrowing Transaction)
 
-    /// Sends an event of a private kind to the clients that may see it. Called in the order of the log, after `apply`.
+    /// Sends a followed event of a private kind to the clients that may see it. Called in log order, after `apply`.
     mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction)
 
     /// Handles a notification that a client or peer has come or gone, or that a peer has sent a frame.
@@ -76,8 +83,10 @@ extension Service {
     package static var declarations: Declarations { Declarations() }
     package static var exports: [ExportRule] { [] }
     package static func configure(_ services: ServiceDirectory) {}
-    // An array literal would go through unspecialized generic code, after every input and for every service.
+    package static var interests: Interests { Interests() }
+    // An array literal would go through unspecialized generic code.
     package var followedEvents: EventKinds { EventKinds(rawValue: 0) }
+    package var followsEverything: Bool { false }
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {}
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {}

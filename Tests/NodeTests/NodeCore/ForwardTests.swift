@@ -17,7 +17,6 @@ extension NodeWorld {
 
     fileprivate mutating func receive(_ bytes: [UInt8], at i: Int, from peer: ReplicaID) {
         act(i) { core, reaction in
-            core.services.due = nil
             core.services.dispatcher.notice(.frame(.forward, from: peer, bytes), &core.engine, &reaction)
         }
     }

@@ -63,6 +63,8 @@ extension Aethermind {
     package var followedEvents: EventKinds { watchers.isEmpty ? [] : .bus }
     private var wake: Instant? { unsent.isEmpty && changed.isEmpty ? nil : retryAt ?? Instant(microseconds: 0) }
 
+    package static let interests = Interests(documents: [.execution], occurrences: [.sessions])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if case .document(.execution, let id) = change, !watchers.isEmpty { changed.insert(id) }
         guard case .event(let event) = change else { return }

@@ -49,6 +49,7 @@ extension Engine {
         if version.required > settings.version.required { reaction.effects.append(.requireVersion(version.required)) }
         if version.active > settings.version.active { wal?.note(.version) { $0.append(version.active) } }
         settings.version = version
+        note(.upgraded)
     }
 
     /// Whether this node can form a majority without the members that refuse its release. A minority that has finished

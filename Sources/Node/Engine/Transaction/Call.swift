@@ -61,29 +61,3 @@ package enum WaitKey: Hashable, Sendable {
     /// A condition that a service announces with `Transaction.wake`, such as `.condition("mail", agent)`.
     case condition(String, Name)
 }
-
-/// A registry of the node's services by type, for `Transaction.with`. The engine stores them but never calls one.
-package final class ServiceDirectory: @unchecked Sendable {
-    package final class Entry<Service>: @unchecked Sendable {
-        package var service: Service
-
-        fileprivate init(_ service: Service) { self.service = service }
-    }
-
-    private var entries: [ObjectIdentifier: AnyObject] = [:]
-
-    package init() {}
-
-    package func add<Service>(_ service: Service) -> Entry<Service> {
-        let entry = Entry(service)
-        entries[ObjectIdentifier(Service.self)] = entry
-        return entry
-    }
-
-    package subscript<Service>(type: Service.Type) -> Entry<Service> {
-        guard let entry = entries[ObjectIdentifier(type)] else {
-            preconditionFailure("\(type) is missing from the list of services")
-        }
-        return unsafeDowncast(entry, to: Entry<Service>.self)
-    }
-}

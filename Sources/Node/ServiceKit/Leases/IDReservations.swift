@@ -153,11 +153,14 @@ package struct IDReservations: Service {
         tx.cluster.send(.idReservation, to: peer) { $0 += [message.rawValue] + document.bytes }
     }
 
+    package static let interests = Interests(frames: [.idReservation])
+
+    /// A reserved id can belong to a document of any kind.
+    package var followsEverything: Bool { !reservations.isEmpty || !requests.isEmpty || !yieldedUntil.isEmpty }
+
     /// Once a document exists, it keeps its id by itself.
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
-        guard case .document(let kind, let id) = change,
-            !reservations.isEmpty || !requests.isEmpty || !yieldedUntil.isEmpty
-        else { return }
+        guard case .document(let kind, let id) = change else { return }
         let document = Name(kind.name(id))
         guard tx.documents.exists(document.text) else { return }
         (reservations[document], requests[document], yieldedUntil[document]) = (nil, nil, nil)

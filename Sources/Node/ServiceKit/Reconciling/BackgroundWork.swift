@@ -3,9 +3,11 @@ import Gossip
 
 /// A part of a service's work that no request drives.
 ///
-/// The core runs it after changes and occurrences, and at its `wake` time, but only in a `NodeMode` that allows its
-/// kind. In other modes the wake time is ignored, and the work runs as soon as the mode allows it again. So a service
-/// never tests the mode for background work.
+/// The core runs it after the changes and occurrences that the service follows (`Interests`), and at its `wake` time. If a
+/// handler or another service has changed the service, the work also runs in the next round, whatever causes that.
+///
+/// It runs only in a `NodeMode` that allows its kind. In other modes the wake time is ignored, and the work runs as soon
+/// as the mode allows it again. So a service never tests the mode for background work.
 package struct BackgroundWork<Owner: Sendable>: Sendable {
     /// When the work is due without any change; nil for never. The service is `inout` only to avoid a copy.
     package typealias Wake = @Sendable (inout Owner) -> Instant?

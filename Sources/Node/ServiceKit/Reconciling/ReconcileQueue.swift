@@ -79,6 +79,12 @@ package struct ReconcileQueue: Sendable {
 
     // MARK: - Changes
 
+    /// The changes and occurrences that `note` needs.
+    var interests: Interests { Interests(documents: [kind, .quarantine], occurrences: [.blobs]) }
+
+    /// Whether documents were queued after the reconciler's last run.
+    var hasWork: Bool { !isIdle || isLiveStale }
+
     mutating func note(_ change: Change) {
         switch change {
         case .document(kind, let key): stale.note(key)
@@ -129,7 +135,7 @@ package struct ReconcileQueue: Sendable {
         _ tx: borrowing Transaction
     ) -> (key: Name, dueMs: UInt64?)? {
         let wasInterrupted = resumeAt.take() != nil
-        if releaseAt != nil { release(tx) }
+        if let releaseAt, releaseAt <= tx.now { release(tx) }
         if lastTurn == tx.now {
             tx.settings.marker?.end()
             guard !tx.meter.isExhausted else {
@@ -246,10 +252,10 @@ package struct ReconcileQueue: Sendable {
     }
 
     /// Schedules the oldest document in `held` for immediate reconciling, if it no longer has to be kept for other
-    /// members.
+    /// members. The check then stays due for the next document.
     private mutating func release(_ tx: borrowing Transaction) {
         let now = tx.now
-        if let key = held.release(tx.cluster.stability) { timers.set(key, dueMs: 0, nowMs: 0, now: now) }
+        if let key = held.release(tx.cluster.stability) { return timers.set(key, dueMs: 0, nowMs: 0, now: now) }
         releaseAt = held.isEmpty ? nil : now.advanced(milliseconds: Self.retryMs)
     }
 }

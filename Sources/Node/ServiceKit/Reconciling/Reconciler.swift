@@ -63,6 +63,10 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     // MARK: - For the core
 
+    package func interests(_ owner: inout Owner) -> Interests { withQueue(of: &owner) { $0.interests } }
+
+    package func hasWork(_ owner: inout Owner) -> Bool { withQueue(of: &owner) { $0.hasWork } }
+
     package func follow(_ change: Change, _ owner: inout Owner) { owner[keyPath: queue].note(change) }
 
     package func follow(_ occurrence: Occurrence, _ owner: inout Owner) { owner[keyPath: queue].note(occurrence) }

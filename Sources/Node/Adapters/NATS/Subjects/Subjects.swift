@@ -350,6 +350,8 @@ package struct Subjects: Service {
         }
     }
 
+    package static let interests = Interests(frames: [.subjects])
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .linked(let peer, _):

@@ -175,6 +175,9 @@ package struct SoormaEvents: Service {
 
     package var followedEvents: EventKinds { areGroupsUsed ? .bus : [] }
 
+    package static let interests = Interests(
+        documents: [.taskContext, .agent], occurrences: [.sessions, .output, .history])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         // Without groups, the index is not kept up to date.
         taskContexts.follow(areGroupsUsed ? change : .everything)
@@ -195,17 +198,28 @@ package struct SoormaEvents: Service {
     }
 
     package static let background: [BackgroundWork<Self>] = [
-        .serve(wake: { $0.wake }) { service, tx in try? tx.with(Queues.self) { service.serveStreams(&$0, &$1) } }
+        .index { $0.followGroups($1) },
+        .serve(wake: { $0.wake }) { service, tx in
+            // Changing `Queues` wakes it, and it wakes this service in turn, so do that only if there is work.
+            guard service.hasWork(at: tx.now) else { return }
+            try? tx.with(Queues.self) { service.serveStreams(&$0, &$1) }
+        },
     ]
 
     package static func configure(_ services: ServiceDirectory) {
         services[Queues.self].service.temporaryPrefix = groupPrefix
         services[Queues.self].service.adapter = StreamConsumers(events: services[Self.self])
+        services.wake(Self.self, after: Queues.self)
     }
 
-    private mutating func serveStreams(_ queues: inout Queues, _ tx: inout Transaction) {
-        areGroupsUsed = queues.count > 0
+    private mutating func followGroups(_ tx: borrowing Transaction) {
+        areGroupsUsed = tx.reading(Queues.self) { $0.count > 0 }
         if areGroupsUsed { taskContexts.refresh(tx) }
+    }
+
+    private func hasWork(at now: Instant) -> Bool { !noticed.isEmpty || isLeaving || wake.map { $0 <= now } ?? false }
+
+    private mutating func serveStreams(_ queues: inout Queues, _ tx: inout Transaction) {
         for publication in published { follow(publication, &queues, &tx) }
         published.removeAll(keepingCapacity: true)
         for occurrence in noticed { follow(occurrence, &queues, &tx) }

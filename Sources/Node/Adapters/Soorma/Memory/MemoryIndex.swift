@@ -31,6 +31,8 @@ struct MemoryIndex: Sendable {
 
     // MARK: - Following documents
 
+    var kinds: [DocumentKind] { indexes.map(\.kind) }
+
     mutating func follow(_ change: Change) { for i in indexes.indices { indexes[i].follow(change) } }
 
     /// Reads changed documents in the background, so that the next request need not wait for them.

@@ -2,6 +2,7 @@ import CRDT
 import Engine
 import Gossip
 import JSON
+import Models
 import ServiceKit
 import Soorma
 import SoormaEvents
@@ -63,6 +64,12 @@ package struct SoormaMemory: Service {
     package init() {}
 
     // MARK: - Following documents
+
+    package static let interests = Interests(
+        documents: MemoryIndex().kinds + SearchableMemory.kinds, occurrences: [.sessions])
+
+    /// `Embeddings` waits until a gateway serves its model.
+    package static func configure(_ services: ServiceDirectory) { services.wake(Self.self, after: Models.self) }
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         index.follow(change)

@@ -29,6 +29,8 @@ package struct SoormaRegistry: Service {
 
     package init() {}
 
+    package static let interests = Interests(documents: [.eventType, .schema])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         eventTypes.stale.follow(change, of: .eventType)
         schemas.stale.follow(change, of: .schema)

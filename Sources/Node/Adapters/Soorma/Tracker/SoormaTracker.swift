@@ -28,6 +28,8 @@ package struct SoormaTracker: Service {
 
     // MARK: - Following documents
 
+    package static let interests = Interests(documents: [.plan, .taskContext])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         plans.follow(change)
         tasks.follow(change)

@@ -182,6 +182,9 @@ package struct Mailboxes: Service {
 
     package var followedEvents: EventKinds { .message }
 
+    package static let interests = Interests(
+        documents: [.mailbox, .agent], occurrences: [.sessions, .requests, .history])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         index.apply(change, tx)
         retired.apply(change, tx)

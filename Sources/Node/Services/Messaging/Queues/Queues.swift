@@ -154,6 +154,12 @@ package struct Queues: Service {
 
     // MARK: - Following
 
+    package static let interests = Interests(
+        documents: [.group, .quarantine, .access], occurrences: [.sessions, .output, .history], frames: [.groups])
+
+    /// Groups depend on the set of logs, and their deliveries wait for entries of any kind.
+    package var followsEverything: Bool { !groups.isEmpty }
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.group, let key): stale.note(key)

@@ -190,6 +190,10 @@ package struct Models: Service {
 
     // MARK: - Following the node
 
+    package static let interests = Interests(
+        documents: [.budget, .lockedBudget, .modelLimit, .lockedModelLimit, .ledger, .budgetSlots],
+        occurrences: [.requests, .sessions, .output])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.budget, _), .document(.lockedBudget, _), .everything:

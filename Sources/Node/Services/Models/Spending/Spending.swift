@@ -370,6 +370,9 @@ package struct Spending: Service {
         }
     }
 
+    package static let interests = Interests(
+        documents: [.budget, .lockedBudget, .budgetSlots, .price, .lockedPrice], frames: [.budgetShares])
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         do throws(NodeError) {
             switch occurrence {

@@ -198,6 +198,8 @@ package struct Access: Service {
 
     // MARK: - Ending access
 
+    package static let interests = Interests(documents: [.access])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         tokens.note(change)
         sweep.note(change)
@@ -244,10 +246,12 @@ package struct Access: Service {
         }
     }
 
-    /// Verifies all sessions and waiting requests again if a credential may have ended or changed. Returns true if it
-    /// did, in which case services that have their own connections must verify those, too.
-    package mutating func checkConnections(_ tx: inout Transaction) -> Bool {
-        guard isStale || due.map({ $0 <= tx.now }) ?? false else { return false }
+    /// Whether a credential may have ended or changed since the last `checkConnections`.
+    package func mustCheckConnections(at now: Instant) -> Bool { isStale || due.map { $0 <= now } ?? false }
+
+    /// Verifies all sessions and waiting requests again. Services that have their own connections must verify those,
+    /// too.
+    package mutating func checkConnections(_ tx: inout Transaction) {
         if isStale { announceTenants(&tx) }
         (isStale, due) = (false, nil)
         for session in tx.clients.sessions.ids {
@@ -272,7 +276,6 @@ package struct Access: Service {
                 tx.clients.dismiss(id, error)
             }
         }
-        return true
     }
 
     /// Authenticates the caller of an open connection or waiting request again, and returns it with its current rights.
@@ -289,19 +292,14 @@ package struct Access: Service {
         return now
     }
 
-    /// Schedules a connection check for the time when the caller's credential expires. Returns true if this moved the
-    /// next check earlier.
-    @discardableResult
-    package mutating func watchExpiry(
-        of caller: Caller, _ tx: borrowing Transaction
-    ) -> Bool {
+    /// Schedules a connection check for the time when the caller's credential expires.
+    package mutating func watchExpiry(of caller: Caller, _ tx: borrowing Transaction) {
         let untilMs = caller.rights.untilMs
-        guard untilMs != .max else { return false }
-        let (now, before) = (tx.nowMs, due)
+        guard untilMs != .max else { return }
+        let now = tx.nowMs
         // At most a day ahead, so that a distant expiry cannot overflow the clock.
         let ms = min(untilMs > now ? untilMs - now : 0, 86_400_000)
         due = .earliest(due, tx.now.advanced(milliseconds: ms))
-        return due != before
     }
 
     /// When `checkConnections` is due.

@@ -51,6 +51,8 @@ package struct Console: Service {
         }
     }
 
+    package static let interests = Interests(frames: [.view])
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .frame(.view, from: let peer, let bytes):

@@ -45,6 +45,11 @@ package struct Quarantine: Service {
 
     // MARK: - Following the log
 
+    package static let interests = Interests(documents: [.quarantine])
+
+    /// A suspect can be a document of any kind.
+    package var followsEverything: Bool { !suspects.isEmpty }
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .everything: (isStale, isListStale) = (true, true)

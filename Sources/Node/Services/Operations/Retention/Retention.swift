@@ -79,6 +79,11 @@ package struct Retention: Service {
 
     package init() {}
 
+    package static let interests = Interests(occurrences: [.history])
+
+    /// Every write can fill a block of the log, or add an event to track.
+    package var followsEverything: Bool { true }
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .everything:

@@ -28,6 +28,8 @@ package struct WorkErasures: Service {
 
     package init() {}
 
+    package static let interests = Interests(documents: [WorkErasure.kind], occurrences: [.history])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .everything, .document(WorkErasure.kind, _):

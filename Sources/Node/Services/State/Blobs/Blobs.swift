@@ -29,6 +29,8 @@ package struct Blobs: Service {
         Reconciler(\.uploads, decide: { _, key, _, tx in try expireUploads(key, &tx) })
     ]
 
+    package static let interests = Interests(occurrences: [.blobs])
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .blobs(.referenced(let digest)), .blobs(.refused(let digest)):

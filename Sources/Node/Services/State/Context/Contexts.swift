@@ -37,6 +37,8 @@ package struct Contexts: Service {
 
     package init() {}
 
+    package static let interests = Interests(documents: [.context])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.context, let key):

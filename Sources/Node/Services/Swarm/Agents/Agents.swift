@@ -46,6 +46,8 @@ package struct Agents: Service {
 
     // MARK: - Following the log
 
+    package static let interests = Interests(documents: [.agent, .prompt], occurrences: [.sessions])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.agent, let agent):

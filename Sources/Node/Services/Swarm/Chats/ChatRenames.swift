@@ -18,6 +18,8 @@ package struct ChatRenames: Service {
 
     package init() {}
 
+    package static let interests = Interests(documents: [.chat])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         // Sealing a creation can separate it from the others.
         guard case .document(.chat, let key) = change else { return }

@@ -56,6 +56,9 @@ package struct Chats: Service {
 
     package var followedEvents: EventKinds { .chat }
 
+    package static let interests = Interests(
+        documents: [.chat, .chatID, .receipts, .agent], occurrences: [.output, .requests, .history])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.chat, let key), .document(.chatID, let key):

@@ -279,6 +279,8 @@ package struct Accounts: Service {
 
     // MARK: - Peers
 
+    package static let interests = Interests(documents: [.agent], frames: [.creditShares])
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .frame(.creditShares, let peer, let bytes):

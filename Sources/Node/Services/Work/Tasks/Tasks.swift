@@ -399,6 +399,12 @@ package struct Tasks: Service {
 
     package var followedEvents: EventKinds { followedUntil == nil && deliveries.isEmpty ? [] : .bus }
 
+    package static let interests = Interests(
+        documents: [.agent, .capability, .task, .permit, .prompt] + Attachments.workKinds,
+        occurrences: [.sessions, .requests, .history, .blobs], frames: [.journalCopies])
+
+    package var followsEverything: Bool { copies.awaitsEntries }
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if let key = Attachments.key(affectedBy: change, tx) { attachments.recheck(key) }
         switch change {

@@ -106,6 +106,7 @@ package struct Workflows: Service {
         let workflows = services[Self.self]
         workflows.service.tasks = services[Tasks.self]
         services[Tasks.self].service.source = StepSource(workflows: workflows)
+        services.wake(Tasks.self, after: Self.self)
         services[Access.self].service.tokensInUse.append { workflows.service.tokensInUse }
     }
 
@@ -586,6 +587,9 @@ package struct Workflows: Service {
     package var followedEvents: EventKinds {
         listeners.isEmpty && requesters.isEmpty && expiredWaits.isEmpty ? [] : .bus
     }
+
+    package static let interests = Interests(
+        documents: [.workflow, .execution, .task, .permit, .quarantine, .access], occurrences: [.history, .blobs])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         successors.note(change)

@@ -37,6 +37,8 @@ struct SearchableMemory: Sendable {
 
     // MARK: - Following documents
 
+    static let kinds: [DocumentKind] = [.knowledge, .procedure, .episodes]
+
     mutating func follow(_ change: Change, _ tx: borrowing Transaction) {
         knowledge.follow(change)
         procedures.follow(change)

@@ -291,6 +291,8 @@ package struct Turns: Service {
 
     // MARK: - Following the log
 
+    package static let interests = Interests(documents: [.chat, .chatID, .agent], occurrences: [.sessions, .requests])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         // The chat's members may have changed, or the chat was deleted.

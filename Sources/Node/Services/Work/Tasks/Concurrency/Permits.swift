@@ -188,6 +188,8 @@ package struct Permits: Service {
 
     // MARK: - Following the log
 
+    package static let interests = Interests(documents: [.permit, .agent])
+
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         switch change {
         case .document(.permit, let id): read(id, tx)

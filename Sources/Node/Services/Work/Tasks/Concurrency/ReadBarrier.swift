@@ -60,6 +60,8 @@ package struct ReadBarrier: Service {
         return true
     }
 
+    package static let interests = Interests(frames: [.readBarrier])
+
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
         case .linked(let peer, _), .unlinked(let peer): peers[peer] = nil

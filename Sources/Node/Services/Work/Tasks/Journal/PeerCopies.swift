@@ -40,6 +40,8 @@ struct PeerCopies: Sendable {
         return false
     }
 
+    var awaitsEntries: Bool { !incoming.isEmpty }
+
     mutating func confirmArrivals(_ tx: inout Transaction) {
         guard !incoming.isEmpty else { return }
         for request in exchange(&incoming, with: []) { receive(.request, request.entry, from: request.peer, &tx) }

@@ -13,7 +13,7 @@ import ServiceKit
 enum Attachments {
     static let kind = DocumentKind(rawValue: "attachments")
     /// The kinds of documents that contain tasks.
-    private static let workKinds = [DocumentKind.task, DocumentKind(rawValue: "execution")]
+    static let workKinds = [DocumentKind.task, DocumentKind(rawValue: "execution")]
     /// Limits the memory that a worker can take from the owner of a document. Further events stay until a purge.
     private static let maximumCount = DocumentMap.maximumChanges
     private static let creation = JSONType<HybridTimestamp>.stamp

@@ -305,7 +305,10 @@ struct StepSource: WorkSource {
         hasChildren(task) ? try workflows.service.keyNeed(ofTree: ExecutionIndex.parentKey(ofCaller: task), tx) : .over
     }
 
-    func takeChanges() -> SourceChanges { exchange(&workflows.service.taskChanges, with: SourceChanges()) }
+    func takeChanges() -> SourceChanges {
+        // This gives `Workflows` no work. Waking it would wake `Tasks` again, in every round.
+        exchange(&workflows.unobserved.taskChanges, with: SourceChanges())
+    }
 
     /// Publishes a request event for an agent. Only an operator's events have the workflow's name as their source.
     private func request(
