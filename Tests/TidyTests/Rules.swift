@@ -122,6 +122,7 @@ enum Rules {
         ("Sources/Gossip/", ["CRDT"]),
         ("Sources/Transport/", ["CEpoll", "Glibc", "Synchronization"]),
         ("Sources/Node/JSON/", ["CRDT"]),
+        ("Sources/Node/JSON/Records/RecordCoder.swift", ["CRDT", "Synchronization"]),
         ("Sources/Node/ServiceKit/Search/", base),
         ("Sources/Node/Services/Models/ModelAPI/", ["CRDT", "JSON"]),
         ("Sources/Node/Adapters/PartFormats/", ["CRDT", "JSON"]),

@@ -28,7 +28,7 @@ extension [UInt8] {
     /// Appends the UTF-8 bytes of `text`, preceded by their count as a varint.
     public mutating func append(text: String) {
         append(varint: UInt64(text.utf8.count))
-        append(contentsOf: text.utf8)
+        append(copying: text.utf8.span.bytes)
     }
 
     @inlinable package mutating func append(copying bytes: RawSpan) {

@@ -39,7 +39,14 @@ public struct HybridTimestamp: Hashable, Comparable, BitwiseCopyable, Sendable, 
 
     /// The hybrid clock time and the replica id as 16 hexadecimal digits each, joined by a hyphen. The texts sort in
     /// the same order as the stamps.
-    public var description: String { "\(hexadecimal(time, digits: 16))-\(replica)" }
+    public var description: String {
+        String(unsafeUninitializedCapacity: 33) { text in
+            write(hexadecimal: time, to: text, at: 0)
+            text[16] = UInt8(ascii: "-")
+            write(hexadecimal: replica.rawValue, to: text, at: 17)
+            return 33
+        }
+    }
 
     /// Parses the format of ``description``. Returns nil if `text` is malformed.
     public init?(text: some StringProtocol) {

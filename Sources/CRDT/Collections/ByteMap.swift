@@ -102,4 +102,16 @@ extension RawSpan {
             }
         }
     }
+
+    package func starts(with prefix: RawSpan) -> Bool {
+        guard byteCount >= prefix.byteCount else { return false }
+        return prefix.withUnsafeBytes { prefix in
+            withUnsafeBytes { mine in mine.baseAddress.map { ByteArena.isEqual(prefix, $0, prefix.count) } ?? true }
+        }
+    }
+
+    /// Compares the bytes lexicographically.
+    package func precedes(_ other: RawSpan) -> Bool {
+        withUnsafeBytes { mine in other.withUnsafeBytes { mine.lexicographicallyPrecedes($0) } }
+    }
 }

@@ -26,14 +26,14 @@ extension DocumentMap {
     /// Returns whether a document that does not exist still has fields, which re-creating it would make visible. This
     /// happens when a node writes to the document before it learns of the removal.
     package func hasOrphanedFields(_ document: String) -> Bool {
-        let key = Array(document.utf8)
+        let key = document.utf8
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         return slot != noSlot && !documents[slot].exists && documents[slot].fieldCount > 0
     }
 
     /// Returns whether a document was removed, until its tombstone is collected.
     package func hasTombstone(_ document: String) -> Bool {
-        let key = Array(document.utf8)
+        let key = document.utf8
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         return slot != noSlot && documents[slot].hasTombstone
     }
@@ -44,7 +44,7 @@ extension DocumentMap {
     /// Returns the value of a field, or nil if the document or the field does not exist.
     public func value(of field: String, in document: String) -> [UInt8]? {
         guard let slot = existing(document) else { return nil }
-        let key = Array(field.utf8)
+        let key = field.utf8
         let at = find(key.span.bytes, XXH64.hash(key.span.bytes, seed: documents[slot].hash), in: slot)
         guard at != noSlot, !registers[at].isRemoved else { return nil }
         return texts.value(registers[at].text) { value in value.withUnsafeBytes { Array($0) } }
@@ -53,7 +53,7 @@ extension DocumentMap {
     /// Returns a field with its stamp, or nil if the document or the field does not exist.
     public func field(_ field: String, of document: String) -> Field? {
         guard let slot = existing(document) else { return nil }
-        let key = Array(field.utf8)
+        let key = field.utf8
         let at = find(key.span.bytes, XXH64.hash(key.span.bytes, seed: documents[slot].hash), in: slot)
         guard at != noSlot, !registers[at].isRemoved else { return nil }
         return Field(
@@ -65,21 +65,34 @@ extension DocumentMap {
     /// empty if the document does not exist.
     public func fields(of document: String, prefix: String = "") -> [Field] {
         guard let slot = existing(document) else { return [] }
-        let start = Array(prefix.utf8)
-        var found: [(name: [UInt8], at: UInt32)] = []
+        return sortedFields(of: slot, prefix: prefix.utf8.span.bytes).map { at in
+            let register = registers[at]
+            return Field(
+                name: texts.name(register.text) { name in name.withUnsafeBytes { String(decoding: $0, as: UTF8.self) }
+                },
+                value: texts.value(register.text) { value in value.withUnsafeBytes { Array($0) } },
+                stamp: register.stamp, leads: leads)
+        }
+    }
+
+    /// The indices of a document's fields whose names start with `prefix`, sorted by name.
+    private func sortedFields(of slot: UInt32, prefix: RawSpan) -> [UInt32] {
+        var found: [UInt32] = []
         var at = documents[slot].first
         while at != noSlot {
             let register = registers[at]
-            if !register.isRemoved, has(register.text, prefix: start) { found.append((bytes(of: register.text), at)) }
+            if !register.isRemoved, texts.name(register.text, { $0.starts(with: prefix) }) {
+                if found.isEmpty { found.reserveCapacity(16) }
+                found.append(at)
+            }
             at = register.following
         }
-        found.sort { $0.name.lexicographicallyPrecedes($1.name) }
-        return found.map { name, at in
-            Field(
-                name: String(decoding: name, as: UTF8.self),
-                value: texts.value(registers[at].text) { value in value.withUnsafeBytes { Array($0) } },
-                stamp: registers[at].stamp, leads: leads)
+        // Sorting copies the map into its closure several times, even if there is nothing to sort.
+        guard found.count > 1 else { return found }
+        found.sort { [texts, registers] a, b in
+            texts.name(registers[a].text) { left in texts.name(registers[b].text) { right in left.precedes(right) } }
         }
+        return found
     }
 
     /// Returns the first `limit` names of fields that start with `prefix` and follow `start`, by their UTF-8 bytes.
@@ -119,11 +132,11 @@ extension DocumentMap {
 
     /// Returns the last write to a field, even if the document does not exist. Its value is nil if it was a removal.
     package func write(to field: String, of document: String) -> (stamp: HybridTimestamp, value: [UInt8]?)? {
-        let name = Array(document.utf8)
+        let name = document.utf8
         let hash = XXH64.hash(name.span.bytes)
         let slot = find(name.span.bytes, hash)
         guard slot != noSlot else { return nil }
-        let key = Array(field.utf8)
+        let key = field.utf8
         let at = find(key.span.bytes, XXH64.hash(key.span.bytes, seed: hash), in: slot)
         guard at != noSlot else { return nil }
         let register = registers[at]
@@ -144,21 +157,15 @@ extension DocumentMap {
             let register = registers[at]
             texts.name(register.text) { name in texts.value(register.text) { body(name, $0, register.stamp) } }
         }
-        var found: [UInt32] = []
-        var at = documents[slot].first
-        while at != noSlot {
-            let register = registers[at]
-            if !register.isRemoved { if inOrder { found.append(at) } else { visit(at) } }
-            at = register.following
-        }
-        // Sorting copies the map into its closure several times, even if there is nothing to sort.
-        guard inOrder else { return documents[slot].created }
-        found.sort { a, b in
-            texts.name(registers[a].text) { left in
-                texts.name(registers[b].text) { right in left.precedes(right) }
+        if inOrder {
+            for at in sortedFields(of: slot, prefix: RawSpan()) { visit(at) }
+        } else {
+            var at = documents[slot].first
+            while at != noSlot {
+                if !registers[at].isRemoved { visit(at) }
+                at = registers[at].following
             }
         }
-        for at in found { visit(at) }
         return documents[slot].created
     }
 
@@ -246,7 +253,7 @@ extension DocumentMap {
     }
 
     func existing(_ name: String) -> UInt32? {
-        let key = Array(name.utf8)
+        let key = name.utf8
         let slot = find(key.span.bytes, XXH64.hash(key.span.bytes))
         return slot != noSlot && documents[slot].exists ? slot : nil
     }
@@ -259,12 +266,5 @@ extension DocumentMap {
 
     func bytes(of place: ByteArena.Place) -> [UInt8] {
         texts.name(place) { name in name.withUnsafeBytes { Array($0) } }
-    }
-}
-
-extension RawSpan {
-    /// Compares the bytes lexicographically.
-    fileprivate func precedes(_ other: RawSpan) -> Bool {
-        withUnsafeBytes { mine in other.withUnsafeBytes { mine.lexicographicallyPrecedes($0) } }
     }
 }

@@ -67,7 +67,7 @@ package struct CompactVector: Mergeable, Hashable, Sendable {
         package var description: String { "\(digits) up to \(sequence)" }
 
         /// The prefix in hexadecimal.
-        package var digits: Substring { hexadecimal(prefix, digits: 16).prefix(Int(prefixBytes) * 2) }
+        package var digits: Substring { hexadecimal(prefix).prefix(Int(prefixBytes) * 2) }
 
         static func mask(_ bytes: UInt8) -> UInt64 { ~0 << (64 - UInt64(bytes) * 8) }
 

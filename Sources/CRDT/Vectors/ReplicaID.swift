@@ -14,7 +14,7 @@ public struct ReplicaID: Hashable, Comparable, BitwiseCopyable, Sendable, Custom
     @inlinable public static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }
 
     /// The id as 16 lower-case hexadecimal digits.
-    public var description: String { hexadecimal(rawValue, digits: 16) }
+    public var description: String { hexadecimal(rawValue) }
 
     /// Parses exactly 16 hexadecimal digits. Returns nil for any other text.
     public init?(text: some StringProtocol) {
@@ -38,8 +38,17 @@ func parsedHexadecimal(_ text: Substring.UTF8View) -> UInt64? {
     return value
 }
 
-/// `value` in lower-case hexadecimal, padded with zeros to `digits`.
-func hexadecimal(_ value: UInt64, digits: Int) -> String {
-    let text = String(value, radix: 16)
-    return String(repeating: "0", count: max(0, digits - text.utf8.count)) + text
+/// The 16 lower-case hexadecimal digits of `value`.
+func hexadecimal(_ value: UInt64) -> String {
+    String(unsafeUninitializedCapacity: 16) { text in
+        write(hexadecimal: value, to: text, at: 0)
+        return 16
+    }
+}
+
+func write(hexadecimal value: UInt64, to text: UnsafeMutableBufferPointer<UInt8>, at start: Int) {
+    for at in 0..<16 {
+        let digit = UInt8(truncatingIfNeeded: value >> (60 - 4 * at)) & 15
+        text[start + at] = digit + (digit < 10 ? UInt8(ascii: "0") : UInt8(ascii: "a") - 10)
+    }
 }

@@ -46,7 +46,7 @@ public struct NodeError: Error, Equatable, Sendable {
     package var problem: String { message.dropping(prefix: Self.validationPrefix) ?? message }
 
     /// Returns the error with `location`, the enclosing field or array index, prepended to its path.
-    package func located(at location: String) -> NodeError {
+    @usableFromInline package func located(at location: String) -> NodeError {
         let separator = field == nil ? ": " : problem.hasPrefix("[") ? "" : "."
         let prefix = message.hasPrefix(Self.validationPrefix) ? Self.validationPrefix : ""
         var error = NodeError(

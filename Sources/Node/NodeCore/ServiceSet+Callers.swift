@@ -28,13 +28,13 @@ extension ServiceSet {
         guard request.needsAuthentication else { return }
         try identify(credential, &engine, reaction)
         guard !engine.currentRequest.caller.isOperator || engine.cluster.hasKeys, let endpoint = request.endpoint,
-            endpoint.operation.tag.label != "health"
+            !endpoint.isHealth
         else { return }
         if let bodyBytes { try charge(bytes: bodyBytes, engine, reaction) }
-        let needs = endpoint.operation.needs.compactMap { $0.resolved(request.parameters) }
+        let needs = endpoint.needs(request.parameters)
         do throws(NodeError) {
             if !credential.isForStream {
-                try engine.currentRequest.caller.rights.checkAudience(endpoint.operation.tag.dialect.audience)
+                try engine.currentRequest.caller.rights.checkAudience(endpoint.audience)
             }
             try engine.check(needs)
         } catch { throw denied(error, engine, reaction) }

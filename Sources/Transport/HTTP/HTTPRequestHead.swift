@@ -122,19 +122,19 @@ public struct HTTPRequestHead: Sendable {
     }
 
     /// Returns the values of all headers called `name`, joined with commas (RFC 9110, section 5.3), or nil if there are
-    /// none. Unlike ``header(_:in:)``, this accepts a dynamic name and allocates.
+    /// none. Unlike ``header(_:in:)``, this accepts a dynamic name, in any case.
     public func values(of name: String, in bytes: RawSpan) -> String? {
-        let prefix = Array(name.lowercased().utf8) + [UInt8(ascii: ":")]
-        guard nameLengths & Self.lengthBit(prefix.count - 1) != 0 else { return nil }
-        let found = bytes.extracting(lines.range).withUnsafeBytes { text in
-            text.split { $0 == 10 || $0 == 13 }.filter { $0.starts(with: prefix) { $0 | 0x20 == $1 | 0x20 } }.map {
-                line in
-                var value = line.dropFirst(prefix.count).drop { $0 == 32 || $0 == 9 }
-                while value.last == 32 || value.last == 9 { value.removeLast() }
-                return String(decoding: value, as: UTF8.self)
+        guard nameLengths & Self.lengthBit(name.utf8.count) != 0 else { return nil }
+        var found: String?
+        name.utf8.span.withUnsafeBufferPointer { name in
+            eachValue(of: name, bytes) { base, range in
+                let value = String(
+                    decoding: UnsafeBufferPointer(start: base + range.lowerBound, count: range.count), as: UTF8.self)
+                found = found.map { "\($0),\(value)" } ?? value
+                return true
             }
         }
-        return found.isEmpty ? nil : found.joined(separator: ",")
+        return found
     }
 
     /// Returns the names of all headers that start with `prefix`, in lower case. Pass `prefix` in lower case.
@@ -162,8 +162,12 @@ public struct HTTPRequestHead: Sendable {
     private func mayHave(_ name: StaticString) -> Bool { nameLengths & Self.lengthBit(name.utf8CodeUnitCount) != 0 }
 
     /// Calls `body` for the value of each header of this name, until it returns false.
+    private func eachValue(of name: StaticString, _ bytes: RawSpan, _ body: (ByteScan.Base, Range<Int>) -> Bool) {
+        eachValue(of: UnsafeBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount), bytes, body)
+    }
+
     private func eachValue(
-        of name: StaticString, _ bytes: RawSpan, _ body: (ByteScan.Base, Range<Int>) -> Bool
+        of name: UnsafeBufferPointer<UInt8>, _ bytes: RawSpan, _ body: (ByteScan.Base, Range<Int>) -> Bool
     ) {
         bytes.withUnsafeBytes { all in
             let base = all.baseAddress!.assumingMemoryBound(to: UInt8.self)
@@ -171,8 +175,9 @@ public struct HTTPRequestHead: Sendable {
             let end = min(lines.range.upperBound, all.count)
             while at < end {
                 let line = ByteScan.find(10, base, at, end) ?? end
-                let colon = ByteScan.find(58, base, at, line) ?? line
-                if ByteScan.equalsIgnoringCase(base, at..<colon, name),
+                let colon = at + name.count
+                if colon < line, base[colon] == 58,
+                    name.indices.allSatisfy({ base[at + $0] | 0x20 == name[$0] | 0x20 }),
                     !body(base, ByteScan.trimmed(base, colon + 1..<max(colon + 1, line - 1)))
                 {
                     return

@@ -12,7 +12,7 @@ private func request(_ method: String, _ target: String, by router: Router = .st
 /// The path template of the endpoint for a request, and the values of the path.
 private func entry(_ method: Method, _ path: String) -> (template: String, values: [String: String])? {
     let found = request(method.rawValue, path, by: .withEcho)
-    return found.endpoint.map { ($0.operation.path, found.parameters.path) }
+    return found.endpoint.map { ($0.operation.path, Dictionary(uniqueKeysWithValues: found.parameters.path.entries)) }
 }
 
 private func refusal(_ method: String, _ target: String) -> Request.Unroutable? {
@@ -93,6 +93,29 @@ struct RouterTests {
         ])
     func unknown(path: String) {
         #expect(refusal("GET", path)?.error.status == 404)
+    }
+
+    @Test(
+        "A malformed URL gets 400, with or without a route",
+        arguments: [
+            "/api/agents/%", "/api/agents/%4", "/api/agents/%ff", "/api/%zzvents", "/none/%c3", "/none?a=%",
+            "/api/events?limit=%e2%82",
+        ])
+    func malformed(target: String) {
+        #expect(refusal("GET", target)?.error.code == .invalidRequest)
+    }
+
+    @Test("A request never has the parameters of an earlier one")
+    func sharedRequests() {
+        let traced = Router.standard.request(.post, "/api/events?ack=1", headers: ["traceparent": "t"])
+        #expect(traced.parameters.query == ["ack": "1"] && traced.parameters.headers == ["traceparent": "t"])
+        #expect(request("POST", "/api/events").parameters.isEmpty)
+    }
+
+    @Test("A query is decoded, and its names are sorted")
+    func query() {
+        let found = request("GET", "/v1/events/stream?b=1+2&&a&%63=%2B=&b=3")
+        #expect(found.description == "GET /v1/events/stream?a=&b=1%202%2C3&c=%2B%3D")
     }
 
     @Test("HEAD is served as GET, and only tests have an echo")

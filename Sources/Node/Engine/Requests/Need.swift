@@ -14,11 +14,8 @@ package struct Need: Sendable {
         (self.verb, self.kind, self.name, self.pattern) = (verb, kind, name, pattern)
     }
 
-    /// The same need, with a name like `{id}` replaced by the value of that parameter; nil if the request has none.
-    package func resolved(_ parameters: RequestParameters) -> Need? {
-        guard let parameter else { return self }
-        return (parameters.path[parameter] ?? parameters.query[parameter]).map { Need(verb, kind, Name($0)) }
-    }
+    /// The same need for one resource.
+    package func naming(_ name: Name) -> Need { Need(verb, kind, name) }
 
     /// Whether it manages the cluster, which in a cluster with a key takes a credential.
     var isManagement: Bool { verb == .manage || kind == .cluster && name == "tokens" }

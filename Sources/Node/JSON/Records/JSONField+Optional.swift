@@ -5,7 +5,7 @@ extension JSONField {
     }
 
     /// A value that is left out while it is nil.
-    package static func ifSet<Value>(
+    @inlinable package static func ifSet<Value>(
         _ name: String, _ path: Path<Value?>, _ type: JSONType<Value>, _ about: String = ""
     ) -> Self {
         field(name, path, .nullable(type), about).omittingNull

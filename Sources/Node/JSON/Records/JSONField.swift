@@ -2,8 +2,11 @@
 ///
 /// In the input of a route, a field is a path parameter if the path names it. Other fields are query parameters for
 /// `GET` and `DELETE`, and fields of the body for the other methods, unless they are marked `inQuery` or `inHeader`.
-package struct JSONField<Record: Sendable>: Sendable {
-    package typealias Path<Value> = any WritableKeyPath<Record, Value> & Sendable
+@usableFromInline package struct JSONField<Record: Sendable>: Sendable {
+    @usableFromInline package typealias Path<Value> = any WritableKeyPath<Record, Value> & Sendable
+    typealias Read = @Sendable (JSONValue, Strictness, inout Record) throws(NodeError) -> Void
+    typealias Write = @Sendable (Record, inout JSONObjectWriter, inout [UInt8]) -> Void
+    typealias Validate = @Sendable (inout Record) throws(NodeError) -> Void
 
     struct Part: Sendable {
         let name: String
@@ -17,34 +20,31 @@ package struct JSONField<Record: Sendable>: Sendable {
         var expected = ""
         var schema: @Sendable (Schema.Direction) -> Schema = { _ in .any }
         var fromText: @Sendable (String) -> JSONValue = { .string($0) }
-        var read: (@Sendable (JSONValue, Strictness, inout Record) throws(NodeError) -> Void)?
-        var write: (@Sendable (Record, inout JSONObjectWriter, inout [UInt8]) -> Void)?
-        /// Encodes the field's value without its key.
-        var encode: @Sendable (Record) -> [UInt8] = { _ in [] }
-        var validate: (@Sendable (inout Record) throws(NodeError) -> Void)?
+        var read: Read?
+        var write: Write?
+        /// Appends the field's value without its key.
+        var writeValue: @Sendable (Record, inout [UInt8]) -> Void = { _, _ in }
+        /// Returns a `write` that leaves the field out if its value is this JSON text.
+        var writeOmitting: @Sendable ([UInt8]) -> Write? = { _ in nil }
+        var validate: Validate?
     }
 
     /// The entries that this declaration adds to its record: one for a plain field, or one for each field of an inlined
     /// record.
     var parts: [Part]
+    /// For an inlined record: writes all parts, and gets that record only once. A modifier removes it.
+    var writeAll: Write?
+
+    var writers: [Write] { writeAll.map { [$0] } ?? parts.compactMap(\.write) }
 
     /// A field that may be missing or null. Then the property keeps its initial value.
-    package static func field<Value>(
+    @usableFromInline package static func field<Value>(
         _ name: String, _ path: Path<Value>, _ type: JSONType<Value>, _ about: String = ""
     ) -> Self {
-        computed(name, getter(of: path), type, about).changed { part in
+        let (property, reader) = (RecordProperty(path), type.reader)
+        return computed(name, { property.value(in: $0) }, type, about).changed { part in
             part.read = { (json, strictness, record) throws(NodeError) in
-                record[keyPath: path] = try type.reader(json, strictness)
-            }
-        }
-    }
-
-    /// Reads a stored property by its offset, because the runtime interprets a key path on each read.
-    private static func getter<Value>(of path: Path<Value>) -> @Sendable (Record) -> Value {
-        guard let offset = MemoryLayout<Record>.offset(of: path) else { return { $0[keyPath: path] } }
-        return { record in
-            withUnsafePointer(to: record) {
-                (UnsafeRawPointer($0) + offset).assumingMemoryBound(to: Value.self).pointee
+                try property.modify(in: &record) { (value) throws(NodeError) in value = try reader(json, strictness) }
             }
         }
     }
@@ -61,12 +61,21 @@ package struct JSONField<Record: Sendable>: Sendable {
     ) -> Self {
         var part = Part(name: name, about: about, isAlwaysWritten: type.isAbsent == nil, acceptsNull: type.acceptsNull)
         (part.expected, part.schema, part.fromText) = (type.expected, type.schema, type.fromText)
-        part.encode = { type.encoded(value($0)) }
+        let (key, writer, isAbsent) = (JSONObjectWriter.Key(name), type.writer, type.isAbsent)
+        part.writeValue = { writer(value($0), &$1) }
         part.write = { record, object, out in
             let value = value(record)
-            guard type.isAbsent?(value) != true else { return }
-            object.key(name, into: &out)
-            type.writer(value, &out)
+            if let isAbsent, isAbsent(value) { return }
+            object.key(key, into: &out)
+            writer(value, &out)
+        }
+        part.writeOmitting = { [isNull = type.isNull] omitted in
+            let isOmitted = omitted.elementsEqual("null".utf8) ? isNull : nil
+            return { record, object, out in
+                let value = value(record)
+                if let isOmitted, isOmitted(value) { return }
+                object.add(key, unless: omitted, into: &out) { writer(value, &$0) }
+            }
         }
         return Self(parts: [part])
     }
@@ -99,24 +108,27 @@ package struct JSONField<Record: Sendable>: Sendable {
 
     /// The fields of another record, as if they were declared here.
     package static func inline<Inner: JSONRecord>(_ path: Path<Inner>) -> Self {
-        var field = inline(computed: getter(of: path))
+        let (property, coder) = (RecordProperty(path), Inner.coder)
+        var field = inline(computed: { property.value(in: $0) })
         for (index, inner) in Inner.parts.enumerated() {
             if let read = inner.read {
                 field.parts[index].read = { (json, strictness, record) throws(NodeError) in
-                    try read(json, strictness, &record[keyPath: path])
+                    try property.modify(in: &record) { (inner) throws(NodeError) in try read(json, strictness, &inner) }
                 }
             }
         }
         var rule = Part(name: "", role: .rule)
-        let fields = Inner.fields
-        rule.validate = { (record) throws(NodeError) in try record[keyPath: path].validate(fields) }
+        rule.validate = { (record) throws(NodeError) in
+            try property.modify(in: &record) { (inner) throws(NodeError) in try coder.validate(&inner) }
+        }
         field.parts.append(rule)
         return field
     }
 
     /// Like `inline(_:)`, for fields that are only written.
     package static func inline<Inner: JSONView>(computed value: @escaping @Sendable (Record) -> Inner) -> Self {
-        Self(
+        let coder = Inner.coder
+        return Self(
             parts: Inner.parts.map { inner in
                 var part = Part(
                     name: inner.name, aliases: inner.aliases, role: inner.role, about: inner.about,
@@ -124,9 +136,13 @@ package struct JSONField<Record: Sendable>: Sendable {
                     isAlwaysWritten: inner.isAlwaysWritten, acceptsNull: inner.acceptsNull, expected: inner.expected,
                     schema: inner.schema, fromText: inner.fromText)
                 if let write = inner.write { part.write = { write(value($0), &$1, &$2) } }
-                part.encode = { inner.encode(value($0)) }
+                part.writeValue = { [writeValue = inner.writeValue] in writeValue(value($0), &$1) }
+                part.writeOmitting = { omitted in
+                    guard let write = inner.writeOmitting(omitted) else { return nil }
+                    return { write(value($0), &$1, &$2) }
+                }
                 return part
-            })
+            }, writeAll: { coder.writeFields(of: value($0), &$1, &$2) })
     }
 
     // MARK: - Modifiers
@@ -152,23 +168,15 @@ package struct JSONField<Record: Sendable>: Sendable {
     package var inputOnly: Self { changed { $0.write = nil } }
 
     /// Leaves the field out if its value is null.
-    package var omittingNull: Self { omitting(json: "null") }
+    @usableFromInline package var omittingNull: Self { omitting(json: "null") }
 
     /// Leaves the field out if its value is this JSON text, such as `[]` or `false`.
     package func omitting(json text: String) -> Self {
-        let omitted = Array(text.utf8)
-        return changed { part in
-            let (name, encode) = (part.name, part.encode)
-            part.isAlwaysWritten = false
-            part.write = { record, object, out in
-                let value = encode(record)
-                if value != omitted { object.add(name, json: value, into: &out) }
-            }
-        }
+        changed { ($0.isAlwaysWritten, $0.write) = (false, $0.writeOmitting(Array(text.utf8))) }
     }
 
     private func changed(_ change: (inout Part) -> Void) -> Self {
-        var field = self
+        var field = Self(parts: parts)
         for index in parts.indices { change(&field.parts[index]) }
         return field
     }
@@ -188,21 +196,11 @@ enum FieldRole: Sendable {
     var isNamed: Bool { self == .field || self == .query || self == .header }
 }
 
-/// A `Part` while a record is read: its indices in the record's `fields` and in that field's `parts`, and its properties.
-struct PartKey {
-    let field: Int, part: Int
-    let name: String
-    let isRead: Bool, isRequired: Bool, isRest: Bool, acceptsNull: Bool
-    var isSeen = false, isSet = false
-}
-
 extension JSONField.Part {
     var isRead: Bool { read != nil && (role.isNamed || role == .echo) }
 
-    func key(field: Int, part: Int) -> PartKey {
-        PartKey(
-            field: field, part: part, name: name, isRead: isRead, isRequired: isRequired, isRest: role == .rest,
-            acceptsNull: acceptsNull)
+    var key: FieldKey {
+        FieldKey(name: name, expected: expected, role: role, isRequired: isRequired, acceptsNull: acceptsNull)
     }
 
     var responseProperty: Schema.Property? {
@@ -216,7 +214,9 @@ extension JSONField.Part {
         var (schema, about) = (schema(.request), about)
         if case .nullable(let inner) = schema, isParameter || !acceptsNull { schema = inner }
         if !isRequired, !isParameter, !acceptsNull { schema = .nullable(schema) }
-        let initial = String(decoding: encode(defaults), as: UTF8.self)
+        var encoded: [UInt8] = []
+        writeValue(defaults, &encoded)
+        let initial = String(decoding: encoded, as: UTF8.self)
         if !isRequired, !["null", "\"\"", "[]", "{}"].contains(initial) {
             about += (about.isEmpty ? "" : " ") + "Default: `\(initial)`."
         }

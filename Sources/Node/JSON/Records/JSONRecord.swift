@@ -3,6 +3,8 @@ import CRDT
 /// A type with a fixed JSON representation.
 package protocol JSONRepresentable: Sendable {
     static var jsonType: JSONType<Self> { get }
+    /// Appends the JSON that `jsonType` writes. A type whose `jsonType` is built on each use implements this without it.
+    func appendJSON(to out: inout [UInt8])
 }
 
 /// A type that is written as a JSON object and never read, such as a response. Its fields may all be computed.
@@ -37,7 +39,14 @@ package protocol JSONRecord: JSONView {
 }
 
 extension JSONRepresentable {
-    package func encoded() -> [UInt8] { Self.jsonType.encoded(self) }
+    package func appendJSON(to out: inout [UInt8]) { Self.jsonType.write(self, into: &out) }
+
+    package func encoded() -> [UInt8] {
+        var out: [UInt8] = []
+        out.reserveCapacity(56)
+        appendJSON(to: &out)
+        return out
+    }
 
     /// The value as a tree. Prefer `encoded()`, which builds none.
     package var json: JSONValue { (try? JSONValue(encoded())) ?? .null }
@@ -58,7 +67,8 @@ extension JSONView {
     package static var jsonType: JSONType<Self> {
         JSONType(
             schema: { _ in responseSchema }, expected: "an object",
-            reader: { (_, _) throws(NodeError) in throw .invalid("is set by the node; leave it out") }, writer: write)
+            reader: { (_, _) throws(NodeError) in throw .invalid("is set by the node; leave it out") },
+            writer: { coder.write($0, into: &$1) })
     }
 
     package static var fieldNames: [String] { parts.filter(\.role.isNamed).map(\.name) }
@@ -70,15 +80,7 @@ extension JSONView {
         return schemaName.map { .named($0, object) } ?? object()
     }
 
-    @Sendable fileprivate static func write(_ record: Self, into out: inout [UInt8]) {
-        var object = JSONObjectWriter(&out)
-        let fields = fields
-        for field in fields.span.indices {
-            let parts = fields.span[field].parts
-            for at in parts.span.indices { parts.span[at].write?(record, &object, &out) }
-        }
-        object.close(into: &out)
-    }
+    package func appendJSON(to out: inout [UInt8]) { Self.coder.write(self, into: &out) }
 }
 
 extension JSONRecord {
@@ -92,11 +94,12 @@ extension JSONRecord {
         JSONType(
             schema: { $0 == .request ? requestSchema(parts) : responseSchema }, expected: "an object",
             reader: { (json, strictness) throws(NodeError) in
+                let coder = coder
                 var record = Self()
-                try record.read(json, into: fields, strictness)
-                if strictness != .stored { try record.validate(fields) }
+                try coder.read(json, into: &record, strictness)
+                if strictness != .stored { try coder.validate(&record) }
                 return record
-            }, writer: write)
+            }, writer: { coder.write($0, into: &$1) })
     }
 
     /// The schema for requests. It takes the defaults from a new instance, so they cannot be out of date.
@@ -108,62 +111,14 @@ extension JSONRecord {
         }
         return requestSchemaName.map { .named($0, object) } ?? object()
     }
-
-    /// Reads the fields of a JSON object into this record. `ignored` names fields that the caller has read itself.
-    ///
-    /// This runs for every decoded record. Each access to `fields` looks up generic metadata, so it searches a plain copy of
-    /// their keys. It reads the parts through spans, because the subscript of a generic array copies the whole part.
-    mutating func read(
-        _ json: JSONValue, into fields: [JSONField<Self>], _ strictness: Strictness, ignoring ignored: [String] = []
-    ) throws(NodeError) {
-        let json = strictness == .stored ? json : try Self.normalized(json)
-        guard case .object(let given) = json else { throw .expected("an object", found: json) }
-        var keys: [PartKey] = []
-        keys.reserveCapacity(fields.count)
-        for field in fields.span.indices {
-            let parts = fields.span[field].parts
-            for at in parts.span.indices { keys.append(parts.span[at].key(field: field, part: at)) }
-        }
-        var others: [(key: String, value: JSONValue)] = []
-        for (key, value) in given {
-            guard
-                let at = keys.firstIndex(where: { $0.isRead && $0.name.isSame(as: key) })
-                    ?? keys.firstIndex(where: { $0.isRead && fields[$0.field].parts[$0.part].aliases.contains(key) })
-            else {
-                if !ignored.contains(key) { others.append((key, value)) }
-                continue
-            }
-            guard !exchange(&keys[at].isSeen, with: true) else { throw .duplicate(field: key) }
-            if case .null = value, !keys[at].acceptsNull { continue }
-            keys[at].isSet = true
-            let parts = fields.span[keys[at].field].parts
-            do { try parts.span[keys[at].part].read?(value, strictness, &self) } catch {
-                throw error.located(at: key)
-            }
-        }
-        if let rest = keys.first(where: { $0.isRest }) {
-            try fields[rest.field].parts[rest.part].read?(.object(others), strictness, &self)
-        } else if strictness == .strict, let unknown = others.first {
-            let known = keys.filter { $0.isRead && fields[$0.field].parts[$0.part].role != .echo }
-            throw .unknown(field: unknown.key, known: known.map(\.name) + ignored)
-        }
-        if let missing = keys.first(where: { $0.isRequired && $0.isRead && !$0.isSet }) {
-            throw .invalid(field: missing.name, "required, \(fields[missing.field].parts[missing.part].expected)")
-        }
-    }
-
-    mutating func validate(_ fields: [JSONField<Self>]) throws(NodeError) {
-        for field in fields {
-            for part in field.parts { try part.validate?(&self) }
-        }
-        try validate()
-    }
 }
 
 // MARK: - Other shapes
 
 extension JSONValue: JSONRepresentable {
     package static var jsonType: JSONType<JSONValue> { .json }
+
+    package func appendJSON(to out: inout [UInt8]) { write(into: &out) }
 }
 
 extension Name: JSONRepresentable {
@@ -184,6 +139,13 @@ extension Array: JSONRepresentable where Element: JSONRepresentable {
 
 extension Either: JSONRepresentable where First: JSONRepresentable, Second: JSONRepresentable {
     package static var jsonType: JSONType<Self> { .either(First.jsonType, Second.jsonType) }
+
+    package func appendJSON(to out: inout [UInt8]) {
+        switch self {
+        case .first(let value): value.appendJSON(to: &out)
+        case .second(let value): value.appendJSON(to: &out)
+        }
+    }
 }
 
 /// JSON that already has the shape of `Value`, such as an event from the log. It is copied without being parsed.
@@ -198,6 +160,8 @@ package struct Encoded<Value: JSONRepresentable>: JSONRepresentable {
             schema: type.schema, expected: type.expected,
             reader: { (json, _) throws(NodeError) in Self(bytes: json.encoded()) }, writer: { $1 += $0.bytes })
     }
+
+    package func appendJSON(to out: inout [UInt8]) { out += bytes }
 }
 
 /// The input of a request that takes none.

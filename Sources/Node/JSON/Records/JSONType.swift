@@ -1,7 +1,7 @@
 import CRDT
 
 /// How unknown fields are treated when a value is decoded. Types and limits are always checked.
-package enum Strictness: Sendable {
+@usableFromInline package enum Strictness: Sendable {
     /// For requests and configuration files: an unknown field is an error.
     case strict
     /// For the protocols of other products, whose own servers ignore unknown fields.
@@ -19,18 +19,24 @@ package enum Strictness: Sendable {
 ///
 /// Types are built from the static members below and adapted with `converting`. Other modules cannot supply a schema of
 /// their own, so the schema matches the reader's checks.
-package struct JSONType<Value: Sendable>: Sendable {
+///
+/// The readers and writers of arrays and optionals are inlinable, so that they are specialized where they are declared.
+/// Otherwise they look up the metadata of `[Element]` or `Wrapped?` for each value.
+@usableFromInline package struct JSONType<Value: Sendable>: Sendable {
     package internal(set) var schema: @Sendable (Schema.Direction) -> Schema
     /// Completes "expected …" in an error message.
     var expected: String
-    var reader: @Sendable (JSONValue, Strictness) throws(NodeError) -> Value
-    var writer: @Sendable (Value, inout [UInt8]) -> Void
+    @usableFromInline var reader: @Sendable (JSONValue, Strictness) throws(NodeError) -> Value
+    @usableFromInline var writer: @Sendable (Value, inout [UInt8]) -> Void
     /// Converts the text of a path segment, query parameter or header.
     var fromText: @Sendable (String) -> JSONValue = { .string($0) }
     /// Whether null is a value of this type. Otherwise a field that is null counts as missing.
-    var acceptsNull = false
+    @usableFromInline var acceptsNull = false
     /// Whether a field with this value is left out.
-    var isAbsent: (@Sendable (Value) -> Bool)?
+    @usableFromInline var isAbsent: (@Sendable (Value) -> Bool)?
+
+    /// True only for a value that is written as null. It saves writing one for a field that omits it.
+    @usableFromInline var isNull: (@Sendable (Value) -> Bool)?
 
     /// Decodes and validates a value. Throws 400 with the path of the invalid field.
     package func read(_ json: JSONValue, _ strictness: Strictness = .strict) throws(NodeError) -> Value {
@@ -60,10 +66,10 @@ package struct JSONType<Value: Sendable>: Sendable {
     ) -> JSONType<Other> {
         JSONType<Other>(
             schema: schema, expected: expected,
-            reader: { (json, strictness) throws(NodeError) in
+            reader: { [reader] (json, strictness) throws(NodeError) in
                 let value = try reader(json, strictness)
                 do { return try read(value) } catch { throw NodeError(error) }
-            }, writer: { writer(write($0), &$1) }, fromText: fromText, acceptsNull: acceptsNull)
+            }, writer: { [writer] in writer(write($0), &$1) }, fromText: fromText, acceptsNull: acceptsNull)
     }
 
     /// Like `converting(read:write:)`, for a conversion that returns nil for invalid values. `expected` completes
@@ -72,8 +78,9 @@ package struct JSONType<Value: Sendable>: Sendable {
         expecting expected: String, read: @escaping @Sendable (Value) -> Other?,
         write: @escaping @Sendable (Other) -> Value
     ) -> JSONType<Other> {
+        let (reader, writer) = (reader, writer)
         var type = JSONType<Other>(schema(.request), expected, write: { writer(write($0), &$1) }) { json in
-            (try? reader(json, .strict)).flatMap(read)
+            do throws(NodeError) { return read(try reader(json, .strict)) } catch { return nil }
         }
         (type.schema, type.fromText) = (schema, fromText)
         return type
@@ -89,7 +96,7 @@ package struct JSONType<Value: Sendable>: Sendable {
 
 extension JSONType {
     /// Creates a scalar type. `read` returns nil for a value of another type or outside the limits.
-    init(
+    @inline(__always) init(
         _ schema: Schema, _ expected: String, write: @escaping @Sendable (Value, inout [UInt8]) -> Void,
         read: @escaping @Sendable (JSONValue) -> Value?
     ) {
@@ -258,8 +265,34 @@ extension JSONType<JSONValue> {
 
 extension JSONType {
     /// An array. In a query, its elements are separated by commas.
-    package static func list<Element>(of element: JSONType<Element>, count: ClosedRange<Int> = 0...Int.max) -> Self
-    where Value == [Element] {
+    @inlinable package static func list<Element>(
+        of element: JSONType<Element>, count: ClosedRange<Int> = 0...Int.max
+    ) -> Self where Value == [Element] {
+        let (reader, writer) = (element.reader, element.writer)
+        return list(of: element, count: count) { (all, strictness) throws(NodeError) in
+            var values: [Element] = []
+            values.reserveCapacity(all.count)
+            for index in all.indices {
+                do throws(NodeError) { values.append(try reader(all[index], strictness)) } catch {
+                    throw error.located(at: "[\(index)]")
+                }
+            }
+            return values
+        } write: { values, out in
+            out.append(UInt8(ascii: "["))
+            for index in 0..<values.count {
+                if index > 0 { out.append(UInt8(ascii: ",")) }
+                writer(values[index], &out)
+            }
+            out.append(UInt8(ascii: "]"))
+        }
+    }
+
+    @usableFromInline static func list<Element>(
+        of element: JSONType<Element>, count: ClosedRange<Int>,
+        read: @escaping @Sendable ([JSONValue], Strictness) throws(NodeError) -> Value,
+        write: @escaping @Sendable (Value, inout [UInt8]) -> Void
+    ) -> Self {
         let expected =
             switch (count.lowerBound, count.upperBound) {
             case (0, .max): "an array"
@@ -271,23 +304,9 @@ extension JSONType {
             schema: { .array(element.schema($0), length: count == 0...Int.max ? nil : count) }, expected: expected,
             reader: { (json, strictness) throws(NodeError) in
                 guard let all = json.elements, count.contains(all.count) else { throw .expected(expected, found: json) }
-                var values: [Element] = []
-                values.reserveCapacity(all.count)
-                for index in all.indices {
-                    do throws(NodeError) { values.append(try element.reader(all[index], strictness)) } catch {
-                        throw error.located(at: "[\(index)]")
-                    }
-                }
-                return values
-            },
-            writer: { values, out in
-                out.append(UInt8(ascii: "["))
-                for index in 0..<values.count {
-                    if index > 0 { out.append(UInt8(ascii: ",")) }
-                    element.writer(values[index], &out)
-                }
-                out.append(UInt8(ascii: "]"))
-            }, fromText: { .array($0.utf8.split(separator: 0x2c).map { element.fromText(Name(bytes: $0).text) }) })
+                return try read(all, strictness)
+            }, writer: write,
+            fromText: { .array($0.utf8.split(separator: 0x2c).map { element.fromText(Name(bytes: $0).text) }) })
     }
 
     /// An array from which duplicates are removed. The minimum count applies after the removal.
@@ -305,8 +324,23 @@ extension JSONType {
     }
 
     /// An object whose values have one type, in the order of the text. A key may not appear twice.
-    package static func entries<Element>(
+    @inlinable package static func entries<Element>(
         of element: JSONType<Element>, atMost most: Int = .max, keyBytes: ClosedRange<Int>? = nil
+    ) -> Self where Value == [(key: Name, value: Element)] {
+        let writer = element.writer
+        return entries(of: element, atMost: most, keyBytes: keyBytes) { entries, out in
+            var object = JSONObjectWriter(&out)
+            for (key, value) in entries {
+                object.key(key.text, into: &out)
+                writer(value, &out)
+            }
+            object.close(into: &out)
+        }
+    }
+
+    @usableFromInline static func entries<Element>(
+        of element: JSONType<Element>, atMost most: Int, keyBytes: ClosedRange<Int>?,
+        write: @escaping @Sendable (Value, inout [UInt8]) -> Void
     ) -> Self where Value == [(key: Name, value: Element)] {
         let expected = most == .max ? "an object" : "an object with at most \(most) fields"
         return Self(
@@ -327,15 +361,7 @@ extension JSONType {
                         throw error.located(at: key.shown)
                     }
                 }
-            },
-            writer: { entries, out in
-                var object = JSONObjectWriter(&out)
-                for (key, value) in entries {
-                    object.key(key.text, into: &out)
-                    element.writer(value, &out)
-                }
-                object.close(into: &out)
-            })
+            }, writer: write)
     }
 
     /// Like `entries`, but decoded into a dictionary. It is written sorted by key.
@@ -367,28 +393,41 @@ extension JSONType {
     ///
     /// If the wrapped type accepts null itself (`json`, `nullable`), only a missing field is read as nil, and nil is
     /// written by omitting the field.
-    package static func optional<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
+    @inlinable package static func optional<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
         var optional = nullable(type)
         optional.acceptsNull = type.acceptsNull
         guard type.acceptsNull else { return optional }
-        optional.schema = type.schema
-        optional.reader = { (json, strictness) throws(NodeError) in .some(try type.reader(json, strictness)) }
+        optional.adoptSchema(of: type)
+        optional.reader = { [reader = type.reader] (json, strictness) throws(NodeError) in
+            .some(try reader(json, strictness))
+        }
         optional.isAbsent = { $0 == nil }
         return optional
     }
 
+    @usableFromInline mutating func adoptSchema<Other>(of type: JSONType<Other>) { schema = type.schema }
+
     /// Null is read as nil. Use `.optional(.nullable(…))` in a patch, where null removes a value and a missing field
     /// keeps it.
-    package static func nullable<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
+    @inlinable package static func nullable<Wrapped>(_ type: JSONType<Wrapped>) -> Self where Value == Wrapped? {
+        let (reader, writer) = (type.reader, type.writer)
+        var result = nullable(type) { (json, strictness) throws(NodeError) in
+            if case .null = json { return nil }
+            return try reader(json, strictness)
+        } write: { value, out in
+            if let value { writer(value, &out) } else { out.append(constant: "null") }
+        }
+        result.isNull = { $0 == nil }
+        return result
+    }
+
+    @usableFromInline static func nullable<Wrapped>(
+        _ type: JSONType<Wrapped>, read: @escaping @Sendable (JSONValue, Strictness) throws(NodeError) -> Value,
+        write: @escaping @Sendable (Value, inout [UInt8]) -> Void
+    ) -> Self {
         Self(
-            schema: { .nullable(type.schema($0)) }, expected: type.expected,
-            reader: { (json, strictness) throws(NodeError) in
-                if case .null = json { return nil }
-                return try type.reader(json, strictness)
-            },
-            writer: { value, out in
-                if let value { type.writer(value, &out) } else { out.append(constant: "null") }
-            }, fromText: type.fromText, acceptsNull: true)
+            schema: { .nullable(type.schema($0)) }, expected: type.expected, reader: read, writer: write,
+            fromText: type.fromText, acceptsNull: true)
     }
 
     /// A value of one of two types. The first one that can read it is used.
@@ -426,6 +465,6 @@ package enum Either<First: Sendable, Second: Sendable>: Sendable {
 extension JSONValue {
     /// A number if the text is one in JSON's syntax, and otherwise a string.
     fileprivate init(numberOrText text: String) {
-        if case .number? = try? JSONValue(Array(text.utf8)) { self = .number(text) } else { self = .string(text) }
+        if case .number? = try? JSONValue(text.utf8.span.bytes) { self = .number(text) } else { self = .string(text) }
     }
 }

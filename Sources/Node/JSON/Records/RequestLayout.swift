@@ -1,31 +1,13 @@
-/// The parts of a request besides its body, percent-decoded.
-package struct RequestParameters: Sendable {
-    package enum Place: String, CaseIterable, Sendable { case path, query, header }
-
-    package var path: [String: String] = [:]
-    /// Several values for one name are joined with commas.
-    package var query: [String: String] = [:]
-    /// The headers that the route declares, by their declared names.
-    package var headers: [String: String] = [:]
-
-    package init() {}
-
-    package subscript(place: Place) -> [String: String] {
-        get { place == .path ? path : place == .query ? query : headers }
-        set {
-            switch place {
-            case .path: path = newValue
-            case .query: query = newValue
-            case .header: headers = newValue
-            }
-        }
-    }
-}
-
 /// Assigns the fields of a record to the path, query, headers and body of a request, and reads them from there.
-package struct RequestLayout<Input: JSONRecord>: Sendable {
+package final class RequestLayout<Input: JSONRecord>: Sendable {
     private let parameterParts: [(place: RequestParameters.Place, part: JSONField<Input>.Part)]
     private let bodyParts: [JSONField<Input>.Part]
+    /// The same parts, in the form in which each request reads them.
+    private let parameterKeys: [ParameterKey]
+    private let parameterCoder: RecordCoder<Input>, bodyCoder: RecordCoder<Input>
+    /// For a body that is not an object with fixed fields.
+    private let readWholeBody: JSONField<Input>.Read?
+    private let isWholeBodyRequired: Bool
     /// The names under which the body may repeat each path parameter.
     private let repeatable: [(parameter: String, spelling: String)]
 
@@ -53,6 +35,11 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
         }
         precondition(unbound.isEmpty, "\(Input.self) has no field for the path parameters \(unbound)")
         (parameterParts, bodyParts) = (parameters, body)
+        parameterKeys = parameters.map { ParameterKey(place: $0.place, field: $0.part.key, fromText: $0.part.fromText) }
+        parameterCoder = RecordCoder([JSONField(parts: parameters.map(\.part))])
+        bodyCoder = RecordCoder([JSONField(parts: body)])
+        let whole = body.first { $0.role == .body }
+        (readWholeBody, isWholeBodyRequired) = (whole?.read, whole?.isRequired ?? false)
         let taken = body.filter { $0.role == .field }.map(\.name)
         repeatable = parameters.filter { $0.place == .path }.flatMap { _, part in
             ([part.name] + part.aliases).filter { !taken.contains($0) }.map { (part.name, $0) }
@@ -80,37 +67,34 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
     /// - Throws: 400, with the parameter or field at fault.
     package func read(_ given: RequestParameters, body: RawSpan, _ strictness: Strictness) throws(NodeError) -> Input {
         var input = Input()
-        for (place, part) in parameterParts {
+        for at in parameterKeys.indices {
             do throws(NodeError) {
-                let json = given[place][part.name].map(part.fromText) ?? .null
-                if case .null = json {
-                    let isEmptyText = strictness == .strict && given[place][part.name] == ""
-                    if isEmptyText { throw .invalid("expected \(part.expected), found nothing") }
-                    if part.isRequired { throw .invalid("required, \(part.expected)") }
-                } else {
-                    try part.read?(json, strictness, &input)
-                }
+                guard let json = try parameterKeys[at].value(in: given, strictness) else { continue }
+                try parameterCoder.read(key: at, json, into: &input, strictness)
             } catch {
-                throw place == .query ? .badQuery(part.name, error.problem) : error.located(at: part.name)
+                let (place, name) = (parameterKeys[at].place, parameterKeys[at].field.name)
+                throw place == .query ? .badQuery(name, error.problem) : error.located(at: name)
             }
         }
-        if let whole = bodyParts.first(where: { $0.role == .body }) {
-            if whole.isRequired || body.byteCount > 0 { try whole.read?(JSONValue(request: body), strictness, &input) }
+        if let readWholeBody {
+            if isWholeBodyRequired || body.byteCount > 0 {
+                try readWholeBody(JSONValue(request: body), strictness, &input)
+            }
         } else {
             let json = body.byteCount == 0 ? .object([]) : try JSONValue(request: body)
             guard case .object(var fields) = json else {
                 throw .invalid("the body must be one JSON object, not \(json.phrase)")
             }
             if strictness == .strict { try removeRepeatedParameters(from: &fields, path: given.path) }
-            try input.read(.object(fields), into: [JSONField(parts: bodyParts)], strictness)
+            try bodyCoder.read(.object(fields), into: &input, strictness)
         }
-        try input.validate([JSONField(parts: bodyParts)])
+        try bodyCoder.validate(&input)
         return input
     }
 
     /// Lets a body repeat the path's parameters, as a resource that a client has read contains its own id.
     private func removeRepeatedParameters(
-        from fields: inout [(key: String, value: JSONValue)], path: [String: String]
+        from fields: inout [(key: String, value: JSONValue)], path: RequestParameters.Values
     ) throws(NodeError) {
         for (name, spelling) in repeatable {
             guard let at = fields.firstIndex(where: { $0.key.isSame(as: spelling) }) else { continue }
@@ -124,11 +108,30 @@ package struct RequestLayout<Input: JSONRecord>: Sendable {
     }
 }
 
+/// A field that is read from the path, the query or a header.
+private struct ParameterKey: Sendable {
+    let place: RequestParameters.Place
+    let field: FieldKey
+    let fromText: @Sendable (String) -> JSONValue
+
+    /// Nil if the request leaves out an optional parameter.
+    func value(in given: RequestParameters, _ strictness: Strictness) throws(NodeError) -> JSONValue? {
+        if let text = given[place][field.name] {
+            let json = fromText(text)
+            guard case .null = json else { return json }
+            if text.isEmpty, strictness == .strict { throw .invalid("expected \(field.expected), found nothing") }
+        }
+        if field.isRequired { throw .invalid("required, \(field.expected)") }
+        return nil
+    }
+}
+
 extension JSONRecord {
     /// Reads a message whose envelope has further fields, such as `type` in a WebSocket command.
     package init(json: JSONValue, envelope: [String]) throws(NodeError) {
         self.init()
-        try read(json, into: Self.fields, .strict, ignoring: envelope)
-        try validate(Self.fields)
+        let coder = Self.coder
+        try coder.read(json, into: &self, .strict, ignoring: envelope)
+        try coder.validate(&self)
     }
 }

@@ -34,6 +34,7 @@ package struct CombiningMarks {
 
     /// Whether a text has at most `maximum` combining marks in a row.
     package static func areFew(in text: String) -> Bool {
+        guard text.utf8.count > 2 * maximum else { return true }
         var marks = CombiningMarks()
         return text.unicodeScalars.allSatisfy { marks.admit($0.value) }
     }

@@ -34,7 +34,7 @@ public enum JSONText {
     /// without quotes and minimally escaped.
     package static func canonical(_ text: String) -> [UInt8] {
         var out: [UInt8] = []
-        escape(Array(text.utf8).span.bytes, into: &out)
+        escape(text.utf8.span.bytes, into: &out)
         return out
     }
 
@@ -49,6 +49,7 @@ public enum JSONText {
     /// Unescapes canonical text, which is the contents of a JSON string without its quotes. Returns nil if it is
     /// malformed.
     package static func text(canonical bytes: RawSpan) -> String? {
+        guard JSONScanner(bytes).plainEnd(from: 0, bytes) < bytes.byteCount else { return bytes.string }
         var quoted: [UInt8] = [UInt8(ascii: "\"")]
         quoted.append(copying: bytes)
         quoted.append(UInt8(ascii: "\""))
@@ -99,6 +100,7 @@ public enum JSONText {
     package static func escape(_ text: RawSpan, into out: inout [UInt8]) {
         let scanner = JSONScanner(0..<text.byteCount)
         var next = scanner.plainEnd(from: 0, text)
+        guard next < text.byteCount else { return out.append(copying: text) }
         // The node concatenates strings, which can create a run of combining marks that its own scanner would reject.
         // Break such runs up.
         if text.byteCount > 2 * CombiningMarks.maximum, text.withUnsafeBytes({ $0[next...].contains { $0 >= 0xcc } }),
@@ -235,8 +237,7 @@ extension [UInt8] {
     /// Appends a string as JSON, quoted and escaped.
     package mutating func append(json text: String) {
         append(UInt8(ascii: "\""))
-        var text = text
-        text.withUTF8 { JSONText.escape(UnsafeRawBufferPointer($0).bytes, into: &self) }
+        JSONText.escape(text.utf8.span.bytes, into: &self)
         append(UInt8(ascii: "\""))
     }
 
@@ -250,7 +251,10 @@ extension [UInt8] {
     }
 
     /// Appends a finite number in the fewest digits that read back to the same bits.
-    package mutating func append(json number: Double) { append(contentsOf: number.description.utf8) }
+    package mutating func append(json number: Double) {
+        let text = number.description
+        append(copying: text.utf8.span.bytes)
+    }
 
     /// Appends the lowest `digits` nibbles (4, 8, 12 or 16) as lower-case hexadecimal.
     package mutating func append(hex value: UInt64, digits: Int) {

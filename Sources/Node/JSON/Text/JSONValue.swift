@@ -1,3 +1,5 @@
+import CRDT
+
 /// A JSON value (RFC 8259).
 ///
 /// Numbers keep their original text and objects keep the order of their fields, so parsing and encoding a value loses
@@ -55,6 +57,7 @@ public enum JSONValue: Equatable, Sendable {
         case .object:
             var members: [(key: String, value: JSONValue)] = []
             _ = try scanner.object(bytes) { (scanner, key) throws(JSONError) in
+                if members.isEmpty { members.reserveCapacity(4) }
                 members.append((JSONText.text(key, bytes), try read(&scanner, bytes)))
             }
             return .object(members)
@@ -95,6 +98,7 @@ public enum JSONValue: Equatable, Sendable {
     /// The value as compact JSON.
     public func encoded() -> [UInt8] {
         var out: [UInt8] = []
+        out.reserveCapacity(56)
         write(into: &out)
         return out
     }
@@ -102,9 +106,9 @@ public enum JSONValue: Equatable, Sendable {
     /// Appends the value as compact JSON.
     package func write(into out: inout [UInt8]) {
         switch self {
-        case .null: out += "null".utf8
-        case .bool(let value): out += (value ? "true" : "false").utf8
-        case .number(let text): out += text.utf8
+        case .null: out.append(constant: "null")
+        case .bool(let value): out.append(constant: value ? "true" : "false")
+        case .number(let text): out.append(copying: text.utf8.span.bytes)
         case .string(let text): out.append(json: text)
         case .array(let elements):
             out.append(UInt8(ascii: "["))

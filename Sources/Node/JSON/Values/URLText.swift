@@ -1,3 +1,5 @@
+import CRDT
+
 /// The path and query of a URL. Interpolated strings are percent-encoded (RFC 3986, section 2.1), so each becomes
 /// exactly one segment or value, as `id` does in `"/api/tasks/\(id)?wait_ms=\(1_000)"`.
 package struct URLText: ExpressibleByStringInterpolation, Sendable {
@@ -44,20 +46,41 @@ extension String {
     /// Decodes one segment of a path, or one name or value of a query, where `+` means a space. Returns nil unless the
     /// result is valid UTF-8.
     package init?(percentEncoded text: Substring.UTF8View, isInQuery: Bool = false) {
-        var (out, rest) = ([UInt8](), text)
-        out.reserveCapacity(text.count)
-        while let byte = rest.popFirst() {
-            guard byte == UInt8(ascii: "%") else {
-                out.append(isInQuery && byte == UInt8(ascii: "+") ? UInt8(ascii: " ") : byte)
-                continue
-            }
-            let digits = [rest.popFirst(), rest.popFirst()].compactMap {
-                $0.flatMap { Character(.init($0)).hexDigitValue }
-            }
-            guard digits.count == 2 else { return nil }
-            out.append(UInt8(digits[0] << 4 | digits[1]))
+        self.init(percentEncoded: text.span.bytes, isInQuery: isInQuery)
+    }
+
+    package init?(percentEncoded text: RawSpan, isInQuery: Bool = false) {
+        let isPlain = text.withUnsafeBytes { bytes in
+            bytes.allSatisfy { $0 < 0x80 && $0 != UInt8(ascii: "%") && $0 != UInt8(ascii: "+") }
         }
-        self.init(validating: out, as: UTF8.self)
+        guard !isPlain else {
+            self = text.string
+            return
+        }
+        var (out, at) = ([UInt8](), 0)
+        out.reserveCapacity(text.byteCount)
+        while at < text.byteCount {
+            let isSpace = isInQuery && text.unsafeLoad(fromByteOffset: at, as: UInt8.self) == UInt8(ascii: "+")
+            guard let byte = text.percentDecodedByte(at: &at) else { return nil }
+            out.append(isSpace ? UInt8(ascii: " ") : byte)
+        }
+        self = out.span.bytes.string
+        // Decoding changes the bytes only if it has to repair them.
+        guard utf8.span.bytes.isEqual(to: out) else { return nil }
+    }
+}
+
+extension RawSpan {
+    /// Reads one byte of percent-encoded text, and moves `at` past it. Returns nil for a malformed escape.
+    @inlinable package func percentDecodedByte(at: inout Int) -> UInt8? {
+        let byte = unsafeLoad(fromByteOffset: at, as: UInt8.self)
+        at += 1
+        guard byte == UInt8(ascii: "%") else { return byte }
+        guard at + 2 <= byteCount, let high = JSONScanner.digit(unsafeLoad(fromByteOffset: at, as: UInt8.self)),
+            let low = JSONScanner.digit(unsafeLoad(fromByteOffset: at + 1, as: UInt8.self))
+        else { return nil }
+        at += 2
+        return UInt8(high << 4 | low)
     }
 }
 

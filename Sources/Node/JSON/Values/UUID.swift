@@ -40,7 +40,7 @@ package struct UUID: Hashable, Comparable {
         self.init(high: a << 32 | b, low: c << 32 | d)
     }
 
-    package init?(_ text: String) { self.init(Array(text.utf8).span.bytes) }
+    package init?(_ text: String) { self.init(text.utf8.span.bytes) }
 
     package static func < (a: Self, b: Self) -> Bool { (a.high, a.low) < (b.high, b.low) }
 

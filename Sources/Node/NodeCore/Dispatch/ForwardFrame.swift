@@ -52,8 +52,8 @@ enum ForwardFrame: Sendable {
             begin(0, number)
             out.append(text: request.key)
             for place in RequestParameters.Place.allCases {
-                out.append(varint: UInt64(request.parameters[place].count))
-                for (name, value) in request.parameters[place].sorted(by: <) {
+                out.append(varint: UInt64(request.parameters[place].entries.count))
+                for (name, value) in request.parameters[place].entries {
                     out.append(text: name)
                     out.append(text: value)
                 }

@@ -33,7 +33,7 @@ struct Job: Sendable {
         (self.source, self.call, invocation) = (source, call, try read(parameters, body))
         // Reject a missing body. It would otherwise be read as `{}`, and a `PUT` that lost its body would remove
         // everything.
-        if body.byteCount == 0, case .route(let endpoint, _) = source, endpoint.operation.body?.isRequired == true {
+        if body.byteCount == 0, case .route(let endpoint, _) = source, endpoint.requiresBody {
             _ = try JSONValue(request: body)
         }
     }
@@ -62,14 +62,14 @@ struct Job: Sendable {
 
     var traits: RequestTraits {
         switch source {
-        case .route(let endpoint, _): endpoint.operation.traits
+        case .route(let endpoint, _): endpoint.traits
         case .command(let command): command.signature.traits
         }
     }
 
     var needs: [Need] {
         switch source {
-        case .route(let endpoint, let parameters): endpoint.operation.needs.compactMap { $0.resolved(parameters) }
+        case .route(let endpoint, let parameters): endpoint.needs(parameters)
         case .command(let command): command.signature.needs
         }
     }

@@ -30,7 +30,7 @@ enum IdempotencyKey {
             throw .invalid(field: header, "the body has an `id`; send only one of the two")
         }
         var seed: [UInt8] = []
-        let path = endpoint.pathNames.map { parameters.path[$0, default: ""] }
+        let path = endpoint.pathNames.map { parameters.path[$0] ?? "" }
         for part in [key, caller.rights.subject, caller.agent?.text ?? "", endpoint.key] + path {
             seed.append(text: part)
         }

@@ -2,65 +2,20 @@ import Engine
 import JSON
 import ServiceKit
 
-/// A route in the node's table, with the data that is precomputed for all of its requests.
-package final class Endpoint: Sendable {
-    /// The code that responds.
-    package enum Target: Sendable {
-        /// A service, which is named by its type.
-        case service(Handler, owner: ObjectIdentifier)
-        /// The core itself, for requests about the whole node.
-        case node(@Sendable (inout NodeCore, Request, _ body: RawSpan, inout Reaction) throws(NodeError) -> Outcome)
-        /// An adapter, whose steps the server carries out.
-        case exchange(ExchangeRoute)
-        /// The server, because the response needs sockets or secrets.
-        case server(ServerRoute)
-    }
-
-    package let operation: Operation
-    package let target: Target
-    /// The index in `Router.labels` under which its requests are counted.
-    package let label: UInt8
-    /// The route's identifier in forwarded requests, such as `POST /api/tasks/{id}/claim`.
-    let key: String
-    let pathNames: [String]
-    /// The route's own query parameters, plus those common to all routes of its kind.
-    let queryParameters: [Operation.Parameter]
-
-    init(_ operation: Operation, _ target: Target, label: UInt8) {
-        (self.operation, self.target, self.label) = (operation, target, label)
-        (key, pathNames) = ("\(operation.method.rawValue) \(operation.path)", Operation.names(in: operation.path))
-        let common = Reference.parameters.filter { operation.commonParameters.contains($0.key) }.map(\.parameter)
-        queryParameters = (operation.parameters + common).filter { $0.place == .query }
-    }
-
-    /// Whether the router validates `Idempotency-Key`. It does not for adapters and the model gateway, which follow
-    /// their own protocols.
-    var checksIdempotencyKey: Bool {
-        if case .exchange = target { return false }
-        return operation.tag.dialect.strictness == .strict
-    }
-
-    /// Adds the URL of the next page to the head of a list that continues.
-    func linkNextPage(_ head: inout Reply, of parameters: RequestParameters) {
-        guard let cursor = head.cursor else { return }
-        var values = pathNames.map { parameters.path[$0, default: ""].percentEncoded }[...]
-        let path = operation.path.split(separator: "/").map { $0.first == "{" ? values.removeFirst() : String($0) }
-        let query = parameters.query.merging(["cursor": cursor]) { $1 }.sorted(by: <)
-        let url: URLText = "/\(encoded: path.joined(separator: "/"))"
-        head.nextPage = query.reduce(url) { $0.adding($1.key.percentEncoded, $1.value) }.text
-    }
-}
-
 /// A request that the router has matched with a route. Its body is passed separately.
 ///
 /// The server, adapters, tests and the simulator all make requests from a method and a URL, so they see the same node.
 package final class Request: Sendable, CustomStringConvertible {
     /// The reason why a request reaches no handler.
-    package struct Unroutable: Error, Sendable {
+    package final class Unroutable: Error {
         package let error: NodeError
-        package var dialect = Dialect.standard
+        package let dialect: Dialect
         /// For a 405: the value of the `Allow` header.
-        package var allow: String?
+        package let allow: String?
+
+        init(error: NodeError, dialect: Dialect = .standard, allow: String? = nil) {
+            (self.error, self.dialect, self.allow) = (error, dialect, allow)
+        }
     }
 
     package let route: Result<Endpoint, Unroutable>
@@ -75,14 +30,11 @@ package final class Request: Sendable, CustomStringConvertible {
     /// Whether the server must supply `attachment` (`Operation.attachment`).
     package let needsAttachment: Bool
     package let attachment: (any Sendable)?
-    /// The method and the URL.
-    package let description: String
 
     init(
-        _ route: Result<Endpoint, Unroutable>, _ parameters: RequestParameters, _ description: String,
-        attachment: (any Sendable)? = nil
+        _ route: Result<Endpoint, Unroutable>, _ parameters: RequestParameters, attachment: (any Sendable)? = nil
     ) {
-        (self.route, self.parameters, self.description, self.attachment) = (route, parameters, description, attachment)
+        (self.route, self.parameters, self.attachment) = (route, parameters, attachment)
         endpoint = try? route.get()
         if case .service(.direct(let handler), _)? = endpoint?.target, parameters.headers[IdempotencyKey.header] == nil
         {
@@ -90,14 +42,21 @@ package final class Request: Sendable, CustomStringConvertible {
         } else {
             directHandler = nil
         }
-        let operation = endpoint?.operation
-        needsAuthentication = operation != nil
-        (traits, needsAttachment) = (operation?.traits ?? .status, operation?.attachment != nil)
+        needsAuthentication = endpoint != nil
+        (traits, needsAttachment) = (endpoint?.traits ?? .status, endpoint?.needsAttachment ?? false)
+    }
+
+    /// The method and the URL, or the reason why the request has no route.
+    package var description: String {
+        switch route {
+        case .success(let endpoint): "\(endpoint.operation.method.rawValue) \(endpoint.url(with: parameters).text)"
+        case .failure(let refusal): refusal.error.message
+        }
     }
 
     /// Returns a copy of the request with the server's attachment (`Operation.attachment`).
     package func attaching(_ value: any Sendable) -> Request {
-        Request(route, parameters, description, attachment: value)
+        Request(route, parameters, attachment: value)
     }
 
     /// Whether the core itself responds: health, metrics, members, keys and presence.

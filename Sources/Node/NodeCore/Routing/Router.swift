@@ -1,18 +1,20 @@
+import CRDT
 import Engine
 import JSON
 import ServiceKit
 
 /// The table of all routes and commands of a list of services.
 ///
-/// The path templates form a tree of segments. A literal segment is preferred to `{name}`, and that to `{name...}`. The
-/// first template that fits is used, even if only another one would serve the method.
+/// The first template that fits a path (`PathTree`) is used, even if only another one would serve the method.
 package final class Router: Sendable {
     package static let standard = Router(Services.all)
 
     /// A command on `/ws`.
-    struct CommandEntry: Sendable {
+    final class CommandEntry: Sendable {
         let signature: CommandSignature
         let handler: Handler
+
+        init(signature: CommandSignature, handler: Handler) { (self.signature, self.handler) = (signature, handler) }
 
         /// The command's identifier in forwarded requests.
         var key: String { "\(signature.type) \(signature.selector.map { "\($0)" } ?? "")" }
@@ -28,6 +30,15 @@ package final class Router: Sendable {
     /// certain field in the message (`selector`), then the rest.
     let commands: [CommandEntry]
     private let tree: PathTree
+    /// The routes of each template in `tree`, one for each method.
+    private let routes: [[Target]]
+
+    private struct Target {
+        let method: Method
+        let endpoint: Endpoint
+        /// All requests without parameters are equal, so they share this one.
+        let bareRequest: Request
+    }
 
     /// Builds the table. `extra` adds routes that only some servers have.
     package init(_ services: [any Service.Type], extra: [(Operation, Endpoint.Target)] = []) {
@@ -47,7 +58,15 @@ package final class Router: Sendable {
             return Endpoint(operation, target, label: UInt8(labels.firstIndex(of: operation.tag.label) ?? 0))
         }
         self.commands = services.flatMap { commands(of: $0) }.sorted { rank($0) < rank($1) }
-        (self.services, self.labels, tree) = (services, labels, PathTree(endpoints))
+        var (tree, targets) = (PathTree(), [[Target]]())
+        for endpoint in endpoints {
+            let (template, method) = (tree.add(endpoint.operation.path), endpoint.operation.method)
+            if template == targets.count { targets.append([]) }
+            precondition(!targets[template].contains { $0.method == method }, "\(endpoint.key) twice")
+            let bare = Request(.success(endpoint), RequestParameters())
+            targets[template].append(Target(method: method, endpoint: endpoint, bareRequest: bare))
+        }
+        (self.services, self.labels, self.tree, self.routes) = (services, labels, tree, targets)
     }
 
     package var declarations: Declarations { services.reduce(into: Declarations()) { $0.add($1.declarations) } }
@@ -59,110 +78,102 @@ package final class Router: Sendable {
         request(method.rawValue, url.text) { name in headers.first { $0.key.lowercased() == name.lowercased() }?.value }
     }
 
+    /// Matches a request whose `target` is its path and its query, percent-encoded.
+    package func request(_ method: String, _ target: String, header: (String) -> String?) -> Request {
+        let (target, contentType) = (Array(target.utf8), Array((header("Content-Type") ?? "").utf8))
+        let bytes = target.span.bytes
+        let mark = bytes.offset(of: UInt8(ascii: "?"))
+        return request(
+            method == "HEAD" ? .get : Method(rawValue: method), named: method, path: bytes.extracting(first: mark),
+            query: bytes.extracting(droppingFirst: mark + 1), contentType: contentType.span.bytes, header: header)
+    }
+
     /// Matches a request with its route, or with the reason why it has none.
     ///
     /// - Parameters:
-    ///   - target: The path and the query, percent-encoded. A slash at the end of the path is ignored.
+    ///   - method: Nil for a method that no route has. Pass `.get` for `HEAD`.
+    ///   - path: Percent-encoded, like `query`. A slash at the end is ignored.
     ///   - header: Returns the values of a header, joined with commas.
-    package func request(_ method: String, _ target: String, header: (String) -> String?) -> Request {
-        var parameters = RequestParameters()
-        let found = Result { () throws(Request.Unroutable) in try route(method, target, header, into: &parameters) }
-        return Request(found, parameters, "\(method) \(target)")
+    package func request(
+        _ method: Method?, named name: @autoclosure () -> String, path: RawSpan, query: RawSpan, contentType: RawSpan,
+        header: (String) -> String?
+    ) -> Request {
+        var (path, values) = (path, PathTree.Values(repeating: 0..<0))
+        if path.byteCount > 0, path.unsafeLoad(fromByteOffset: path.byteCount - 1, as: UInt8.self) == UInt8(ascii: "/"),
+            method != .delete || !isDeletableCollection(path.extracting(droppingLast: 1))
+        {
+            path = path.extracting(droppingLast: 1)
+        }
+        do throws(Request.Unroutable) {
+            let template = tree.find(path, &values)
+            guard let template, let at = routes[template].firstIndex(where: { $0.method == method }) else {
+                throw try refusal(of: name(), path: path, query: query, template: template)
+            }
+            let endpoint = routes[template][at].endpoint
+            var parameters = RequestParameters()
+            for index in endpoint.pathNames.indices {
+                parameters.path[endpoint.pathNames[index]] = try Self.decode(path.extracting(values[index]), in: .path)
+            }
+            let pairs = query.isEmpty ? [] : try Self.pairs(of: query)
+            do throws(NodeError) {
+                if !pairs.isEmpty { parameters.query = try endpoint.query(from: pairs) }
+                try endpoint.readHeaders(into: &parameters.headers, contentType: contentType, header)
+            } catch {
+                throw Request.Unroutable(error: error, dialect: endpoint.operation.tag.dialect)
+            }
+            return parameters.isEmpty ? routes[template][at].bareRequest : Request(.success(endpoint), parameters)
+        } catch {
+            return Request(.failure(error), RequestParameters())
+        }
     }
 
-    private func route(
-        _ method: String, _ target: String, _ header: (String) -> String?, into parameters: inout RequestParameters
-    ) throws(Request.Unroutable) -> Endpoint {
-        let parts = target.utf8.split(separator: UInt8(ascii: "?"), maxSplits: 1, omittingEmptySubsequences: false)
-        var segments = try parts[0].split(separator: UInt8(ascii: "/"), omittingEmptySubsequences: false).dropFirst()
-            .map { (segment) throws(Request.Unroutable) in try Self.decode(segment, isInQuery: false) }
-        if segments.last == "", method != Method.delete.rawValue || !isDeletableCollection(segments.dropLast()) {
-            segments.removeLast()
+    /// The 404 or 405 for a request without a route. Throws 400 instead if its URL is malformed.
+    private func refusal(of method: String, path: RawSpan, query: RawSpan, template: Int?) throws(Request.Unroutable)
+        -> Request.Unroutable
+    {
+        let decoded = try Self.decode(path.extracting(droppingFirst: path.offset(of: UInt8(ascii: "/"))), in: .path)
+        _ = try Self.pairs(of: query)
+        let path = (decoded.isEmpty ? "/" : decoded).prefix(128)
+        guard let template else {
+            return Request.Unroutable(error: NodeError(.unknownRoute, "no route \(path); see /docs for the API"))
         }
-        var repeated: [String] = []
-        for pair in parts.dropFirst().flatMap({ $0.split(separator: UInt8(ascii: "&")) }) {
-            let sides = pair.split(separator: UInt8(ascii: "="), maxSplits: 1, omittingEmptySubsequences: false)
-            let name = try Self.decode(sides[0], isInQuery: true)
-            let value = sides.count == 2 ? try Self.decode(sides[1], isInQuery: true) : ""
-            if parameters.query[name] == nil {
-                parameters.query[name] = value
-            } else {
-                parameters.query[name]? += "," + value
-                repeated.append(name)
-            }
-        }
-        var path: Substring { ("/" + segments.joined(separator: "/")).prefix(128) }
-        guard let (candidates, values) = tree.find(segments) else {
-            throw Request.Unroutable(error: NodeError(.unknownRoute, "no route \(path); see /docs for the API"))
-        }
-        let wanted = method == "HEAD" ? Method.get : Method(rawValue: method)
-        guard let endpoint = candidates.first(where: { $0.operation.method == wanted }) else {
-            let methods = Method.allCases.filter { method in candidates.contains { $0.operation.method == method } }
-            let allow = (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
-            throw Request.Unroutable(
-                error: NodeError(.methodNotAllowed, "\(method.prefix(32)) is not allowed for \(path); use \(allow)"),
-                dialect: candidates[0].operation.tag.dialect, allow: allow)
-        }
-        let operation = endpoint.operation
-        for (name, value) in zip(endpoint.pathNames, values) { parameters.path[name] = value }
-        for declared in operation.parameters where declared.place == .header {
-            parameters.headers[declared.name] = header(declared.name)
-        }
-        if operation.body?.otherTypes.isEmpty == false { parameters.headers["Content-Type"] = header("Content-Type") }
-        do throws(NodeError) {
-            try Self.check(parameters.query.keys, repeated: repeated, endpoint)
-            if let key = header(IdempotencyKey.header), endpoint.checksIdempotencyKey {
-                try IdempotencyKey.check(key, for: operation)
-                if operation.idempotency == .byID { parameters.headers[IdempotencyKey.header] = key }
-            }
-            if !operation.takesConditions, let name = ["If-Match", "If-None-Match"].first(where: { header($0) != nil })
-            {
-                throw NodeError(
-                    .notImplemented,
-                    "\(name.lowercased()): conditional requests are supported only for keys of shared context and "
-                        + "downloads of blobs; leave it out",
-                    field: name)
-            }
-        } catch {
-            throw Request.Unroutable(error: error, dialect: operation.tag.dialect)
-        }
-        return endpoint
+        let methods = Method.allCases.filter { method in routes[template].contains { $0.method == method } }
+        let allow = (methods.map { $0 == .get ? "GET, HEAD" : $0.rawValue } + ["OPTIONS"]).joined(separator: ", ")
+        return Request.Unroutable(
+            error: NodeError(.methodNotAllowed, "\(method.prefix(32)) is not allowed for \(path); use \(allow)"),
+            dialect: routes[template][0].endpoint.operation.tag.dialect, allow: allow)
     }
 
     /// Whether both a path and the items in it can be deleted. A final slash is not ignored then, because a request to
     /// delete an item with an empty name would delete them all.
-    private func isDeletableCollection(_ path: [String]) -> Bool {
-        let routes = [path, path + ["{item}"]].compactMap { path in
-            tree.find(path)?.endpoints.first { $0.operation.method == .delete }?.key
-        }
-        return Set(routes).count == 2
+    private func isDeletableCollection(_ path: RawSpan) -> Bool {
+        var values = PathTree.Values(repeating: 0..<0)
+        let item = path.array + "/{item}".utf8
+        guard let all = tree.find(path, &values), let one = tree.find(item.span.bytes, &values) else { return false }
+        return all != one && [all, one].allSatisfy { routes[$0].contains { $0.method == .delete } }
     }
 
-    private static func decode(_ text: Substring.UTF8View, isInQuery: Bool) throws(Request.Unroutable) -> String {
-        if let decoded = String(percentEncoded: text, isInQuery: isInQuery), CombiningMarks.areFew(in: decoded) {
+    /// The names and values of a query, in their order.
+    private static func pairs(of query: RawSpan) throws(Request.Unroutable) -> [RequestParameters.Values.Entry] {
+        var (pairs, start) = ([RequestParameters.Values.Entry](), 0)
+        while start < query.byteCount {
+            let pair = query.extracting(start..<query.offset(of: UInt8(ascii: "&"), from: start))
+            start += pair.byteCount + 1
+            guard !pair.isEmpty else { continue }
+            let mark = pair.offset(of: UInt8(ascii: "="))
+            let name = try decode(pair.extracting(first: mark), in: .query)
+            pairs.append((name, try decode(pair.extracting(droppingFirst: mark + 1), in: .query)))
+        }
+        return pairs
+    }
+
+    private static func decode(_ text: RawSpan, in place: RequestParameters.Place) throws(Request.Unroutable) -> String
+    {
+        if let decoded = String(percentEncoded: text, isInQuery: place == .query), CombiningMarks.areFew(in: decoded) {
             return decoded
         }
-        let part = isInQuery ? "query" : "path"
-        let message = "the \(part) is not valid percent-encoded UTF-8, or has too many combining marks"
+        let message = "the \(place.rawValue) is not valid percent-encoded UTF-8, or has too many combining marks"
         throw Request.Unroutable(error: NodeError(.invalidRequest, message))
-    }
-
-    /// Refuses query parameters that the route does not know, so that a misspelt one is not ignored.
-    private static func check(_ names: some Sequence<String>, repeated: [String], _ endpoint: Endpoint)
-        throws(NodeError)
-    {
-        guard endpoint.operation.tag.dialect.strictness == .strict else { return }
-        let known = endpoint.queryParameters
-        if let unknown = names.filter({ name in !known.contains { $0.name == name } }).min() {
-            let list = known.map(\.name).joined(separator: ", ")
-            throw .badQuery(
-                unknown.shown,
-                "unknown parameter; \(known.isEmpty ? "this route takes none" : "the known ones are \(list)")",
-                code: .unknownField)
-        }
-        if let twice = repeated.first(where: { name in !known.contains { $0.name == name && $0.isList } }) {
-            throw .badQuery(twice, "appears twice; send one value")
-        }
     }
 
     /// Finds the command that a message on `/ws` names.
@@ -179,58 +190,5 @@ package final class Router: Sendable {
         let known = "one of " + Set(commands.map { "\($0.signature.type)" }).sorted().joined(separator: ", ")
         throw json["type"].map { NodeError.expected(known, found: $0).located(at: "type") }
             ?? .invalid(field: "type", "required, \(known)")
-    }
-}
-
-/// The path templates of all routes as a tree of segments.
-private struct PathTree: Sendable {
-    private var literals: [Name: PathTree] = [:]
-    /// The subtree for a `{name}` segment. It has at most one element, and is an array only because a struct cannot
-    /// contain itself.
-    private var variable: [PathTree] = []
-    /// Templates that continue with `{name...}`, grouped by the literal segments that follow it, longest first.
-    private var rests: [(tail: [String], endpoints: [Endpoint])] = []
-    /// The routes of a template that ends here, one for each method.
-    private var endpoints: [Endpoint] = []
-
-    private init() {}
-
-    init(_ all: [Endpoint]) {
-        for endpoint in all { add(endpoint, endpoint.operation.path.split(separator: "/").map { String($0) }[...]) }
-    }
-
-    private mutating func add(_ endpoint: Endpoint, _ template: ArraySlice<String>) {
-        guard let segment = template.first else {
-            precondition(
-                !endpoints.contains { $0.operation.method == endpoint.operation.method }, "\(endpoint.key) twice")
-            return endpoints.append(endpoint)
-        }
-        let rest = template.dropFirst()
-        if segment.hasSuffix("...}") {
-            if let at = rests.firstIndex(where: { $0.tail[...] == rest }) {
-                return rests[at].endpoints.append(endpoint)
-            }
-            rests.append((Array(rest), [endpoint]))
-            rests.sort { $0.tail.count > $1.tail.count }
-        } else if segment.hasPrefix("{") {
-            if variable.isEmpty { variable = [PathTree()] }
-            variable[0].add(endpoint, rest)
-        } else {
-            literals[Name(segment), default: PathTree()].add(endpoint, rest)
-        }
-    }
-
-    /// The routes of a path, and the values of its parameters.
-    func find(_ path: [String], from start: Int = 0) -> (endpoints: [Endpoint], values: [String])? {
-        guard start < path.count else { return endpoints.isEmpty ? nil : (endpoints, []) }
-        if let found = literals[Name(path[start])]?.find(path, from: start + 1) { return found }
-        if !path[start].isEmpty, let found = variable.first?.find(path, from: start + 1) {
-            return (found.endpoints, [path[start]] + found.values)
-        }
-        for (tail, endpoints) in rests where path.count - start > tail.count && path.suffix(tail.count) == tail[...] {
-            let value = path[start..<path.count - tail.count].joined(separator: "/")
-            if !value.isEmpty { return (endpoints, [value]) }
-        }
-        return nil
     }
 }

@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import NodeCore
@@ -45,38 +46,33 @@ extension Router {
         try head.checkOwnHeaders(bytes)
         try head.checkEncoding(bytes)
         let type = bytes.extracting(head.contentType.range)
-        if head.method == .post, prefix.isEmpty, head.query.isEmpty, bytes.equals(head.path.range, "/api/events"),
-            head.header("if-match", in: bytes) == nil, head.header("if-none-match", in: bytes) == nil,
-            head.header("idempotency-key", in: bytes) == nil, head.header("traceparent", in: bytes) == nil,
-            Self.isType(type, Self.json), let endpoint = Request.postEvent.endpoint
-        {
-            return (.postEvent, endpoint, nil)
-        }
         let request = request(head, bytes, under: prefix)
         let endpoint: Endpoint
-        do throws(Request.Unroutable) { endpoint = try request.route.get() } catch {
-            throw Refusal(
-                error: error.error, header: error.allow.map { ("Allow", $0) },
-                dialect: error.dialect)
+        switch request.route {
+        case .success(let found): endpoint = found
+        case .failure(let refusal):
+            throw Refusal(error: refusal.error, header: refusal.allow.map { ("Allow", $0) }, dialect: refusal.dialect)
         }
-        let operation = endpoint.operation
-        // Requiring JSON prevents cross-site forgery. So does an API key, which a page cannot send without a preflight.
+        if !Self.isType(type, Self.json) || !endpoint.acceptsJSON { try checkMediaType(head, bytes, endpoint) }
+        return (request, endpoint, endpoint.readsAgent ? try head.agent(bytes, request.parameters) : nil)
+    }
+
+    /// Requiring JSON prevents cross-site forgery. So does an API key, which a page cannot send without a preflight.
+    private func checkMediaType(_ head: HTTPRequestHead, _ bytes: RawSpan, _ endpoint: Endpoint) throws(Refusal) {
+        // A request that omits an optional body needs no `Content-Type`.
+        guard endpoint.requiresBody || !head.contentType.isEmpty else { return }
+        let (operation, type) = (endpoint.operation, bytes.extracting(head.contentType.range))
         let hasModelKey =
             operation.tag.dialect.readsModelKey
             && (head.header("authorization", in: bytes) ?? head.header("x-api-key", in: bytes)) != nil
-        // A request that omits an optional body needs no `Content-Type`.
-        if let body = operation.body, body.isRequired || !head.contentType.isEmpty, !body.acceptsAnyType,
-            body.mediaType != Operation.json || !(Self.isType(type, Self.json) || hasModelKey),
+        guard let body = operation.body, !body.acceptsAnyType, !(endpoint.acceptsJSON && hasModelKey),
             !operation.bodyTypes.contains(where: { Self.isType(type, Array($0.utf8)) })
-        {
-            let found = head.contentType.isEmpty ? "none" : "\"\(bytes.text(head.contentType.range).prefix(64))\""
-            let form = body.mediaType == Operation.json ? "JSON" : "a form"
-            let message = "the body must be \(form): send Content-Type: \(body.mediaType) (found \(found))"
-            throw Refusal(
-                error: NodeError(.unsupportedMediaType, message, field: "Content-Type"),
-                dialect: operation.tag.dialect)
-        }
-        return (request, endpoint, operation.tag.readsAgent ? try head.agent(bytes, request.parameters) : nil)
+        else { return }
+        let found = head.contentType.isEmpty ? "none" : "\"\(bytes.text(head.contentType.range).prefix(64))\""
+        let form = endpoint.acceptsJSON ? "JSON" : "a form"
+        let message = "the body must be \(form): send Content-Type: \(body.mediaType) (found \(found))"
+        throw Refusal(
+            error: NodeError(.unsupportedMediaType, message, field: "Content-Type"), dialect: operation.tag.dialect)
     }
 
     /// The dialect of a request if it is a model call. The vendors' SDKs show only errors in their own shape.
@@ -87,21 +83,40 @@ extension Router {
     }
 
     private func request(_ head: HTTPRequestHead, _ bytes: RawSpan, under prefix: String = "") -> Request {
-        let target = bytes.text(head.path.range) + (head.query.isEmpty ? "" : "?" + bytes.text(head.query.range))
-        return request(bytes.text(head.methodName.range), target.hasPrefix(prefix) ? target : prefix + target) {
-            head.values(of: $0, in: bytes)
+        let path = bytes.extracting(head.path.range)
+        guard prefix.isEmpty || path.starts(with: prefix.utf8.span.bytes) else {
+            let whole = Array(prefix.utf8) + path.array
+            return request(head, bytes, path: whole.span.bytes)
         }
+        return request(head, bytes, path: path)
+    }
+
+    private func request(_ head: HTTPRequestHead, _ bytes: RawSpan, path: RawSpan) -> Request {
+        let method: Method? =
+            switch head.method {
+            case .get, .head: .get
+            case .post: .post
+            case .put: .put
+            case .patch: .patch
+            case .delete: .delete
+            case .options, .other: nil
+            }
+        return request(
+            method, named: bytes.text(head.methodName.range), path: path, query: bytes.extracting(head.query.range),
+            contentType: bytes.extracting(head.contentType.range)
+        ) { head.values(of: $0, in: bytes) }
     }
 
     private static let json = Array(Operation.json.utf8)
 
     /// Whether a `Content-Type` has this name, with any parameters.
     private static func isType(_ type: RawSpan, _ expected: [UInt8]) -> Bool {
-        type.withUnsafeBytes { type in
-            guard type.count >= expected.count else { return false }
-            for i in 0..<expected.count where type[i] | 0x20 != expected[i] | 0x20 { return false }
-            return type.count == expected.count || [0x3b, 0x20, 0x09].contains(type[expected.count])
-        }
+        type.isEqual(to: expected)
+            || type.withUnsafeBytes { type in
+                guard type.count >= expected.count else { return false }
+                for i in 0..<expected.count where type[i] | 0x20 != expected[i] | 0x20 { return false }
+                return type.count == expected.count || [0x3b, 0x20, 0x09].contains(type[expected.count])
+            }
     }
 }
 

@@ -60,7 +60,7 @@ package enum Audit: Sendable {
         case .unlessOwn(let type, let fields):
             var data: [(key: String, value: JSONValue)] = []
             for place in RequestParameters.Place.allCases {
-                data += parameters[place].sorted { $0.key < $1.key }.map { ($0.key, .string($0.value)) }
+                data += parameters[place].entries.map { ($0.name, .string($0.value)) }
             }
             for field in fields {
                 if let value = input.json[field] { data.append((field, value)) }

@@ -218,7 +218,7 @@ package struct Operation: Sendable {
 }
 
 extension RequestLayout {
-    package init(_ method: Method, _ path: String) {
+    package convenience init(_ method: Method, _ path: String) {
         self.init(pathNames: Operation.names(in: path), hasBody: method != .get && method != .delete)
     }
 }

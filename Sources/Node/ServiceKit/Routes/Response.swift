@@ -73,7 +73,7 @@ package struct Response<Body: JSONRepresentable> {
 
     /// A response with any status and headers.
     package static func with(_ head: Reply, _ body: Body) -> Self {
-        guard let text = body as? any TextBody else { return Self(outcome: .reply(head, body: body.encoded())) }
+        guard Body.self is any TextBody.Type, let text = body as? any TextBody else { return other(head, body) }
         var head = head
         head.content = type(of: text).content
         return Self(outcome: .reply(head, body: text.bytes))
@@ -81,7 +81,11 @@ package struct Response<Body: JSONRepresentable> {
 
     /// A response whose body has the shape that `Route.responding` declares for its status.
     package static func other(_ head: Reply, _ body: some JSONRepresentable) -> Self {
-        Self(outcome: .reply(head, body: body.encoded()))
+        // A response is short-lived, so it can afford a buffer that rarely has to grow.
+        var json: [UInt8] = []
+        json.reserveCapacity(960)
+        body.appendJSON(to: &json)
+        return Self(outcome: .reply(head, body: json))
     }
 
     /// Throws the error. Use it as the `else` argument of `wait`, to fail on timeout.

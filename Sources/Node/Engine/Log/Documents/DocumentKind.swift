@@ -8,12 +8,24 @@ package struct DocumentKind: RawRepresentable, Hashable, Sendable {
     package init(rawValue: String) { self.rawValue = rawValue }
 
     package init(of document: String) {
-        rawValue = String(decoding: document.utf8.prefix { $0 != UInt8(ascii: "/") }, as: UTF8.self)
+        rawValue = document.utf8.span.bytes.withUnsafeBytes { name in
+            String(decoding: name.prefix { $0 != UInt8(ascii: "/") }, as: UTF8.self)
+        }
     }
 
     package var prefix: String { rawValue + "/" }
 
-    package func name(_ key: Name) -> String { prefix + key.text }
+    package func name(_ key: Name) -> String {
+        let (kind, key) = (rawValue.utf8, key.text.utf8)
+        let count = kind.count + 1 + key.count
+        // Each `+` of two strings costs several hundred instructions.
+        return String(unsafeUninitializedCapacity: count) { name in
+            kind.span.withUnsafeBufferPointer { _ = name.initialize(fromContentsOf: $0) }
+            name[kind.count] = UInt8(ascii: "/")
+            key.span.withUnsafeBufferPointer { _ = name[(kind.count + 1)...].initialize(fromContentsOf: $0) }
+            return count
+        }
+    }
 
     /// Splits a document's name into kind and key; nil for a name without a kind.
     package static func split(_ name: RawSpan) -> (kind: DocumentKind, key: Name)? {

@@ -84,7 +84,8 @@ final class Download: ClientTransfer {
     // MARK: - Over HTTP
 
     private func open(_ digest: BlobDigest, _ method: HTTPMethod, _ lines: HTTPHeaderLines) {
-        var (headers, response) = (call.request.parameters.headers, Head(lines: lines))
+        var headers = Dictionary(uniqueKeysWithValues: call.request.parameters.headers.entries)
+        var response = Head(lines: lines)
         // Ranges are defined only for `GET` (RFC 9110, section 14.2).
         if method == .head { headers["Range"] = nil }
         work { [self] in

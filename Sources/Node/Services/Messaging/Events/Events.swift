@@ -13,7 +13,7 @@ package struct Events: Service {
         var (hasLines, isTraced) = (false, false)
         defer { if isTraced { tx.posting.keep(nil) } }
         // Most requests have neither of the route's two headers here, and a loop costs less than lookups by name.
-        for (name, value) in parameters.headers {
+        for (name, value) in parameters.headers.entries {
             if name == "traceparent" {
                 tx.posting.keep(try? TraceContext(json: .string(value)))
                 isTraced = true
