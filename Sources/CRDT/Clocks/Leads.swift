@@ -72,6 +72,7 @@ package struct Leads: Equatable, Sendable {
     /// This node's own offset counts only if it is far above all of those. An offset far above this node's is ignored,
     /// because it comes from a writer whose wall clock is slow.
     private func latestLeadMs(where isWanted: (Change) -> Bool) -> UInt64 {
+        guard !changes.isEmpty || own.leadMs > 0 else { return 0 }
         var known = changes.values.joined().filter { $0.leadMs <= own.leadMs + Self.toleranceMs }
         if own.leadMs > Self.toleranceMs + (known.map(\.leadMs).max() ?? 0) { known.append(own) }
         return known.filter(isWanted).max { ($0.from, $0.leadMs) < ($1.from, $1.leadMs) }?.leadMs ?? 0

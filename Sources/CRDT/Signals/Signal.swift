@@ -161,7 +161,8 @@ package struct Signal: Mergeable, Sendable {
         }
         let at = firstIndex(from: stamp)
         guard at == operations.count || operations[at].stamp != stamp else { return .present }
-        operations.insert(Operation(operation, at: stamp), at: at)
+        let new = Operation(operation, at: stamp)
+        if at == operations.count { operations.append(new) } else { operations.insert(new, at: at) }
         if operations[at].kind == .tune { tunings += 1 }
         refold(from: at, rates: at == operations.count - 1 ? rates : nil)
         return foldBeyondCap() ? .capped : .inserted

@@ -9,6 +9,8 @@ package struct SignalMap: Sendable {
         package let scope: [UInt8]
         package let pattern: [UInt8]
         package let reading: Signal.Reading
+        /// The signal's own reward and decay factors after its last operation.
+        package let rates: SignalRates
     }
 
     /// An element of `slots`: a signal together with its scope and pattern.
@@ -18,6 +20,10 @@ package struct SignalMap: Sendable {
         let pattern: [UInt8]
         /// A hash of scope and pattern, so that equal operations of different signals have different hashes.
         let key: UInt64
+
+        func entry(atMs: UInt64) -> Entry? {
+            signal.reading(atMs: atMs).map { Entry(scope: scope, pattern: pattern, reading: $0, rates: signal.rates) }
+        }
     }
 
     /// The default decay factor per tick for all signals.
@@ -47,6 +53,8 @@ package struct SignalMap: Sendable {
     private var queue = SignalQueue()
     private var minuteHashes = SignalHashes()
     private var nameBytes = 0
+    /// A value that contains an existential is passed by address, instead of being copied for each call.
+    private let staysInPlace: (any Sendable)? = nil
 
     package init(lambda: Double) { self.lambda = lambda }
 
@@ -130,13 +138,16 @@ package struct SignalMap: Sendable {
         slot(scope, pattern).flatMap { slots[$0]!.signal.reading(atMs: atMs) }
     }
 
-    /// Returns a signal's own reward and decay factors, or nil if the signal does not exist at `atMs`. `atMs` must not
-    /// be before `oldestReadableMs`.
-    package func rates(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> SignalRates? {
-        guard let signal = slot(scope, pattern).map({ slots[$0]!.signal }), signal.reading(atMs: atMs) != nil else {
-            return nil
-        }
-        return signal.rates
+    /// Like `reading`, with the signal's names and rates.
+    package func entry(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> Entry? {
+        slot(scope, pattern).flatMap { slots[$0]!.entry(atMs: atMs) }
+    }
+
+    /// Returns a signal's own reward factor, or nil if it has none or does not exist at `atMs`. `atMs` must not be before
+    /// `oldestReadableMs`.
+    package func alpha(scope: RawSpan, pattern: RawSpan, atMs: UInt64) -> Double? {
+        guard let slot = slot(scope, pattern), let alpha = slots[slot]!.signal.rates.alpha else { return nil }
+        return slots[slot]!.signal.reading(atMs: atMs) == nil ? nil : alpha
     }
 
     /// Returns whether the scope has any signal, including faded ones that have not been deleted yet.
@@ -161,9 +172,10 @@ package struct SignalMap: Sendable {
     ) -> [Entry] {
         var found = Selection(by: order, atMost: limit)
         func collect(_ slot: Int32) {
-            let stored = slots[Int(slot)]!
-            guard let reading = stored.signal.reading(atMs: atMs), reading.strength >= minimumStrength else { return }
-            found.offer(Entry(scope: stored.scope, pattern: stored.pattern, reading: reading))
+            guard let entry = slots[Int(slot)]!.entry(atMs: atMs), entry.reading.strength >= minimumStrength else {
+                return
+            }
+            found.offer(entry)
         }
         func collect(scope s: Int) {
             let name = scopes.keys[s]
@@ -335,5 +347,13 @@ package struct SignalMap: Sendable {
             queue.set(slots.count, due: stored.signal.due)
             slots.append(stored)
         }
+    }
+}
+
+extension SignalMap.Entry {
+    /// The entry of a signal that does not exist at `atMs`, with the strength 0.
+    package init(fadedIn scope: [UInt8], pattern: [UInt8], atMs: UInt64) {
+        let reading = Signal.Reading(strength: 0, lastUpdatedMs: atMs)
+        self.init(scope: scope, pattern: pattern, reading: reading, rates: SignalRates())
     }
 }

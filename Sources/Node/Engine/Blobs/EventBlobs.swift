@@ -89,7 +89,7 @@ extension Engine {
         guard !index.isDeleted(position) else { return eraseBlobs(digests) }
         // The store has to see the reference of an upload before that of the event which follows it.
         countDocumentReferences()
-        let keeper = Owner(writer: cluster.log.writer(at: position))
+        let keeper = cluster.log.owner(at: position)
         let kept = digests.map { KeptBlob(digest: $0, keeper: keeper) }
         history.blobs.add(kept, at: position, cluster.log.stamp(at: position), to: &blobs)
     }
@@ -120,7 +120,7 @@ extension Transaction {
     package func blobKeeper(of event: FoundEvent) -> Owner {
         switch event.source {
         case .memory(let position):
-            engine.holds(position) ? Owner(writer: engine.cluster.log.writer(at: position)) : .operator
+            engine.holds(position) ? engine.cluster.log.owner(at: position) : .operator
         case .archive(let archived): Owner(writer: archived.writer)
         }
     }

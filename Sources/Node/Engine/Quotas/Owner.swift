@@ -27,10 +27,12 @@ package struct Owner: Hashable, Comparable, Sendable {
 
     /// The tenant at the start of a name of the form `TENANT.NAME`.
     package static func tenant(of name: String) -> Name? {
-        let head = name.utf8.prefix(37)
-        let isQualified =
-            head.last == UInt8(ascii: ".") && UUID(String(decoding: head.dropLast(), as: UTF8.self)) != nil
-        return isQualified ? Name(bytes: head.dropLast()) : nil
+        var name = name
+        return name.withUTF8 { bytes in
+            guard bytes.count > 36, bytes[36] == UInt8(ascii: ".") else { return nil }
+            let head = UnsafeRawBufferPointer(rebasing: UnsafeRawBufferPointer(bytes)[..<36])
+            return UUID(head.bytes) == nil ? nil : Name(bytes: head)
+        }
     }
 
     /// Whether a credential with this subject would pass for a built-in owner in logs and reports. Only an operator may

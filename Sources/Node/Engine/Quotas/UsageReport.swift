@@ -115,13 +115,20 @@ extension ReplicatedLog {
             return entry.extracting(by).array
         }
     }
+
+    /// The owner of `writer(at:)`.
+    func owner(at position: Int) -> Owner {
+        read(position) { entry in Owner(writer: entry.extracting((try? LogEntry(entry).by) ?? 0..<0)) }
+    }
 }
 
 extension Owner {
     /// The owner of a log entry. Entries do not record roles, so an operator with a token appears under its own name.
-    init(writer: [UInt8]) {
-        let subject = String(decoding: writer, as: UTF8.self)
-        let isOperator = writer.isEmpty || Name(subject) == Owner.operator.name
+    init(writer: [UInt8]) { self.init(writer: writer.span.bytes) }
+
+    fileprivate init(writer: RawSpan) {
+        let subject = writer.string
+        let isOperator = subject.isEmpty || Name(subject) == Owner.operator.name
         self = isOperator ? .operator : Owner(subject: subject, isAuthenticated: true)
     }
 }

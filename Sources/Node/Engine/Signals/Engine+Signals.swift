@@ -8,7 +8,12 @@ extension Engine {
 
     /// The patterns of the signals that a new event updates. A dry run returns an upper bound.
     mutating func patterns(for draft: SEMPDraft, _ bytes: RawSpan, now: Instant) -> [[UInt8]] {
-        let found = draft.ownPatterns(bytes) ?? inheritedPatterns(for: draft, bytes, now: now)
+        var found: [[UInt8]] = []
+        if let pattern = draft.pattern {
+            found = signals.list(of: pattern, bytes)
+        } else if draft.type.adjustsSignals {
+            found = inheritedPatterns(for: draft, bytes, now: now)
+        }
         dryRun?.patterns.formUnion(found)
         return found
     }
@@ -46,6 +51,7 @@ extension Engine {
         let (stamp, json) = (cluster.log.stamp(at: position), json(ofEventAt: position))
         guard let view = known ?? EventView(json.span.bytes) else { return }
         let addedBytes = signals.apply(view, json.span.bytes, at: stamp)
+        guard addedBytes > 0 else { return }
         signals.growth.add(addedBytes, to: owner(ofEventAt: position, stamp), atMs: stamp.milliseconds)
     }
 
@@ -58,7 +64,7 @@ extension Engine {
     @inline(__always) func owner(ofEventAt position: Int, _ stamp: HybridTimestamp) -> Owner {
         // An entry has no role, and no name without a credential, so the current caller is the better source.
         let isOfCaller = stamp.replica == cluster.log.me && !currentRequest.caller.isNode
-        guard isOfCaller else { return Owner(writer: cluster.log.writer(at: position)) }
+        guard isOfCaller else { return cluster.log.owner(at: position) }
         return currentRequest.caller.isOperator ? .operator : currentRequest.caller.owner
     }
 
@@ -101,7 +107,7 @@ extension Engine {
         for key in keys {
             send("signal", to: session, ref: nil, &reaction) { out in
                 out.append(key: "data")
-                signals.append(key, atMs: atMs, documents.leads, into: &out)
+                signals.entry(key, atMs: atMs).append(with: signals.defaults, documents.leads, into: &out)
             }
         }
         meter.charge(bytes: 2 * (reaction.bytes.count - start))

@@ -20,11 +20,21 @@ package struct SignalState: Sendable {
     /// The memory that each owner's events have added to `map`.
     var growth = SignalGrowth()
     var feed = SignalFeed()
+    let defaults: DefaultRates
+    /// The memory for the result of `list(of:_:)`.
+    private var singlePattern: [[UInt8]] = [[]]
 
     /// - Parameter decay: The fraction of a strength that remains after a minute, unless its signal has its own rate.
-    init(decay: Double) { map = SignalMap(lambda: decay) }
+    init(decay: Double) { (map, defaults) = (SignalMap(lambda: decay), DefaultRates(lambda: decay)) }
 
     // MARK: - Events
+
+    /// The patterns of an event that names its own. This allocates nothing if the previous result has been released.
+    mutating func list(of pattern: JSONScanner.Value, _ bytes: RawSpan) -> [[UInt8]] {
+        singlePattern[0].removeAll(keepingCapacity: true)
+        JSONText.canonical(pattern, bytes, into: &singlePattern[0])
+        return singlePattern
+    }
 
     /// Applies an event to the signals that it names, and returns the bytes by which they have grown. Applying it again
     /// changes nothing.
@@ -66,43 +76,12 @@ package struct SignalState: Sendable {
 
     // MARK: - Output
 
-    /// Appends a signal as JSON for clients. A nil reading means that the signal has decayed completely; it is shown
-    /// with strength 0 at `atMs`. `leads` converts the time of its last update to wall time.
-    func append(
-        signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading?, atMs: UInt64, _ leads: Leads,
-        into out: inout [UInt8]
-    ) {
-        // The id is derived from the scope and pattern, so it is the same on every node.
-        let scopeHash = XXH64.hash(scope.span.bytes)
-        let id = UUID(
-            computed: XXH64.hash(pattern.span.bytes, seed: scopeHash),
-            XXH64.hash(pattern.span.bytes, seed: ~scopeHash))
-        out.append(constant: "{\"id\":\"")
-        id.write(into: &out)
-        out.append(constant: "\",\"scope\":\"")
-        out.append(contentsOf: scope)
-        out.append(constant: "\",\"pattern\":\"")
-        out.append(contentsOf: pattern)
-        out.append(constant: "\",\"strength\":")
-        out.append(json: reading?.strength ?? 0)
-        out.append(constant: ",\"last_updated\":\"")
-        ISOTime.write(milliseconds: leads.wallMs(atStampMs: reading?.lastUpdatedMs ?? atMs), into: &out)
-        out.append(constant: "\",\"alpha\":")
-        let rates = map.rates(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
-        out.append(json: rates?.alpha.map(Self.asWritten) ?? Signal.defaultAlpha)
-        out.append(constant: ",\"lambda\":")
-        out.append(json: rates?.lambda.map(Self.asWritten) ?? map.lambda)
-        out.append(UInt8(ascii: "}"))
+    /// A signal with its value at `atMs`. One that has decayed completely has the strength 0 at that time.
+    func entry(_ key: SignalFeed.Key, atMs: UInt64) -> SignalMap.Entry {
+        let (scope, pattern) = (key.scope, key.pattern)
+        return map.entry(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
+            ?? SignalMap.Entry(fadedIn: scope, pattern: pattern, atMs: atMs)
     }
-
-    /// Appends a signal with its value at `atMs`.
-    func append(_ key: SignalFeed.Key, atMs: UInt64, _ leads: Leads, into out: inout [UInt8]) {
-        let reading = map.reading(scope: key.scope.span.bytes, pattern: key.pattern.span.bytes, atMs: atMs)
-        append(signal: key.pattern, in: key.scope, reading, atMs: atMs, leads, into: &out)
-    }
-
-    /// A rate is stored in single precision. Widened, 0.9 would be shown as 0.8999999761581421.
-    private static func asWritten(_ rate: Double) -> Double { Double(Float(rate).description) ?? rate }
 
     func writeMetrics(foldedOperations: Int, into out: inout MetricsWriter) {
         out.gauge("signals", "Known signals, including those that have faded.", map.count)

@@ -16,17 +16,17 @@ extension LogReader {
             view.eachPattern(json) { pattern in
                 let key = SignalFeed.Key(scope: json.extracting(view.address).array, pattern: pattern.array)
                 var text: [UInt8] = []
-                engine.signals.append(key, atMs: atMs, engine.documents.leads, into: &text)
+                append(engine.signals.entry(key, atMs: atMs), into: &text)
                 found.append((key.scope, text))
             }
             return found
         }
     }
 
-    /// Appends a signal as the API shows it. Its pattern and scope are canonical text.
-    package func append(
-        signal pattern: [UInt8], in scope: [UInt8], _ reading: Signal.Reading, atMs: UInt64, into out: inout [UInt8]
-    ) { engine.signals.append(signal: pattern, in: scope, reading, atMs: atMs, engine.documents.leads, into: &out) }
+    /// Appends a signal as the API shows it.
+    package func append(_ signal: SignalMap.Entry, into out: inout [UInt8]) {
+        signal.append(with: engine.signals.defaults, engine.documents.leads, into: &out)
+    }
 }
 
 extension Connections {

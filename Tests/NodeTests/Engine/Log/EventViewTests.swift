@@ -69,7 +69,8 @@ struct EventViewTests {
             let body = Array(Self.event(&rng).utf8)
             let draft = try SEMPDraft(SEMPFields(body.span.bytes), body.span.bytes)
             let signals =
-                (draft.ownPatterns(body.span.bytes) ?? []) + (rng.below(2) == 0 ? [Array("more \\\"text".utf8)] : [])
+                (draft.pattern.map { [JSONText.canonical($0, body.span.bytes)] } ?? [])
+                + (rng.below(2) == 0 ? [Array("more \\\"text".utf8)] : [])
             let stamp = HybridTimestamp(milliseconds: rng.below(1 << 42), counter: 7, replica: ReplicaID(rng.next()))
             let acceptance = Acceptance(
                 stamp: stamp, sequence: 1 + rng.below(1_000),

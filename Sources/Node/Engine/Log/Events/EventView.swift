@@ -153,9 +153,13 @@ package struct EventView: Equatable {
     }
 
     /// Calls `body` with the canonical text of each pattern, in order.
-    func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {
+    @inline(__always) func eachPattern(_ json: RawSpan, _ body: (RawSpan) -> Void) {
         guard updatesSignals else { return }
-        JSONScanner.eachString(in: signals, json) { body(json.extracting($0.inner)) }
+        var scanner = JSONScanner(signals)
+        try? scanner.enterArray(json)
+        while (try? scanner.nextElement(json)) == true, let value = try? scanner.value(json) {
+            if value.kind == .string { body(json.extracting(value.inner)) }
+        }
     }
 }
 

@@ -90,16 +90,10 @@ struct SEMPDraft: EventDraft {
         }
     }
 
-    /// The signals that the event itself names; nil if it inherits them from its ancestors or its scope.
-    func ownPatterns(_ bytes: RawSpan) -> [[UInt8]]? {
-        if let pattern { return [JSONText.canonical(pattern, bytes)] }
-        return type == .reward || type == .penalty ? nil : []
-    }
-
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double? {
         guard type == .reward, details.alpha == nil, let pattern else { return nil }
         return JSONText.withCanonical(scope, bytes) { scope in
-            JSONText.withCanonical(pattern, bytes) { signals.rates(scope: scope, pattern: $0, atMs: atMs)?.alpha }
+            JSONText.withCanonical(pattern, bytes) { signals.alpha(scope: scope, pattern: $0, atMs: atMs) }
         }
     }
 

@@ -21,12 +21,11 @@ struct ExportedSignal: JSONRecord {
         // Rates are stored in single precision. Widened, they could leave their ranges.
         func asWritten(_ rate: Double?) -> Double? { rate.flatMap { Double(Float($0).description) } }
         return signals.entries(scope: nil, pattern: nil, minimumStrength: 0, atMs: atMs).map { entry in
-            let (scope, pattern) = (entry.scope, entry.pattern)
-            let rates = signals.rates(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
+            let (scope, pattern, rates) = (entry.scope, entry.pattern, entry.rates)
             return Self(
                 scope: Name(canonical: scope.span.bytes) ?? "", pattern: Name(canonical: pattern.span.bytes) ?? "",
-                strength: entry.reading.strength, atMs: atMs, alpha: asWritten(rates?.alpha),
-                lambda: asWritten(rates?.lambda))
+                strength: entry.reading.strength, atMs: atMs, alpha: asWritten(rates.alpha),
+                lambda: asWritten(rates.lambda))
         }
     }
 

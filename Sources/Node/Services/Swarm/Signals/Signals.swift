@@ -10,6 +10,9 @@ import ServiceKit
 /// signals (`SignalState`), so this service has no state. Watching signals is an option of the command `subscribe`, which
 /// `Events` also handles.
 package struct Signals: Service {
+    /// The size of a signal with short names, as JSON.
+    private static let usualBytes = 256
+
     package init() {}
 
     /// Lists a page of the signals that match a query and that the caller may read.
@@ -29,9 +32,10 @@ package struct Signals: Service {
             return isReadable
         }
         var (out, count, nameBytes) = ([UInt8(ascii: "[")], 0, 0)
+        out.reserveCapacity(usualBytes * min(found.count, query.page.limit))
         for signal in found.prefix(query.page.limit) where nameBytes < Paging.maximumBytes {
             if count > 0 { out.append(UInt8(ascii: ",")) }
-            tx.events.append(signal: signal.pattern, in: signal.scope, signal.reading, atMs: atMs, into: &out)
+            tx.events.append(signal, into: &out)
             count += 1
             nameBytes += signal.scope.count + signal.pattern.count
         }
@@ -46,13 +50,14 @@ package struct Signals: Service {
         _ path: SignalPath, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Encoded<SignalView>> {
         let (atMs, scope, pattern) = (try moment(path.atMs, tx), path.scope.canonical, path.pattern.canonical)
-        guard let reading = tx.events.signals.reading(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
+        guard let signal = tx.events.signals.entry(scope: scope.span.bytes, pattern: pattern.span.bytes, atMs: atMs)
         else {
             throw .notFound(
                 "no signal for pattern \"\(path.pattern.shown)\" in scope \"\(path.scope.shown)\" at that time")
         }
         var out: [UInt8] = []
-        tx.events.append(signal: pattern, in: scope, reading, atMs: atMs, into: &out)
+        out.reserveCapacity(usualBytes)
+        tx.events.append(signal, into: &out)
         return .with(Reply(status: 200, tick: atMs), Encoded(bytes: out))
     }
 
