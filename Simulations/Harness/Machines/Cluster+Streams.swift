@@ -86,7 +86,7 @@ extension Cluster {
             end.lastArrival = max(end.lastArrival + 1, end.freeAt + delay)
             end.queuedBytes += frame.count
             end.queue.append(frame)
-            end.needsDrain = true
+            end.unreportedBytes += frame.count
             eventQueue.add(.arrival(wire: wire, side: side), at: end.lastArrival)
         }
         scheduleDrain(wire, side)
@@ -111,7 +111,7 @@ extension Cluster {
         guard waiting <= UInt64(Network.drainMark), !(end.isStalled && end.queuedBytes > Network.socketBuffer) else {
             return scheduleDrain(wire, side)
         }
-        wires[wire].ends[side].needsDrain = false
+        wires[wire].ends[side].unreportedBytes = 0
         feed(nodes[end.node], .linkDrained(linkID(wire, side)))
     }
 

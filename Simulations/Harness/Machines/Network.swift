@@ -44,7 +44,7 @@ struct Network {
     static let maxCloseRetries = 30
     /// The number of bytes that a socket accepts while its connection is stalled.
     static let socketBuffer = 256 << 10
-    /// A node gets `Input.linkDrained` when at most this many bytes are waiting to be sent.
+    /// A node gets `Input.linkDrained` when it has written this many bytes, and at most this many are waiting to be sent.
     static let drainMark = 64 << 10
 
     /// The current burst of faults, and the number of bursts so far.
@@ -174,7 +174,9 @@ struct Connection {
         /// The token of the running TCP_USER_TIMEOUT timer; nil if none is running.
         var waiting: Int?
         var waits = 0
-        var needsDrain = false
+        /// The bytes written since the last `Input.linkDrained`.
+        var unreportedBytes = 0
+        var needsDrain: Bool { unreportedBytes >= Network.drainMark }
         var drainIsDue = false
         /// Whether this end was closed gracefully and its queued frames are still being delivered.
         var isFlushing = false

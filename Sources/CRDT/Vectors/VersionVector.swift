@@ -54,6 +54,12 @@ public struct VersionVector: Mergeable, Hashable, Sendable {
         if at < entries.count, entries[at].replica == replica { entries.remove(at: at) }
     }
 
+    /// Removes all entries, and keeps their memory.
+    package mutating func removeAll() { if !entries.isEmpty { entries.removeAll(keepingCapacity: true) } }
+
+    /// Like an assignment, but copies into this vector's own memory. Neither vector then allocates when it next advances.
+    package mutating func replace(with other: VersionVector) { entries.replaceSubrange(0..., with: other.entries) }
+
     /// Takes the maximum position in each log, and returns whether anything changed.
     @discardableResult public mutating func merge(_ other: borrowing VersionVector) -> Bool {
         var changed = false
@@ -101,10 +107,12 @@ extension VersionVector {
 
     /// Appends the number of entries as a varint, then each entry as an 8-byte replica id and a varint sequence number.
     public func encode(into out: inout [UInt8]) {
-        out.append(varint: UInt64(entries.count))
-        for entry in entries {
-            out.append(replica: entry.replica)
-            out.append(varint: entry.sequence)
+        out.append(atMost: 10 + 18 * entries.count) { out in
+            out.append(varint: UInt64(entries.count))
+            for entry in entries {
+                out.append(littleEndian: entry.replica.rawValue)
+                out.append(varint: entry.sequence)
+            }
         }
     }
 

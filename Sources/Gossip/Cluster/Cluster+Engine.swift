@@ -89,7 +89,7 @@ extension Cluster {
     }
 
     /// Asks linked peers to report as soon as they have applied the entries in `wanted`. The results appear in
-    /// `replication.readers` and `replication.heads`, and `replication.reportCount` signals changes.
+    /// `replication.readers`, and `replication.reportCount` signals changes.
     package mutating func requestConfirmation(
         for wanted: VersionVector, durableOnly: Bool, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]
     ) {

@@ -23,7 +23,7 @@ package struct Cluster: Sendable {
         case dialFailed(Address, isRefused: Bool = false)
         /// One whole frame has arrived.
         case linkFrame(LinkID)
-        /// The transport has sent all bytes written to this link.
+        /// The transport has sent nearly all bytes written to this link. It may omit this input for less than 64 KiB.
         case linkDrained(LinkID)
         /// The link is closed.
         case linkClosed(LinkID)
@@ -626,7 +626,7 @@ package struct Cluster: Sendable {
     }
 
     mutating func push(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        for i in replication.links.indices { replication.push(i, into: &replicationEffects, &out) }
+        replication.push(into: &replicationEffects, &out)
         flushReplication(now: now, into: &effects, &out)
     }
 

@@ -198,7 +198,8 @@ extension Cluster {
     mutating func noteName(of peer: Member) {
         let namesakes = membership.records.all(named: peer.name).map(\.member).filter { $0.gossip != peer.gossip }
         let isShared = peer.name == membership.me.name || namesakes.contains { mesh.link(to: $0.replica) != nil }
-        if isShared, membership.sharedNames.count < membership.limits.gone { membership.sharedNames.insert(peer.name) }
+        guard isShared, membership.sharedNames.count < membership.limits.gone else { return }
+        if membership.sharedNames.insert(peer.name).inserted { memberChanges += 1 }
     }
 
     /// Records that a peer has sent its member table to this node, which counts towards this node's admission as a

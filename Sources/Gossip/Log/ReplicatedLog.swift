@@ -156,6 +156,9 @@ import CRDT
     private var retentionDueMs: UInt64?
     /// A scratch buffer for the dependencies of the entry being written.
     private var dependencies: [VersionVector.Entry] = []
+    /// A value that contains an existential is passed by address. Without this field, most calls first copy the log's
+    /// hundreds of bytes, and so do those of the types that contain it.
+    private let staysInPlace: (any Sendable)? = nil
 
     package init(me: ReplicaID, retention: Retention) {
         self.me = me
@@ -230,8 +233,7 @@ import CRDT
     package func floorHash(of slot: Int) -> UInt64 { logs[slot].floorHash }
     /// The position of an entry; nil if it is not stored.
     package func position(slot: Int, sequence: UInt64) -> Int? {
-        let positions = logs[slot].positions
-        return sequence >= UInt64(positions.start) && sequence < UInt64(positions.end) ? positions[Int(sequence)] : nil
+        sequence >= floor(of: slot) && sequence <= head(of: slot) ? logs[slot].positions[Int(sequence)] : nil
     }
 
     /// The running hash of a log at one of its entries; nil if that entry is too old to be stored or has not arrived

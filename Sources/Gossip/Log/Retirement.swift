@@ -86,6 +86,8 @@ extension ReplicatedLog {
     /// Whether a node with this version vector has applied an entry. If the entry's log has ended, the vector may show
     /// that only indirectly, by including the entry that retired the log.
     private func covers(_ vector: VersionVector, _ entry: VersionVector.Entry) -> Bool {
+        if vector[entry.replica] >= entry.sequence { return true }
+        guard isRetired(entry.replica) else { return false }
         var (open, seen) = ([entry], Set<VersionVector.Entry>())
         while let entry = open.popLast() {
             if vector[entry.replica] >= entry.sequence { return true }
@@ -161,6 +163,7 @@ extension Replication {
                 links[i].vector.remove(retired)
                 links[i].confirmed.vector.remove(retired)
                 links[i].reported.remove(retired)
+                links[i].requested.remove(retired)
                 links[i].ahead?.vector.remove(retired)
             }
             stability.removeLog(retired)

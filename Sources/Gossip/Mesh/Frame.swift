@@ -16,18 +16,18 @@ package enum Frame {
     /// Starts a frame and returns its offset. The caller appends the body next.
     static func begin(_ type: FrameType, into out: inout [UInt8]) -> Int {
         let start = out.count
-        out.append(littleEndian: UInt32(0))
-        out.append(type.rawValue)
+        out.append(atMost: 5) { header in
+            header.append(littleEndian: UInt32(0))
+            header.append(type.rawValue)
+        }
         return start
     }
 
     /// Ends a frame: fills in the checksum and returns the range of the frame.
     static func end(_ start: Int, into out: inout [UInt8]) -> Range<Int> {
-        let sum = out.withUnsafeBytes { XXH64.hash(UnsafeRawBufferPointer(rebasing: $0[(start + 4)...]), seed: 0) }
-        var low = UInt32(truncatingIfNeeded: sum)
-        for i in 0..<4 {
-            out[start + i] = UInt8(truncatingIfNeeded: low)
-            low >>= 8
+        out.withUnsafeMutableBytes { bytes in
+            let sum = XXH64.hash(UnsafeRawBufferPointer(rebasing: bytes[(start + 4)...]), seed: 0)
+            bytes.storeBytes(of: UInt32(truncatingIfNeeded: sum).littleEndian, toByteOffset: start, as: UInt32.self)
         }
         return start..<out.count
     }
@@ -171,7 +171,7 @@ package struct Hello: Sendable {
     }
 
     /// The hello that this node sends.
-    init(cluster: String, greeting: Mesh.Greeting, log: borrowing ReplicatedLog) {
+    init(cluster: String, greeting: Mesh.Greeting, log: ReplicatedLog) {
         ownLog = log.me
         self.cluster = cluster
         member = greeting.member

@@ -252,7 +252,7 @@ package struct Mesh: Sendable {
 
     /// Handles a newly opened TCP connection by sending this node's hello.
     package mutating func opened(
-        _ id: LinkID, dialled: Address?, greeting: Greeting, log: borrowing ReplicatedLog, now: Instant,
+        _ id: LinkID, dialled: Address?, greeting: Greeting, log: ReplicatedLog, now: Instant,
         into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         guard !isLeaving, links.count(where: { $0.peer == nil }) < Self.maximumPendingHandshakes else {

@@ -10,6 +10,9 @@ import CRDT
 /// A frame never ends inside a request, because the receiver treats the part of a request that is in one frame as
 /// complete.
 package struct EntryWriter {
+    /// Two tags, an id and two varints.
+    private static let maximumOverhead = 30
+
     private var replica: ReplicaID?
     private var next: UInt64 = 0
 
@@ -19,7 +22,7 @@ package struct EntryWriter {
 
     /// Appends a stored entry and the following entries of the same request. Returns the last sequence number written.
     mutating func append(
-        requestAt first: UInt64, slot: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]
+        requestAt first: UInt64, slot: Int, of log: ReplicatedLog, into out: inout [UInt8]
     ) -> UInt64 {
         let start = out.count
         var sequence = first
@@ -33,7 +36,7 @@ package struct EntryWriter {
     }
 
     /// Appends the entry at a position, which must still be stored.
-    package mutating func append(_ position: Int, of log: borrowing ReplicatedLog, into out: inout [UInt8]) {
+    package mutating func append(_ position: Int, of log: ReplicatedLog, into out: inout [UInt8]) {
         let record = log.record(at: position)
         let writer = log.replica(in: Int(record.slot))
         log.read(position) { append(writer, record.sequence, $0, into: &out) }
@@ -41,16 +44,18 @@ package struct EntryWriter {
 
     /// Appends an entry of a log.
     package mutating func append(_ writer: ReplicaID, _ sequence: UInt64, _ entry: RawSpan, into out: inout [UInt8]) {
-        if writer != replica || sequence != next {
-            out.append(0)
-            out.append(replica: writer)
-            out.append(varint: sequence)
-            replica = writer
+        let continuesLog = writer == replica && sequence == next
+        (replica, next) = (writer, sequence + 1)
+        out.append(atMost: Self.maximumOverhead + entry.byteCount) { out in
+            if !continuesLog {
+                out.append(0)
+                out.append(littleEndian: writer.rawValue)
+                out.append(varint: sequence)
+            }
+            out.append(1)
+            out.append(varint: UInt64(entry.byteCount))
+            out.append(copying: entry)
         }
-        next = sequence + 1
-        out.append(1)
-        out.append(varint: UInt64(entry.byteCount))
-        out.append(copying: entry)
     }
 }
 

@@ -43,38 +43,41 @@ extension Replication {
 
     // MARK: - Requesting reports
 
-    /// Requests a report from linked peers as soon as they have applied these entries. Skips peers that have already
-    /// reported them.
+    /// Requests a report from linked peers as soon as they have applied these entries. The requests of a burst are sent
+    /// together at its end.
     package mutating func requestConfirmation(
         for wanted: VersionVector, durableOnly: Bool, into effects: inout [Effect], _ out: inout [UInt8]
     ) {
         if durableOnly { awaited.byDurable.merge(wanted) } else { awaited.byAll.merge(wanted) }
-        for i in links.indices where !durableOnly || links[i].hello.member.isDurable {
-            sendConfirm(i, for: wanted, into: &effects, &out)
-        }
+        if burst == nil { sendConfirmRequests(into: &effects, &out) }
     }
 
     /// Cancels all requests made with `requestConfirmation`.
-    package mutating func cancelConfirmations() { awaited = Awaited() }
-
-    /// Sends all outstanding confirmation requests to a newly linked peer.
-    mutating func repeatConfirmRequests(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
-        var wanted = awaited.byAll
-        if links[i].hello.member.isDurable { wanted.merge(awaited.byDurable) }
-        sendConfirm(i, for: wanted, into: &effects, &out)
+    package mutating func cancelConfirmations() {
+        awaited.byAll.removeAll()
+        awaited.byDurable.removeAll()
     }
 
-    private mutating func sendConfirm(
-        _ i: Int, for wanted: VersionVector, into effects: inout [Effect], _ out: inout [UInt8]
-    ) {
-        var lacking = VersionVector()
-        for entry in wanted.entries where log.head(of: entry.replica, in: links[i].confirmed.vector) < entry.sequence {
-            lacking.advance(entry.replica, to: entry.sequence)
+    /// Asks each peer for the awaited entries that it has neither confirmed nor been asked for over its link.
+    mutating func sendConfirmRequests(into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard !awaited.byAll.entries.isEmpty || !awaited.byDurable.entries.isEmpty else { return }
+        for i in links.indices {
+            listed.removeAll()
+            listUnrequested(of: awaited.byAll, at: i)
+            if links[i].hello.member.isDurable { listUnrequested(of: awaited.byDurable, at: i) }
+            guard !listed.entries.isEmpty else { continue }
+            links[i].requested.merge(listed)
+            let start = Frame.begin(.confirm, into: &out)
+            listed.encode(into: &out)
+            finish(start, i, into: &effects, &out)
         }
-        guard !lacking.entries.isEmpty else { return }
-        let start = Frame.begin(.confirm, into: &out)
-        lacking.encode(into: &out)
-        finish(start, i, into: &effects, &out)
+    }
+
+    private mutating func listUnrequested(of wanted: VersionVector, at i: Int) {
+        for entry in wanted.entries where links[i].requested[entry.replica] < entry.sequence {
+            guard log.head(of: entry.replica, in: links[i].confirmed.vector) < entry.sequence else { continue }
+            listed.advance(entry.replica, to: entry.sequence)
+        }
     }
 
     // MARK: - Sending requested reports
@@ -93,13 +96,14 @@ extension Replication {
         guard hasConfirmRequests else { return }
         hasConfirmRequests = false
         for i in links.indices where links[i].hasConfirmRequest {
-            let asked = links[i].toConfirm
-            if asked.entries.contains(where: { links[i].reported[$0.replica] < log.head(of: $0.replica) }) {
-                sendReport(i, whole: false, clock, into: &effects, &out)
+            var hasAdvanced = false
+            for at in links[i].toConfirm.entries.indices.reversed() {
+                let entry = links[i].toConfirm.entries[at]
+                let head = log.head(of: entry.replica)
+                if links[i].reported[entry.replica] < head { hasAdvanced = true }
+                if entry.sequence <= head { links[i].toConfirm.remove(entry.replica) }
             }
-            for entry in asked.entries where log.hasRead(entry.replica, entry.sequence) {
-                links[i].toConfirm.remove(entry.replica)
-            }
+            if hasAdvanced { sendReport(i, whole: false, clock, into: &effects, &out) }
             if links[i].hasConfirmRequest { hasConfirmRequests = true }
         }
     }
@@ -118,28 +122,21 @@ extension Replication {
     /// The peers that have reported that they have applied all of these entries, sorted by id.
     package func readers(of wanted: VersionVector) -> [Reader] {
         var found: [Reader] = []
-        eachReport { reader, vector in if log.covers(vector, wanted) { found.append(reader) } }
+        eachReader(of: wanted) { found.append($0) }
         return found.sorted { $0.peer < $1.peer }
     }
 
-    /// How far each peer has applied a log, by its reports; in no particular order.
-    package func heads(of replica: ReplicaID) -> [(reader: Reader, head: UInt64)] {
-        var found: [(Reader, UInt64)] = []
-        eachReport { reader, vector in found.append((reader, log.head(of: replica, in: vector))) }
-        return found
-    }
-
-    /// Calls `body` with the last report of each peer. The report of a durable peer stays valid when its link closes,
-    /// because the entries are on its disk.
-    private func eachReport(_ body: (Reader, VersionVector) -> Void) {
-        for link in links {
-            guard let skipped = link.confirmed.skipped else { continue }
-            let reader = Reader(peer: link.peer, isDurable: link.hello.member.isDurable, skipped: skipped)
-            body(reader, link.confirmed.vector)
+    /// Calls `body` with each of the `readers`, in no particular order. The report of a durable peer stays valid when its
+    /// link closes, because the entries are on its disk.
+    package func eachReader(of wanted: VersionVector, _ body: (Reader) -> Void) {
+        for i in links.indices where log.covers(links[i].confirmed.vector, wanted) {
+            guard let skipped = links[i].confirmed.skipped else { continue }
+            body(Reader(peer: links[i].peer, isDurable: links[i].hello.member.isDurable, skipped: skipped))
         }
-        for (peer, confirmed) in lastReported where !links.contains(where: { $0.peer == peer }) {
-            guard let skipped = confirmed.skipped else { continue }
-            body(Reader(peer: peer, isDurable: true, skipped: skipped), confirmed.vector)
+        guard !lastReported.isEmpty else { return }
+        for (peer, confirmed) in lastReported where log.covers(confirmed.vector, wanted) {
+            guard let skipped = confirmed.skipped, !links.contains(where: { $0.peer == peer }) else { continue }
+            body(Reader(peer: peer, isDurable: true, skipped: skipped))
         }
     }
 

@@ -25,8 +25,13 @@ extension Replication {
             request.removeAll(keepingCapacity: true)
             received = request
         }
+        // Consecutive requests mostly belong to one log, whose slot is looked up once.
+        var current: (replica: ReplicaID, slot: Int)?
         while let first = try reader.next(&cursor, bytes) {
-            let head = log.head(of: first.replica)
+            if current?.replica != first.replica {
+                current = log.knownSlot(of: first.replica).map { (first.replica, $0) }
+            }
+            let head = current.map { log.head(of: $0.slot) } ?? log.head(of: first.replica)
             request.removeAll(keepingCapacity: true)
             var entry = first
             while true {
@@ -42,7 +47,7 @@ extension Replication {
             // Ignore placeholders for lost entries here. The sender's state may include the effects of the lost entry,
             // so a placeholder is accepted only together with that state, in a snapshot.
             guard let first = request.first, first.header.kind != .lost else { continue }
-            let slot = try slot(ofPeers: entry.replica)
+            let slot = if let current { current.slot } else { try self.slot(ofPeers: entry.replica) }
             // The peer has entries of this node's own log that this node never wrote. Only a clone of this process can
             // have written them, so the log is forked.
             guard slot != log.mine else { return fork(slot, seenAt: i, into: &effects) }

@@ -9,11 +9,7 @@ extension Replication {
     ) -> Int {
         let position = log.write(kind, joinsPrevious: hasWrittenInRequest, time: time, body: body, by: by)
         isReportDue = true
-        if openRequests > 0 {
-            hasWrittenInRequest = true
-        } else {
-            for i in links.indices { push(i, into: &effects, &out) }
-        }
+        if openRequests > 0 { hasWrittenInRequest = true } else { push(into: &effects, &out) }
         return position
     }
 
@@ -41,9 +37,7 @@ extension Replication {
         guard openRequests == 0 else { return false }
         let hasWritten = exchange(&hasWrittenInRequest, with: false)
         guard burst == nil else { return false }
-        for i in links.indices where hasWritten || links[i].phase.isRepairing {
-            sendNewEntries(i, now: now, into: &effects, &out)
-        }
+        sendNewEntries(now: now, into: &effects, &out)
         return hasWritten || !effects.isEmpty
     }
 
@@ -60,33 +54,48 @@ extension Replication {
     /// they are sent.
     var postponesRetention: Bool { burst.map { log.heldBytes < $0.maximumHeldBytes } ?? false }
 
-    /// Ends a batch of requests, and sends all of their entries to the peers.
+    /// Ends a batch of requests, and sends all of their entries to the peers, with one request for confirmation.
     mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         burst = nil
-        for i in links.indices { sendNewEntries(i, now: now, into: &effects, &out) }
+        sendConfirmRequests(into: &effects, &out)
+        sendNewEntries(now: now, into: &effects, &out)
     }
 
-    private mutating func sendNewEntries(_ i: Int, now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
-        continueRepair(i, now: now, into: &effects, &out)
-        push(i, into: &effects, &out)
+    private mutating func sendNewEntries(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        for i in links.indices where links[i].phase.isRepairing { continueRepair(i, now: now, into: &effects, &out) }
+        push(into: &effects, &out)
     }
 
-    mutating func push(_ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
+    /// Sends each peer the entries of this node's log that it has not been sent yet, as far as its link takes them. Peers
+    /// that are equally far share their frames, so an entry is normally copied and hashed once for all of them.
+    mutating func push(into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard openRequests == 0 else { return }
         let head = log.head(of: log.mine)
-        guard openRequests == 0, !links[i].phase.isRepairing,
-            links[i].pushed < head, links[i].unsentBytes < Self.unsentLimitBytes
-        else { return }
-        if links[i].pushed + 1 < log.floor(of: log.mine) {
-            // Retention has dropped the next entries for this slow peer. It will request them and receive a snapshot.
-            links[i].pushed = head
-            return
+        for i in links.indices {
+            while links[i].takesPush(through: head) {
+                let first = links[i].pushed + 1
+                guard first >= log.floor(of: log.mine) else {
+                    // Retention has dropped the next entries for this slow peer. It will request them and receive a
+                    // snapshot.
+                    links[i].pushed = head
+                    break
+                }
+                let (frame, last) = encodeOwnEntries(from: first, into: &out)
+                for j in i..<links.count where links[j].pushed + 1 == first && links[j].takesPush(through: head) {
+                    links[j].pushed = last
+                    send(frame, to: j, into: &effects)
+                }
+            }
         }
-        let start = Frame.begin(.entries, into: &out)
-        var writer = EntryWriter()
-        while links[i].pushed < head, out.count - start < Self.repairFrameBytes {
-            links[i].pushed = writer.append(requestAt: links[i].pushed + 1, slot: log.mine, of: log, into: &out)
+    }
+
+    /// Appends one frame with entries of this node's log. Returns its range, and the sequence number of its last entry.
+    private func encodeOwnEntries(from first: UInt64, into out: inout [UInt8]) -> (frame: Range<Int>, last: UInt64) {
+        let (start, head) = (Frame.begin(.entries, into: &out), log.head(of: log.mine))
+        var (writer, last) = (EntryWriter(), first - 1)
+        while last < head, out.count - start < Self.repairFrameBytes {
+            last = writer.append(requestAt: last + 1, slot: log.mine, of: log, into: &out)
         }
-        finish(start, i, into: &effects, &out)
-        if links[i].pushed < head { push(i, into: &effects, &out) }
+        return (Frame.end(start, into: &out), last)
     }
 }

@@ -88,7 +88,7 @@ package struct Replication: Sendable {
         var reported: VersionVector
         /// The skipped entries that this node last reported to the peer; nil if its hello has announced a report.
         var reportedSkipped: EntrySet?
-        /// Bytes that the transport has not sent yet.
+        /// An upper bound for the bytes that the transport has not sent yet.
         var unsentBytes = 0
         var phase = LinkPhase.streaming
         /// The entries that the peer has reported and this node lacks, and when that was first noticed.
@@ -99,6 +99,8 @@ package struct Replication: Sendable {
         var compared: UInt64 = 0
         /// Entries that the peer wants acknowledged as soon as this node has applied them.
         var toConfirm = VersionVector()
+        /// Entries that this node has asked the peer to acknowledge in that way.
+        var requested = VersionVector()
         /// When this node sent its outstanding request for the peer's current version vector. `completedPoll` is when
         /// it sent the last such request that got a response.
         var openPoll: Instant?
@@ -129,6 +131,11 @@ package struct Replication: Sendable {
             return stateDue == nil
         }
         var hasConfirmRequest: Bool { !toConfirm.entries.isEmpty }
+
+        /// Whether entries of this node's log, which ends at `head`, can be pushed now.
+        @inline(__always) func takesPush(through head: UInt64) -> Bool {
+            pushed < head && unsentBytes < Replication.unsentLimitBytes && !phase.isRepairing
+        }
     }
 
     /// Entries are sent while the transport holds fewer unsent bytes than this.
@@ -190,6 +197,8 @@ package struct Replication: Sendable {
     var burst: Burst?
     /// A scratch buffer for the request that is being received. Empty between calls.
     var received: [ReceivedEntry] = []
+    /// A scratch buffer for the vector of a `have` or `confirm` frame that is being sent.
+    var listed = VersionVector()
     /// The first peer linked since the start, and its version vector at that time.
     private var firstPeer: (id: ReplicaID, vector: VersionVector)?
     /// For each log that may soon be declared ended, the time when its writer was first found to be gone.
@@ -317,8 +326,8 @@ package struct Replication: Sendable {
         checkHashes(hello.vector, hello.hashes, of: i, now: now, into: &effects)
         stability.claim(links[i].peer, hello.vector, time: clampedFloor(hello.lastTime, clockMs: clockMs), log: log)
         reportSkipped(i, into: &effects, &out)
-        push(i, into: &effects, &out)
-        repeatConfirmRequests(i, into: &effects, &out)
+        push(into: &effects, &out)
+        sendConfirmRequests(into: &effects, &out)
         if canRequestRepair, lacks(hello.vector) { want(i, now: now, into: &effects, &out) }
         noteAhead(i, now: now)
     }
@@ -360,7 +369,7 @@ package struct Replication: Sendable {
         if links[i].phase.isRepairing {
             continueRepair(i, now: now, into: &effects, &out)
         } else {
-            push(i, into: &effects, &out)
+            push(into: &effects, &out)
         }
     }
 
@@ -584,25 +593,27 @@ package struct Replication: Sendable {
         _ out: inout [UInt8]
     ) {
         reportSkipped(i, into: &effects, &out)
-        var news = VersionVector()
-        let vector = log.vector
-        for entry in vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {
-            news.advance(entry.replica, to: entry.sequence)
+        listed.removeAll()
+        for entry in log.vector.entries where whole || links[i].reported[entry.replica] < entry.sequence {
+            listed.advance(entry.replica, to: entry.sequence)
         }
-        guard whole || !news.entries.isEmpty || evenIfSame || !flags.isEmpty else { return }
-        links[i].reported = vector
+        guard whole || !listed.entries.isEmpty || evenIfSame || !flags.isEmpty else { return }
+        links[i].reported.replace(with: log.vector)
         let start = Frame.begin(.have, into: &out)
         out.append(flags.union(whole ? .whole : []).rawValue)
         out.append(littleEndian: clock.time)
-        news.encode(into: &out)
-        if whole { log.encodeHashes(of: news, into: &out) }
+        listed.encode(into: &out)
+        if whole { log.encodeHashes(of: listed, into: &out) }
         finish(start, i, into: &effects, &out)
     }
 
     mutating func finish(_ start: Int, _ i: Int, into effects: inout [Effect], _ out: inout [UInt8]) {
-        let range = Frame.end(start, into: &out)
-        links[i].unsentBytes += range.count
-        effects.append(.write(links[i].id, range))
+        send(Frame.end(start, into: &out), to: i, into: &effects)
+    }
+
+    mutating func send(_ frame: Range<Int>, to i: Int, into effects: inout [Effect]) {
+        links[i].unsentBytes += frame.count
+        effects.append(.write(links[i].id, frame))
     }
 
     func index(of id: LinkID) -> Int? { links.indices.first { links[$0].id == id } }

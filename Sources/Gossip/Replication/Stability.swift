@@ -30,6 +30,17 @@ struct Stability: Sendable {
         var unread: VersionVector?
         /// A hybrid timestamp. All entries that can still arrive from this member have later timestamps.
         var stampFloor: UInt64 = 0
+
+        /// `isRead` tells whether this node has applied all entries of `reported`.
+        mutating func claim(_ reported: VersionVector, time: UInt64, isRead: Bool) {
+            vector.merge(reported)
+            unread = isRead ? nil : reported
+            if isRead {
+                stampFloor = max(stampFloor, time)
+            } else if claimed == nil {
+                claimed = Cut(time: time, vector: reported)
+            }
+        }
     }
 
     /// The points in history up to which one kind of data (`Replication.Purpose`) may later be garbage-collected,
@@ -87,17 +98,9 @@ struct Stability: Sendable {
 
     /// Records a peer's report: it has applied `vector`, and all entries that it sends beyond that have timestamps
     /// after `time`.
-    mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64, log: borrowing ReplicatedLog) {
-        var state = peers[peer] ?? Peer()
-        state.vector.merge(vector)
-        state.unread = vector
-        if log.hasRead(vector) {
-            state.unread = nil
-            state.stampFloor = max(state.stampFloor, time)
-        } else if state.claimed == nil {
-            state.claimed = Cut(time: time, vector: vector)
-        }
-        peers[peer] = state
+    mutating func claim(_ peer: ReplicaID, _ vector: VersionVector, time: UInt64, log: ReplicatedLog) {
+        let isRead = log.hasRead(vector)
+        peers[peer, default: Peer()].claim(vector, time: time, isRead: isRead)
     }
 
     /// Suspends garbage collection when a new member appears, by marking all recorded cuts as not yet stable. Otherwise
@@ -125,7 +128,7 @@ struct Stability: Sendable {
     /// Records the current point in history as a `Cut`, and determines which earlier ones all members have reached.
     /// `known` lists all other members that may still send entries. `ownFloor` is a lower bound for this node's future
     /// timestamps, and `clockMs` is the clock that it takes them from.
-    mutating func advance(known: [ReplicaID], ownFloor: UInt64, clockMs: UInt64, log: borrowing ReplicatedLog) {
+    mutating func advance(known: [ReplicaID], ownFloor: UInt64, clockMs: UInt64, log: ReplicatedLog) {
         if let floor = self.known.subtracting(known).map({ peers[$0]?.stampFloor ?? 0 }).min() {
             noteDeparture(stampFloor: floor)
         }
@@ -166,7 +169,7 @@ struct Stability: Sendable {
         }
     }
 
-    private mutating func take(_ complete: UInt64, _ i: Int, _ log: borrowing ReplicatedLog) {
+    private mutating func take(_ complete: UInt64, _ i: Int, _ log: ReplicatedLog) {
         guard complete > (rings[i].cuts.last?.time ?? 0) + spacing(i) else { return }
         thinCuts(i)
         rings[i].cuts.append(Cut(time: complete, vector: log.vector))

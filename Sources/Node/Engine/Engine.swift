@@ -51,7 +51,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Writes that wait until enough nodes have them.
     var acks = AckWaits()
     /// Set while a burst of posts with an ack level is handled.
-    var ackBurst: AckBurst?
+    var isInAckBurst = false
     var pipelinedReplies = PipelinedReplies()
     /// The state needed to complete deferred responses.
     var deferrals: [RequestID: Deferral] = [:]
@@ -162,6 +162,7 @@ package struct Engine: ~Copyable, Sendable {
         precondition(!cluster.hasWrittenInRequest, "a request that wrote before position \(end) is still open")
         currentRequest.checkInvariants()
         cluster.checkInvariants()
+        acks.tally?.checkInvariants(cluster, settings.hosts)
         transfers.checkInvariants()
         history.archive?.checkInvariants()
         sessions.checkInvariants()

@@ -22,10 +22,17 @@ package struct HTTPHeaderLines: Sendable {
 
     /// Adds a header whose value is given as bytes, with the same replacement.
     package mutating func add(_ name: StaticString, _ value: RawSpan) {
-        name.withUTF8Buffer { bytes += $0 }
-        bytes += ": ".utf8
-        value.withUnsafeBytes { bytes += $0.lazy.map { $0 < 32 || $0 == 127 ? 32 : $0 } }
-        bytes += "\r\n".utf8
+        bytes.append(addingCapacity: name.utf8CodeUnitCount + value.byteCount + 4) { line in
+            for at in 0..<name.utf8CodeUnitCount { line.append(name.utf8Start[at]) }
+            line.append(UInt8(ascii: ":"))
+            line.append(UInt8(ascii: " "))
+            for at in 0..<value.byteCount {
+                let byte = value.unsafeLoad(fromByteOffset: at, as: UInt8.self)
+                line.append(byte < 32 || byte == 127 ? 32 : byte)
+            }
+            line.append(UInt8(ascii: "\r"))
+            line.append(UInt8(ascii: "\n"))
+        }
     }
 
     package var isEmpty: Bool { bytes.isEmpty }

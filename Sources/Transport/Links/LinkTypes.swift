@@ -19,7 +19,8 @@ package protocol LinksHandler: AnyObject {
     func handshakeFailed(_ remote: SocketAddress, reason: String)
     /// A complete frame has arrived. `body` excludes the length prefix and is valid only during this call.
     func linkFrame(_ link: TransportLinkID, _ body: RawSpan)
-    /// After frames were written, the link's pending output has fallen below `LinkSettings.drainedBytes`.
+    /// The link has sent at least `LinkSettings.drainedBytes` since the last call, and less than that is pending. A handler
+    /// that pauses after a larger amount is therefore always called again.
     func linkDrained(_ link: TransportLinkID)
     /// An open link was closed by either side.
     func linkClosed(_ link: TransportLinkID)

@@ -72,9 +72,8 @@ package final class Links: EventHandler, LoopObserver {
         var isFull = false
         var isDirty = false
         var isDead = false
-        /// Whether to call `LinksHandler.linkDrained` once the pending output has fallen below
-        /// `LinkSettings.drainedBytes`.
-        var needsDrainedCall = false
+        /// The bytes of frames that were sent since the last call of `LinksHandler.linkDrained`.
+        var unreportedBytes = 0
         /// The timeout of the dial, handshake or hang-up in progress, in microseconds of the loop's clock.
         var deadline = UInt64.max
         /// The last flush: its time in microseconds, the value of `framesOut` then, and its size.
@@ -370,27 +369,27 @@ package final class Links: EventHandler, LoopObserver {
             for case let link? in links where now >= link.deadline { markDead(link) }
         }
         guard !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty else { return }
-        var waiting: [Int] = []
-        defer { dirty += waiting }
-        for _ in 0..<8 where !dirty.isEmpty || !dead.isEmpty || !failedDials.isEmpty {
-            let slots = dirty
-            dirty.removeAll(keepingCapacity: true)
-            for slot in slots {
-                guard let link = links[slot], link.isDirty else { continue }
+        // The first `waiting` elements of `dirty` are the links that wait for more frames.
+        var waiting = 0
+        for _ in 0..<8 where dirty.count > waiting || !dead.isEmpty || !failedDials.isEmpty {
+            // A flush calls the handler, which may append to `dirty`.
+            let end = dirty.count
+            for at in waiting..<end {
+                guard let link = links[dirty[at]], link.isDirty else { continue }
                 if waitsForMore(link, now: now) {
-                    waiting.append(slot)
+                    dirty[waiting] = dirty[at]
+                    waiting += 1
                     continue
                 }
                 link.isDirty = false
                 link.lastFlush = (now, link.framesOut, link.output.count)
                 if !link.isFull { flush(link) }
             }
-            let gone = dead
-            dead.removeAll(keepingCapacity: true)
-            for slot in gone { if let link = links[slot], link.isDead { destroy(link) } }
-            let failed = failedDials
-            failedDials = []
-            for (address, realm, purpose) in failed { dialFailed(address, realm, purpose, isRefused: false) }
+            dirty.removeSubrange(waiting..<end)
+            for slot in exchange(&dead, with: []) { if let link = links[slot], link.isDead { destroy(link) } }
+            for (address, realm, purpose) in exchange(&failedDials, with: []) {
+                dialFailed(address, realm, purpose, isRefused: false)
+            }
         }
     }
 
@@ -563,7 +562,7 @@ package final class Links: EventHandler, LoopObserver {
                 return markDead(link)
             }
             countTraffic(link, sent: taken)
-            if !link.output.isEmpty { link.needsDrainedCall = true }
+            link.unreportedBytes += taken
             link.output.consume(taken)
         }
         let isFull = !link.output.isEmpty || socket.hasUnsent
@@ -575,8 +574,8 @@ package final class Links: EventHandler, LoopObserver {
             // Only shut down the sending side and let the peer close. Closing a socket with unread input resets the
             // connection, and the peer could lose the last frames.
             if !isFull { shutdown(link.descriptor, Int32(SHUT_WR)) }
-        } else if link.needsDrainedCall, link.output.count < settings.drainedBytes {
-            link.needsDrainedCall = false
+        } else if link.unreportedBytes >= settings.drainedBytes, link.output.count < settings.drainedBytes {
+            link.unreportedBytes = 0
             handler.linkDrained(link.id)
         }
     }

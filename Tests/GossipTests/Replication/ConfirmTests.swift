@@ -49,10 +49,7 @@ struct ConfirmTests {
         world.deliver(1, 0)
         #expect(world.clusters[0].replication.reportCount != before)
         #expect(world.readers(0, of: vector((1, 2))) == [2])
-        #expect(
-            world.clusters[0].replication.heads(of: ReplicaID(1)).map { "\($0.reader.peer.rawValue):\($0.head)" }
-                .sorted()
-                == ["2:2", "3:1"])
+        #expect(world.readers(0, of: vector((1, 1))) == [2, 3])
         // An entry that was already reported needs no request, and the next entry is not confirmed without a new one.
         world.ask(0, for: vector((1, 2)), durableOnly: false)
         #expect(world.frames(0, 1).isEmpty)
@@ -60,6 +57,34 @@ struct ConfirmTests {
         world.write(0, "two")
         world.deliver(0, 1)
         #expect(world.frames(1, 0).isEmpty)
+    }
+
+    @Test("is requested once for all writes of a burst, whose entries are encoded once for all peers")
+    func burst() {
+        var world = LinkWorld.settled(3)
+        let (frames, out) = world.burst(0) { world in
+            for sequence in UInt64(2)...4 {
+                world.beginRequest(0)
+                world.write(0, "entry \(sequence)")
+                world.ask(0, for: vector((1, sequence)), durableOnly: false)
+                world.endRequest(0)
+            }
+        }
+        #expect(world.frames(0, 1).isEmpty)
+        #expect(frames.map { type(Array(out[$0])) } == [.confirm, .confirm, .entries, .entries])
+        #expect(Set(frames).count == 3)
+    }
+
+    @Test("is requested again over a new link, if the old one has closed before the report")
+    func reconnection() {
+        var world = LinkWorld.settled(2)
+        world.write(0, "one")
+        for _ in 0..<2 { world.ask(0, for: vector((1, 2)), durableOnly: false) }
+        #expect(world.frames(0, 1).map(type) == [.entries, .confirm])
+        world.disconnect(0, 1)
+        world.connect(0, 1)
+        world.settle()
+        #expect(world.readers(0, of: vector((1, 2))) == [2])
     }
 
     @Test("waits for an entry that has not arrived yet, from any peer, and then completes")

@@ -264,6 +264,16 @@ struct LinkWorld {
 
     mutating func beginRequest(_ i: Int) { clusters[i].beginRequest() }
 
+    /// Runs `body` in a burst at a node, and returns the frames of its end as ranges of `out`, without delivering them.
+    mutating func burst(_ i: Int, _ body: (inout LinkWorld) -> Void) -> (frames: [Range<Int>], out: [UInt8]) {
+        clusters[i].beginBurst()
+        body(&self)
+        var (effects, out, frames) = ([Cluster.Effect](), [UInt8](), [Range<Int>]())
+        clusters[i].endBurst(now: now, into: &effects, &out)
+        for case .write(_, let range) in effects { frames.append(range) }
+        return (frames, out)
+    }
+
     mutating func endRequest(_ i: Int) {
         var (effects, out) = ([Cluster.Effect](), [UInt8]())
         clusters[i].endRequest(now: now, into: &effects, &out)

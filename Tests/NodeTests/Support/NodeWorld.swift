@@ -153,6 +153,8 @@ struct NodeWorld {
     var lostFrames: [Int: [Frame.FrameType]] = [:]
     /// Nodes whose disk has only its reserve left. That affects their blobs, and any write-ahead log.
     var fullDisks: Set<Int> = []
+    /// Nodes whose write-ahead log never completes the commits that they submit from now on.
+    var stuckDisks: Set<Int> = []
     /// Responses must conform to their schemas. Off for tests that forge events, which a node serves as they are stored.
     var checksResponses = true
     /// The sessions that each node closed, with the close code.
@@ -506,6 +508,7 @@ struct NodeWorld {
                 wakes[i] = at
             case .notify(let session): inputs.append((i, .sessionEmptied(session), []))
             case .stream(let request): streams[i].append(request.rawValue)
+            case .disk where stuckDisks.contains(i): break
             case .disk(.commit), .disk(.segment):
                 inputs.append((i, .disk(.committed(hasCapacity: !fullDisks.contains(i))), []))
             case .disk(.probeSpace): inputs.append((i, .disk(.room(!fullDisks.contains(i))), []))

@@ -103,15 +103,29 @@ struct LinksTests {
         pair.connect()
         let id = pair.a.opened[0].id
         pair.a.links.write(id, [UInt8(1)].span.bytes)
-        pair.world.turn { pair.b.lengths == [1] && pair.a.drained == [id] }
+        pair.world.turn { pair.b.lengths == [1] }
+        #expect(pair.a.drained.isEmpty)
         let body = [UInt8](repeating: 7, count: 5 << 20)
         body.withUnsafeBytes { pair.a.links.write(id, $0.bytes) }
         body.withUnsafeBytes { pair.a.links.write(id, $0.bytes) }
         #expect(pair.a.links.unsentBytes(id) == 2 * (4 + (5 << 20)))
-        pair.world.turn { pair.b.lengths.count == 3 && pair.a.drained.count == 2 }
+        pair.world.turn { pair.b.lengths.count == 3 && !pair.a.drained.isEmpty }
         #expect(pair.b.lengths == [1, 5 << 20, 5 << 20])
-        #expect(pair.a.drained == [id, id])
+        #expect(pair.a.drained == [id])
         #expect(pair.a.links.unsentBytes(id) == 0)
+    }
+
+    @Test("Small frames add up to a report of `drained`")
+    func smallFrames() throws {
+        let pair = try Pair()
+        pair.connect()
+        let (id, body) = (pair.a.opened[0].id, [UInt8](repeating: 7, count: LinkSettings().drainedBytes / 4))
+        let reports = (1...8).map { count in
+            pair.a.links.write(id, body.span.bytes)
+            pair.world.turn { pair.b.lengths.count == count }
+            return pair.a.drained.count
+        }
+        #expect(reports == [0, 0, 0, 1, 1, 1, 1, 2])
     }
 
     @Test("Data of a peer that is cut off is neither delivered nor lost, and a dial to it times out")

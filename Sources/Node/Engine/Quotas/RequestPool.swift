@@ -15,9 +15,13 @@ package struct RequestPool: Sendable {
         self.count += count
         self.bytes += bytes
         guard !owner.isOperator else { return }
-        let old = held[owner] ?? (0, 0)
-        let new = (old.count + count, old.bytes + bytes)
-        held[owner] = new == (0, 0) ? nil : new
+        guard let at = held.index(forKey: owner) else {
+            if count != 0 || bytes != 0 { held[owner] = (count, bytes) }
+            return
+        }
+        held.values[at].count += count
+        held.values[at].bytes += bytes
+        if held.values[at] == (0, 0) { held.remove(at: at) }
     }
 
     /// Describes the limit that keeps an owner from adding this much; nil if there is none.

@@ -29,18 +29,17 @@ package struct AckWaits: Sendable {
 
     /// The recipient of the response.
     package enum Client: Sendable {
-        /// An HTTP request, and the reply to send once enough nodes have its write.
-        case request(RequestID, Reply)
+        /// An HTTP request, and the reply to send once enough nodes have its write. `bytes` are the reply's causal
+        /// tokens, followed by its body.
+        case request(RequestID, Reply, bytes: [UInt8])
         /// A `publish` on `/ws`: its `ref` as JSON, if it had one, and the event's id.
         case session(SessionID, ref: [UInt8]?, event: UUID)
     }
 
-    package struct Waiter: Sendable {
+    /// An immutable class, because waiters are moved several times and have many fields to retain.
+    package final class Waiter: Sendable {
         package let client: Client
         let owner: Owner
-        /// The response's body and causal tokens.
-        package let body: [UInt8]
-        package let tokens: [UInt8]
         /// The entries that peers must confirm.
         package let entries: VersionVector
         let events: RequiredEvents
@@ -51,11 +50,24 @@ package struct AckWaits: Sendable {
         let place: Int?
         /// The position of the write in the local log; nil if the waiter needs several logs, or its entry is gone.
         let position: Int?
+        /// The commit with which everything that the response reveals is on this node's disk.
+        let commit: CommitBarrier.Commit
         /// For a write that refers to blobs: the request for their copies.
-        var blobs: BlobTicket?
+        let blobs: BlobTicket?
+
+        init(
+            client: Client, owner: Owner, entries: VersionVector, events: RequiredEvents, goal: Goal, since: Instant,
+            deadline: Instant, place: Int?, position: Int?, commit: CommitBarrier.Commit, blobs: BlobTicket?
+        ) {
+            (self.client, self.owner, self.entries, self.events, self.goal) = (client, owner, entries, events, goal)
+            (self.since, self.deadline, self.position) = (since, deadline, position)
+            (self.commit, self.blobs) = (commit, blobs)
+            self.place = place
+        }
 
         var heldBytes: Int {
-            body.count + tokens.count + entries.entries.count * MemoryLayout<VersionVector.Entry>.stride
+            let responseBytes = if case .request(_, _, let bytes) = client { bytes.count } else { 0 }
+            return responseBytes + entries.entries.count * MemoryLayout<VersionVector.Entry>.stride
         }
 
         func isIn(_ block: Range<Int>) -> Bool { position.map { block.contains($0) } ?? false }
@@ -109,6 +121,8 @@ package struct AckWaits: Sendable {
     var pool = RequestPool(count: maximumWaiters, bytes: maximumBytes)
     /// The count of replication reports and membership changes at the last call of `hasChanged`.
     private var looked: UInt64?
+    /// Nil until a write needs it, and after the roster of a tenant's hosts has changed.
+    var tally: CopyTally?
     /// The stored events that the current request has posted again. Only valid if it has a goal.
     var repeats: [RequiredEvents.Repeat] = []
 
@@ -141,7 +155,7 @@ package struct AckWaits: Sendable {
 
     /// Forgets a request whose client is gone.
     package mutating func remove(_ id: RequestID) {
-        remove { if case .request(id, _) = $0.client { true } else { false } }
+        remove { if case .request(id, _, _) = $0.client { true } else { false } }
     }
 
     /// Forgets the writes of a session that is gone.
@@ -168,34 +182,34 @@ package struct AckWaits: Sendable {
     /// Removes and returns the waiters that have reached their goal. `nodes` counts the nodes that have a write, and
     /// tells whether one may have skipped it. That node can still count for later writes.
     mutating func takeReached(
-        _ nodes: (Waiter) -> (count: Int, maySkip: Bool)
+        _ count: (Waiter) -> (nodes: Int, maySkip: Bool)
     ) -> [(waiter: Waiter, nodes: Int)] {
         var reached: [(waiter: Waiter, nodes: Int)] = []
         for i in lanes.indices {
             var isOrdered = lanes[i].log != nil
             while isOrdered, let first = lanes[i].first {
-                let found = nodes(first)
-                guard found.count >= first.goal.needed else {
+                let found = count(first)
+                guard found.nodes >= first.goal.needed else {
                     isOrdered = !found.maySkip
                     break
                 }
-                reached.append((lanes[i].removeFirst(), found.count))
+                reached.append((lanes[i].removeFirst(), found.nodes))
             }
             if isOrdered { continue }
             // The order holds again from the first waiter that no node has skipped.
             let hasLog = lanes[i].log != nil
             lanes[i].remove { waiter in
                 guard !isOrdered else { return false }
-                let found = nodes(waiter)
-                guard found.count >= waiter.goal.needed else {
+                let found = count(waiter)
+                guard found.nodes >= waiter.goal.needed else {
                     isOrdered = hasLog && !found.maySkip
                     return false
                 }
-                reached.append((waiter, found.count))
+                reached.append((waiter, found.nodes))
                 return true
             }
         }
-        forget(reached.map(\.waiter))
+        forget(reached.lazy.map { $0.waiter })
         return reached
     }
 
@@ -233,7 +247,7 @@ package struct AckWaits: Sendable {
     }
 
     /// Subtracts removed waiters from the count and the total size.
-    private mutating func forget(_ waiters: [Waiter]) {
+    private mutating func forget(_ waiters: some Collection<Waiter>) {
         guard !waiters.isEmpty else { return }
         for waiter in waiters { pool.add(-1, bytes: -waiter.heldBytes, to: waiter.owner) }
         lanes.removeAll { $0.first == nil }

@@ -34,20 +34,10 @@ extension Engine {
 
     // MARK: - Bursts
 
-    /// The state that the posts of one burst share. Neither the roster nor the peers' reports change during a burst, so
-    /// the level is resolved once, and the peers get one confirmation request for all entries.
-    struct AckBurst: Sendable {
-        var tally: Tally
-        /// The resolved level, once a post has been admitted.
-        var goal: AckWaits.Goal?
-        /// The entries that the held replies wait for.
-        var wanted = VersionVector()
-    }
-
     /// Like `beginBurst`, for posts that all have the same level above `.local`. Call `keepInOrder` after each post.
     package mutating func beginAckBurst() {
         beginBurst()
-        ackBurst = AckBurst(tally: Tally(cluster, settings.hosts))
+        isInAckBurst = true
     }
 
     /// Holds back a post's immediate reply, such as a refusal, if earlier posts of its connection are still waiting.
@@ -64,10 +54,7 @@ extension Engine {
 
     /// Sends the burst's confirmation request and its entries to the peers.
     package mutating func endAckBurst(_ reaction: inout Reaction) {
-        if let burst = ackBurst, let goal = burst.goal, !burst.wanted.entries.isEmpty {
-            requestConfirmation(for: burst.wanted, goal, &reaction)
-        }
-        ackBurst = nil
+        isInAckBurst = false
         endBurst(&reaction)
     }
 
@@ -84,11 +71,7 @@ extension Engine {
     package mutating func goal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
         guard level != .local else { return nil }
         if !acks.repeats.isEmpty { acks.repeats = [] }
-        var goal: AckWaits.Goal? = ackBurst?.goal
-        if goal?.level != level {
-            goal = try reachableGoal(of: level)
-            ackBurst?.goal = goal
-        }
+        let goal = try reachableGoal(of: level)
         if let refusal = acks.pool.refusal(bytes: 1, to: currentRequest.caller.owner) {
             try checkWritable()
             counters.ackRefused += 1
@@ -101,24 +84,19 @@ extension Engine {
     }
 
     private mutating func reachableGoal(of level: AckLevel) throws(NodeError) -> AckWaits.Goal? {
-        let roster = cluster.roster
-        let members = roster.members
-        let size = max(leastClusterSize, roster.electorate.count)
+        let sizes = currentTally().sizes
+        let size = max(leastClusterSize, sizes.electorate)
         let goal: AckWaits.Goal
         switch level {
         case .local: return nil
         case .peer:
-            let needed = min(2, cluster.membership.aliveCount, members.count)
+            let needed = min(2, cluster.membership.aliveCount, sizes.members)
             goal = AckWaits.Goal(level: level, countsDisks: false, needed: max(1, needed))
         case .disks(let count): goal = AckWaits.Goal(level: level, countsDisks: true, needed: count)
         case .majority: goal = AckWaits.Goal(level: level, countsDisks: true, needed: size / 2 + 1)
         case .memory(let count): goal = AckWaits.Goal(level: level, countsDisks: false, needed: count)
         }
-        // Every host runs a core of the tenant, so the write can wait for the cores that this one has not met yet.
-        let hosts: [Member] = settings.hosts?.roster.members ?? []
-        let all = max(members.count, hosts.count)
-        let durable = max(members.count(where: \.isDurable), hosts.count(where: \.isDurable))
-        let known = goal.countsDisks ? durable : all
+        let known = goal.countsDisks ? sizes.durableNodes : sizes.nodes
         guard goal.needed <= known else {
             try checkWritable()
             counters.ackRefused += 1
@@ -128,7 +106,7 @@ extension Engine {
                     "this node is not a voter yet, reaches no member, and knows too few nodes for ack=\(level); "
                         + "nothing was written: retry later or at another node")
             }
-            throw .conflict(unreachable(goal, known: known, of: all, size: size))
+            throw .conflict(unreachable(goal, known: known, of: sizes.nodes, size: size))
         }
         return goal
     }
@@ -163,8 +141,11 @@ extension Engine {
             reply.ack = goal.reached(nodes)
             return reaction.effects.append(.reply(id, reply, body: body))
         }
-        let (text, tokens) = (Array(reaction.bytes[body]), Array(reaction.bytes[reply.tokens.range]))
-        hold(.request(id, reply), text, tokens: tokens, goal, entries, events, for: owner, &reaction)
+        var saved: [UInt8] = []
+        saved.reserveCapacity(reply.tokens.range.count + body.count)
+        saved.append(copying: reaction.bytes.span.bytes.extracting(reply.tokens.range))
+        saved.append(copying: reaction.bytes.span.bytes.extracting(body))
+        hold(.request(id, reply, bytes: saved), goal, entries, events, for: owner, &reaction)
     }
 
     /// Confirms a publish to its session, immediately or once enough nodes have the event.
@@ -180,30 +161,32 @@ extension Engine {
             return sendPublished(session, ref: ref, event.id, goal.reached(nodes), &reaction)
         }
         hold(
-            .session(session, ref: ref, event: event.id), [], tokens: [], goal, entries, events,
+            .session(session, ref: ref, event: event.id), goal, entries, events,
             for: caller(of: session).owner, &reaction)
     }
 
     private mutating func countCopies(
         of entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal
     ) -> Int {
-        var tally = ackBurst?.tally ?? Tally(cluster, settings.hosts)
-        guard currentRequest.blobs.isEmpty else {
-            let holders: Set = currentRequest.blobs.allSatisfy(blobs.holds) ? [replica] : []
-            return tally.nodes(entries, events, goal, among: holders, in: cluster).count
-        }
-        let nodes = tally.count(entries, events, goal, in: cluster).count
-        ackBurst?.tally = tally
-        return nodes
+        var eligible: Set<ReplicaID>?
+        if !currentRequest.blobs.isEmpty { eligible = currentRequest.blobs.allSatisfy(blobs.holds) ? [replica] : [] }
+        return currentTally().count(entries, events, goal, among: eligible, in: cluster.replication).nodes
+    }
+
+    private mutating func currentTally() -> CopyTally {
+        if let tally = acks.tally, tally.memberChanges == cluster.memberChanges { return tally }
+        let tally = CopyTally(cluster, settings.hosts)
+        acks.tally = tally
+        return tally
     }
 
     private mutating func hold(
-        _ client: AckWaits.Client, _ body: [UInt8], tokens: [UInt8], _ goal: AckWaits.Goal, _ entries: VersionVector,
-        _ events: RequiredEvents, for owner: Owner, _ reaction: inout Reaction
+        _ client: AckWaits.Client, _ goal: AckWaits.Goal, _ entries: VersionVector, _ events: RequiredEvents,
+        for owner: Owner, _ reaction: inout Reaction
     ) {
         counters.ackWaits += 1
         var place: Int?
-        if ackBurst != nil, case .request(let id, _) = client { place = pipelinedReplies.reserve(id, for: owner) }
+        if isInAckBurst, case .request(let id, _, _) = client { place = pipelinedReplies.reserve(id, for: owner) }
         // The entries of one request share a block, so the position of the last one is enough.
         var position: Int?
         if entries.entries.count == 1, let entry = entries.entries.first {
@@ -213,11 +196,11 @@ extension Engine {
         if !currentRequest.blobs.isEmpty { (deadline, ticket) = requestBlobCopies(for: goal, now: reaction.now) }
         acks.add(
             AckWaits.Waiter(
-                client: client, owner: owner, body: body, tokens: tokens, entries: entries, events: events, goal: goal,
-                since: reaction.now, deadline: deadline, place: place,
-                position: position, blobs: ticket))
-        guard ackBurst != nil else { return requestConfirmation(for: entries, goal, &reaction) }
-        for entry in entries.entries { ackBurst?.wanted.advance(entry.replica, to: entry.sequence) }
+                client: client, owner: owner, entries: entries, events: events, goal: goal, since: reaction.now,
+                deadline: deadline, place: place, position: position, commit: store.barrier.nextCommit, blobs: ticket))
+        cluster.requestConfirmation(
+            for: entries, durableOnly: goal.countsDisks, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
     }
 
     private mutating func requestBlobCopies(for goal: AckWaits.Goal, now: Instant) -> (Instant, BlobTicket?) {
@@ -230,30 +213,16 @@ extension Engine {
         return (deadline, requestCopies(of: digests, until: end, now: now))
     }
 
-    private mutating func requestConfirmation(
-        for entries: VersionVector, _ goal: AckWaits.Goal, _ reaction: inout Reaction
-    ) {
-        cluster.requestConfirmation(
-            for: entries, durableOnly: goal.countsDisks, now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        flushCluster(RawSpan(), &reaction)
-    }
-
     /// Responds to the writes that have reached their level or timed out.
     mutating func advanceAcks(_ reaction: inout Reaction) {
         // Count the copies again after a peer's report, and also after a membership change: the copy on a new member
         // may start to count once that member becomes a voter.
         let memberChanges = cluster.memberChanges + (settings.hosts?.version ?? 0)
         if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges) + blobs.copies.version) {
-            let cluster = cluster
-            var tally = Tally(cluster, settings.hosts)
+            let tally = currentTally()
             let reached = acks.takeReached { waiter in
-                guard let ticket = waiter.blobs else {
-                    return tally.count(waiter.entries, waiter.events, waiter.goal, in: cluster)
-                }
-                let holders = blobs.holders(ticket, me: settings.replica) ?? []
-                return (
-                    tally.nodes(waiter.entries, waiter.events, waiter.goal, among: holders, in: cluster).count, true
-                )
+                let eligible = waiter.blobs.map { blobs.holders($0, me: settings.replica) ?? [] }
+                return tally.count(waiter.entries, waiter.events, waiter.goal, among: eligible, in: cluster.replication)
             }
             for (waiter, nodes) in reached {
                 if let ticket = waiter.blobs { blobs.copies.outgoing[ticket] = nil }
@@ -289,93 +258,17 @@ extension Engine {
         for waiter in acks.takeSessions() { release(waiter, .leaving, &reaction) }
     }
 
-    /// Counts how many nodes have received a write. Only members on the roster count. The sequence numbers that they
-    /// have confirmed are cached per log.
-    struct Tally: Sendable {
-        private let expected: Set<ReplicaID>
-        /// The roster, if a durable member is still waiting to be admitted; otherwise nil.
-        private let growing: Roster?
-        /// In a tenant, both rosters if the host of some core is no voter; otherwise nil.
-        private let differingRosters: (cores: Roster, hosts: HostRoster)?
-        private var heads: [ReplicaID: LogHeads] = [:]
-
-        /// The last sequence number that each peer has confirmed for a log, in descending order: for durable peers
-        /// only, and for all peers. `skipped` is the last one that a peer or this node has skipped.
-        private struct LogHeads: Sendable {
-            let disks: [UInt64]
-            let all: [UInt64]
-            let skipped: UInt64
-        }
-
-        init(_ cluster: Cluster, _ hosts: HostRoster?) {
-            let roster = cluster.roster
-            expected = Set(roster.members.map(\.replica))
-            growing = roster.members.contains { $0.isPending && $0.isDurable } ? roster : nil
-            differingRosters = hosts.flatMap { hosts in
-                roster.electorate.allSatisfy { hosts.host(of: $0)?.isPending == false } ? nil : (roster, hosts)
-            }
-        }
-
-        /// The nodes that have the entries: this node first if it counts, then the peers by ascending id. `eligible`
-        /// are the nodes that have the write's blobs; nil if it has none.
-        func nodes(
-            _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal,
-            among eligible: Set<ReplicaID>? = nil, in cluster: Cluster
-        ) -> [ReplicaID] {
-            let me = cluster.membership.me
-            var holders: [ReplicaID] = []
-            if !goal.countsDisks || me.isDurable, !events.isAffected(by: cluster.log.skipped, entries) {
-                holders.append(me.replica)
-            }
-            for reader in cluster.replication.readers(of: entries) where expected.contains(reader.peer) {
-                if !goal.countsDisks || reader.isDurable, !events.isAffected(by: reader.skipped, entries) {
-                    holders.append(reader.peer)
-                }
-            }
-            if let eligible { holders = holders.filter(eligible.contains) }
-            guard goal.level == .majority else { return holders }
-            let counted = growing?.countedCopies(at: holders) ?? holders
-            guard let (cores, hosts) = differingRosters else { return counted }
-            return counted.filter(
-                hosts.countedCopies(at: cores.members.filter { counted.contains($0.replica) }).contains)
-        }
-
-        /// The number of nodes that have the entries, and whether a node may have skipped one of the events.
-        mutating func count(
-            _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal, in cluster: Cluster
-        ) -> (count: Int, maySkip: Bool) {
-            guard let entry = entries.entries.first, entries.entries.count == 1, events.repeats.isEmpty else {
-                return (nodes(entries, events, goal, in: cluster).count, true)
-            }
-            let cached = heads[entry.replica]
-            let known = cached ?? readers(of: entry.replica, in: cluster)
-            if cached == nil { heads[entry.replica] = known }
-            let maySkip = entry.sequence <= known.skipped
-            guard !maySkip, goal.level != .majority || growing == nil && differingRosters == nil else {
-                return (nodes(entries, events, goal, in: cluster).count, maySkip)
-            }
-            let mine = !goal.countsDisks || cluster.membership.me.isDurable ? 1 : 0
-            let peers: Int = (goal.countsDisks ? known.disks : known.all).prefix { $0 >= entry.sequence }.count
-            return (mine + peers, false)
-        }
-
-        private func readers(of replica: ReplicaID, in cluster: Cluster) -> LogHeads {
-            let heads = cluster.replication.heads(of: replica).filter { expected.contains($0.reader.peer) }
-                .sorted { $0.head > $1.head }
-            var skipped = cluster.log.skipped.entries.end(of: replica)
-            for (reader, _) in heads { skipped = max(skipped, reader.skipped.entries.end(of: replica)) }
-            return LogHeads(
-                disks: heads.filter(\.reader.isDurable).map(\.head), all: heads.map(\.head), skipped: skipped)
-        }
-    }
-
     // MARK: - Responses
 
     private mutating func confirm(_ waiter: AckWaits.Waiter, _ reached: AckLevel, _ reaction: inout Reaction) {
         switch waiter.client {
-        case .request(let id, var reply):
+        case .request(let id, var reply, let saved):
             reply.ack = reached
-            Self.give(id, reply, tokens: waiter.tokens, &reaction) { $0 += waiter.body }
+            reply.isSynced = store.barrier.hasCompleted(waiter.commit)
+            let start = reaction.bytes.count
+            reaction.bytes.append(copying: saved.span.bytes)
+            reply.tokens.move(to: start)
+            reaction.effects.append(.reply(id, reply, body: reply.tokens.range.upperBound..<reaction.bytes.count))
             if let place = waiter.place { pipelinedReplies.complete(place, &acks.pool, &reaction) }
         case .session(let session, let ref, let event):
             sendPublished(session, ref: ref, event, reached, &reaction)
@@ -399,14 +292,14 @@ extension Engine {
     private mutating func release(_ waiter: AckWaits.Waiter, _ why: AckRelease, _ reaction: inout Reaction) {
         let goal = waiter.goal
         let holders = waiter.blobs.map { blobs.holders($0, me: replica) ?? [] }
-        let have = Tally(cluster, settings.hosts).nodes(
-            waiter.entries, waiter.events, goal, among: holders, in: cluster)
+        let have = currentTally().nodes(waiter.entries, waiter.events, goal, among: holders, in: cluster.replication)
         let message = explanation(waiter, have, why)
         switch waiter.client {
-        case .request(let id, var reply):
+        case .request(let id, var reply, let saved):
+            let (tokens, written) = (saved.prefix(reply.tokens.range.count), saved.dropFirst(reply.tokens.range.count))
             reply.status = 504
             reply.ack = goal.reached(have.count)
-            Self.give(id, reply, tokens: waiter.tokens, &reaction) { bytes in
+            Self.give(id, reply, tokens: Array(tokens), &reaction) { bytes in
                 var out = JSONObjectWriter(&bytes)
                 out.add("code", ErrorCode.ackTimeout.rawValue, into: &bytes)
                 out.add("message", message, into: &bytes)
@@ -422,9 +315,9 @@ extension Engine {
                     node.close(into: &bytes)
                 }
                 bytes.append(UInt8(ascii: "]"))
-                if !waiter.body.isEmpty {
+                if !written.isEmpty {
                     out.key("written", into: &bytes)
-                    bytes += waiter.body
+                    bytes += written
                 }
                 out.close(into: &bytes)
             }

@@ -5,6 +5,8 @@ import CRDT
     /// HTTP status.
     package var status: UInt16
     package var content: Content
+    /// Whether everything that the reply reveals is known to be on the disk, so that it need not wait for later writes.
+    var isSynced = false
     /// The causal token headers.
     package var tokens = Tokens()
     private var box = Box.none

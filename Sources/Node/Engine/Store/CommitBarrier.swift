@@ -8,6 +8,11 @@ struct CommitBarrier: Sendable {
     /// Held until the next commit completes.
     var waiting = Effects()
 
+    /// The number of a commit, from 1 at each start of the node.
+    typealias Commit = Int
+    private var launched: Commit = 0
+    private var completed: Commit = 0
+
     private var requests = (inFlight: HeldRequests(), waiting: HeldRequests())
 
     /// The ids of the requests whose replies a batch holds. The set is built on demand, because it is consulted only
@@ -29,21 +34,29 @@ struct CommitBarrier: Sendable {
     /// The bytes that the held effects refer to.
     var byteCount: Int { inFlight.bytes.count + waiting.bytes.count }
 
+    /// The commit that includes all writes so far. It is never launched if nothing is left to write.
+    var nextCommit: Commit { launched + 1 }
+
+    func hasCompleted(_ commit: Commit) -> Bool { commit <= completed }
+
     /// Assigns the waiting effects to the commit that was just submitted.
     mutating func launch() {
         precondition(inFlight.list.isEmpty, "only one commit may be in flight")
+        launched += 1
         swap(&inFlight, &waiting)
         requests = (requests.waiting, HeldRequests())
     }
 
     /// Releases the effects of the commit that has just completed.
     mutating func release(_ reaction: inout Reaction) {
+        completed = launched
         Self.move(&inFlight, &reaction)
         requests.inFlight = HeldRequests()
     }
 
     /// Releases both batches. Call it only when no record is unsynced.
     mutating func releaseAll(_ reaction: inout Reaction) {
+        completed = launched
         Self.move(&inFlight, &reaction)
         Self.move(&waiting, &reaction)
         requests = (HeldRequests(), HeldRequests())
@@ -134,7 +147,7 @@ extension Effect {
         case .blob(let job): !job.waitsForDisk
         // These error responses reveal no state, so they need not wait for the disk. A 504 (too few acknowledgements)
         // must wait, because it tells the client that its write was made.
-        case .reply(_, let reply, _): [400, 413, 422, 503, 507].contains(reply.status)
+        case .reply(_, let reply, _): reply.isSynced || [400, 413, 422, 503, 507].contains(reply.status)
         case .stream, .send, .message, .notify, .close, .setChannel, .broadcast, .closeChannel, .write, .hangUp, .keys,
             .tenants, .removed, .spans, .archive, .leaving, .left:
             false

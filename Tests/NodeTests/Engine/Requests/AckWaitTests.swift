@@ -196,6 +196,40 @@ struct AckWaitTests {
         #expect(statuses == [200, 201, 504])
     }
 
+    private func worldWithStores() throws -> NodeWorld {
+        var world = NodeWorld(clocksAheadMs: [])
+        world.hasNetwork = true
+        for _ in 0..<3 { try world.addWithStore(profile: .fast) }
+        world.run(milliseconds: 2_000)
+        return world
+    }
+
+    @Test("do not wait for the commit of later writes")
+    func laterWrites() throws {
+        var world = try worldWithStores()
+        world.silent = [1, 2]
+        #expect(world.write(0, "2", event(1)) == nil)
+        world.deliver()
+        world.stuckDisks = [0]
+        #expect(world.write(0, as: 8, "local", event(2)) == nil)
+        world.silent = []
+        world.deliver()
+        #expect(world.responses(0).map(\.status) == [201] && world.responses(0, to: 8).isEmpty)
+    }
+
+    @Test("wait for this node's disk, even if the peers have reported first")
+    func ownDisk() throws {
+        var world = try worldWithStores()
+        (world.stuckDisks, world.silent) = ([0], [2])
+        _ = world.write(1, "local", event(1))
+        world.deliver()
+        #expect(world.write(0, "3", event(1)) == nil && world.metric(0, "ack_waiting") == 1)
+        world.silent = []
+        world.run(milliseconds: 500)
+        #expect(world.metric(0, "ack_waiting") == 0 && world.metric(0, "ack_timeouts_total") == 0)
+        #expect(world.responses(0).isEmpty)
+    }
+
     @Test("do not wait at all with a timeout of zero")
     func noWait() {
         var world = NodeWorld.linked(2)

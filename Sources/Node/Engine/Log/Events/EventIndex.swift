@@ -136,7 +136,7 @@ package struct EventIndex: Sendable {
     private static let notHeld = UInt32.max
 
     /// Adds a record for an event of which only the key and the stamp are known.
-    package mutating func remember(_ key: EventKey, stamp: HybridTimestamp, log: borrowing ReplicatedLog) {
+    package mutating func remember(_ key: EventKey, stamp: HybridTimestamp, log: ReplicatedLog) {
         let position = records.end
         let others = positions(of: key)
         var record = Record(idHigh: key.id.high, idLow: key.id.low, addressHash: key.addressHash, json: Self.notHeld)
@@ -156,7 +156,7 @@ package struct EventIndex: Sendable {
 
     /// Adds an event at the next position. Returns nil if its id is new, which is the common case.
     package mutating func insert(
-        _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: borrowing ReplicatedLog
+        _ event: EventView, _ json: RawSpan, jsonOffset: Int, stamp: HybridTimestamp, log: ReplicatedLog
     ) -> Outcome? {
         let (position, others) = (records.end, copies(of: event, json, besides: stamp, log: log))
         append(
@@ -194,7 +194,7 @@ package struct EventIndex: Sendable {
     /// The positions of the other copies of an event. If a peer's snapshot has left a placeholder for the arriving
     /// entry (same id and timestamp), the placeholder is cleared and not returned.
     private mutating func copies(
-        of event: EventView, _ json: RawSpan, besides stamp: HybridTimestamp, log: borrowing ReplicatedLog
+        of event: EventView, _ json: RawSpan, besides stamp: HybridTimestamp, log: ReplicatedLog
     ) -> [Int] {
         link()
         guard !positions(withID: event.id).isEmpty else { return [] }
@@ -212,7 +212,7 @@ package struct EventIndex: Sendable {
 
     /// Decides which copies of an id are canonical. In timestamp order, the first copy is canonical and those within
     /// the next ten minutes are its duplicates. A later copy counts as a new event.
-    private mutating func settle(_ copies: [Int], new: Int, log: borrowing ReplicatedLog) -> Outcome {
+    private mutating func settle(_ copies: [Int], new: Int, log: ReplicatedLog) -> Outcome {
         hasCopies = true
         var outcome = Outcome()
         let sorted = copies.map { StampOrder.Key(stamp: log.stamp(at: $0), position: $0) }.sorted()
@@ -242,12 +242,12 @@ package struct EventIndex: Sendable {
     }
 
     /// Whether this node still has the copy at a position, or has deleted it on purpose.
-    private func needsNoStandIn(_ position: Int, _ log: borrowing ReplicatedLog) -> Bool {
+    private func needsNoStandIn(_ position: Int, _ log: ReplicatedLog) -> Bool {
         if log.holds(position) { return self[position].isEvent }
         return self[position].isEvent && (hasArchive || isDeleted(position))
     }
 
-    private func sibling(of new: Int, among copies: [Int], _ log: borrowing ReplicatedLog) -> Int? {
+    private func sibling(of new: Int, among copies: [Int], _ log: ReplicatedLog) -> Int? {
         copies.first { copy in
             guard copy != new else { return false }
             let record = log.record(at: copy)
@@ -485,7 +485,7 @@ package struct EventIndex: Sendable {
 
     /// The position of the canonical event with this key. If the id was reused after the deduplication window, returns
     /// the latest such event.
-    package func newest(_ key: EventKey, log: borrowing ReplicatedLog) -> Int? {
+    package func newest(_ key: EventKey, log: ReplicatedLog) -> Int? {
         var best: Int?
         for position in positions(of: key) where self[position].isCanonical {
             if best.map({ log.stamp(at: $0) < log.stamp(at: position) }) ?? true { best = position }
