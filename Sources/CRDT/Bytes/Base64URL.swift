@@ -21,16 +21,16 @@ package enum Base64URL {
         private var pending: UInt32 = 0
         private var bits: UInt32 = 0
 
-        mutating func append(_ byte: UInt8, into out: inout [UInt8]) {
+        @inline(__always) mutating func append(_ byte: UInt8, into out: inout ByteAppender) {
             pending = pending << 8 | UInt32(byte)
-            bits += 8
+            bits &+= 8
             while bits >= 6 {
-                bits -= 6
-                out.append(Base64URL.alphabet.utf8Start[Int(pending >> bits & 63)])
+                bits &-= 6
+                out.append(Base64URL.alphabet.utf8Start[Int(pending &>> bits & 63)])
             }
         }
 
-        mutating func finish(into out: inout [UInt8]) {
+        mutating func finish(into out: inout ByteAppender) {
             guard bits > 0 else { return }
             out.append(Base64URL.alphabet.utf8Start[Int(pending << (6 - bits) & 63)])
             (pending, bits) = (0, 0)
@@ -39,8 +39,10 @@ package enum Base64URL {
 
     package static func encode(_ bytes: [UInt8]) -> String {
         var (writer, text) = (Writer(), [UInt8]())
-        for byte in bytes { writer.append(byte, into: &text) }
-        writer.finish(into: &text)
+        text.append(atMost: bytes.count * 4 / 3 + 1) { out in
+            for byte in bytes { writer.append(byte, into: &out) }
+            writer.finish(into: &out)
+        }
         return String(decoding: text, as: UTF8.self)
     }
 

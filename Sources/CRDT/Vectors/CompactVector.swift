@@ -95,16 +95,17 @@ package struct CompactVector: Mergeable, Hashable, Sendable {
     /// Compacts a version vector by truncating each replica id to a unique prefix.
     package init(_ vector: VersionVector) {
         let logs = vector.entries
-        entries.reserveCapacity(logs.count)
-        for i in logs.indices {
-            // The ids are sorted, so the id that shares the longest prefix with this one is adjacent to it.
-            var shared = 0
-            let id = logs[i].replica.rawValue
-            if i > 0 { shared = (id ^ logs[i - 1].replica.rawValue).leadingZeroBitCount }
-            if i + 1 < logs.count { shared = max(shared, (id ^ logs[i + 1].replica.rawValue).leadingZeroBitCount) }
-            let bytes = max(Self.prefixLengths.lowerBound, UInt8(shared / 8 + 1))
-            entries.append(Entry(logs[i].replica, bytes: bytes, sequence: logs[i].sequence))
-        }
+        entries = logs.indices.map { Self.entry(at: $0, of: logs) }
+    }
+
+    @inline(__always) private static func entry(at i: Int, of logs: [VersionVector.Entry]) -> Entry {
+        // The ids are sorted, so the id that shares the longest prefix with this one is adjacent to it.
+        var shared = 0
+        let id = logs[i].replica.rawValue
+        if i > 0 { shared = (id ^ logs[i - 1].replica.rawValue).leadingZeroBitCount }
+        if i + 1 < logs.count { shared = max(shared, (id ^ logs[i + 1].replica.rawValue).leadingZeroBitCount) }
+        let bytes = max(prefixLengths.lowerBound, UInt8(shared / 8 + 1))
+        return Entry(logs[i].replica, bytes: bytes, sequence: logs[i].sequence)
     }
 
     private init(_ entries: [Entry]) { self.entries = entries }
@@ -185,10 +186,38 @@ extension CompactVector {
     package func encode(into out: inout [UInt8]) {
         var short = self
         short.shorten { _ in false }
-        var text = Base64URL.Writer()
-        text.append(Self.version, into: &out)
-        for entry in short.entries { Self.append(entry, to: &text, into: &out) }
-        text.finish(into: &out)
+        let entries = short.entries
+        Self.encode(count: entries.count, { entries[$0] }, into: &out)
+    }
+
+    /// Appends the text of `CompactVector(vector)` without creating it. A subscriber's cursor changes with every event.
+    package static func encode(_ vector: VersionVector, into out: inout [UInt8]) {
+        let logs = vector.entries
+        guard logs.count * maximumEntryBytes < maximumBytes else { return CompactVector(vector).encode(into: &out) }
+        encode(count: logs.count, { entry(at: $0, of: logs) }, into: &out)
+    }
+
+    private static var maximumEntryBytes: Int { 19 }
+
+    @inline(__always) private static func encode(count: Int, _ entry: (Int) -> Entry, into out: inout [UInt8]) {
+        out.append(atMost: (count * maximumEntryBytes + 1) * 4 / 3 + 1) { out in
+            var text = Base64URL.Writer()
+            text.append(version, into: &out)
+            for at in 0..<count {
+                let entry = entry(at)
+                text.append(entry.prefixBytes, into: &out)
+                for i in 0..<UInt64(entry.prefixBytes) {
+                    text.append(UInt8(truncatingIfNeeded: entry.prefix &>> (56 &- i &* 8)), into: &out)
+                }
+                var rest = entry.sequence
+                while rest >= 0x80 {
+                    text.append(UInt8(truncatingIfNeeded: rest) | 0x80, into: &out)
+                    rest >>= 7
+                }
+                text.append(UInt8(truncatingIfNeeded: rest), into: &out)
+            }
+            text.finish(into: &out)
+        }
     }
 
     /// Appends the text of a vector with a single, untruncated entry. This is a fast path that avoids temporary arrays.
@@ -206,23 +235,6 @@ extension CompactVector {
             Base64URL.write(id >> 8, digits: 8, to: buffer + 4)
             Base64URL.write(tail, digits: digits, to: buffer + 12)
         }
-    }
-
-    private static func append(_ entry: Entry, to text: inout Base64URL.Writer, into out: inout [UInt8]) {
-        text.append(entry.prefixBytes, into: &out)
-        for i in 0..<UInt64(entry.prefixBytes) {
-            text.append(UInt8(truncatingIfNeeded: entry.prefix >> (56 - i * 8)), into: &out)
-        }
-        append(varint: entry.sequence, to: &text, into: &out)
-    }
-
-    private static func append(varint value: UInt64, to text: inout Base64URL.Writer, into out: inout [UInt8]) {
-        var rest = value
-        while rest >= 0x80 {
-            text.append(UInt8(truncatingIfNeeded: rest) | 0x80, into: &out)
-            rest >>= 7
-        }
-        text.append(UInt8(truncatingIfNeeded: rest), into: &out)
     }
 
     /// Decodes the output of `encode`. Throws for any non-canonical text: padding, another alphabet, or duplicate or

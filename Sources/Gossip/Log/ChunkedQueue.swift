@@ -29,7 +29,7 @@
 
     /// Accesses an element. The index must be in `start..<end`.
     @inlinable package subscript(index: Int) -> Element {
-        get {
+        @inline(__always) get {
             precondition(index >= first && index < next, "no such element in the queue")
             let (chunk, at) = ((index &- base) >> Self.shift, (index &- base) & Self.mask)
             return chunk == chunks.count ? tail[at] : chunks[chunk][at]
@@ -42,7 +42,7 @@
     }
 
     /// Appends an element and returns its index.
-    @discardableResult @inlinable package mutating func append(_ element: Element) -> Int {
+    @discardableResult @inlinable @inline(__always) package mutating func append(_ element: Element) -> Int {
         tail.append(element)
         if tail.count > Self.mask { beginChunk() }
         next &+= 1

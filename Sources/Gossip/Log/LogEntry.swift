@@ -142,20 +142,26 @@ package struct LogEntry: Sendable {
         return try? cursor.u64(entry)
     }
 
-    /// Appends the fixed part. The caller appends the body.
-    static func encodeHeader(
+    /// Appends the fixed part, and then `body`.
+    @inline(__always) static func encodeHeader(
         kind: EntryKind, joinsPrevious: Bool = false, time: UInt64, dependencies: some Collection<VersionVector.Entry>,
-        by: String = "", into out: inout [UInt8]
+        by: String = "", body: RawSpan = RawSpan(), into out: inout [UInt8]
     ) {
-        out.append(atMost: 19) { header in
-            header.append(kind.rawValue | (joinsPrevious ? joinsBit : 0) | (by.isEmpty ? 0 : byBit))
-            header.append(littleEndian: time)
-            header.append(varint: UInt64(dependencies.count))
+        let byBytes = by.utf8.count
+        out.append(atMost: 29 + 18 * dependencies.count + byBytes + body.byteCount) { out in
+            out.append(kind.rawValue | (joinsPrevious ? joinsBit : 0) | (byBytes == 0 ? 0 : byBit))
+            out.append(littleEndian: time)
+            out.append(varint: UInt64(dependencies.count))
+            for dependency in dependencies {
+                out.append(littleEndian: dependency.replica.rawValue)
+                out.append(varint: dependency.sequence)
+            }
+            if byBytes > 0 {
+                out.append(varint: UInt64(byBytes))
+                var name = by
+                name.withUTF8 { out.append(copying: UnsafeRawBufferPointer($0).bytes) }
+            }
+            out.append(copying: body)
         }
-        for dependency in dependencies {
-            out.append(replica: dependency.replica)
-            out.append(varint: dependency.sequence)
-        }
-        if !by.isEmpty { out.append(text: by) }
     }
 }

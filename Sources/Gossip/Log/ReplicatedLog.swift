@@ -61,6 +61,17 @@ import CRDT
         /// Whether the version vector lists this log. An empty log is omitted. So is a log that was declared ended at
         /// its current last entry, because a node that has the declaration (`Retirement`) has the whole log.
         var isNamed: Bool { head > 0 && head != retiredAt }
+
+        /// Adds the next entry. `hash` is the running hash including it.
+        @inline(__always) mutating func append(_ position: Int, hash: UInt64, time: UInt64) {
+            self.hash = hash
+            if RunningHash.isIntact(hash) { self.time = time }
+            records += 1
+            positions.append(position)
+            guard head % ReplicatedLog.markEvery == 0 else { return }
+            marks.append(hash)
+            timeline.note(head, time: time)
+        }
     }
 
     /// A block of consecutive entries from any logs. It is the unit that retention drops.
@@ -73,6 +84,11 @@ import CRDT
         var youngestMs: UInt64 = 0
         /// The byte offset at which the entries of the most recent atomic request begin.
         var requestStart = 0
+
+        @inline(__always) mutating func countEntry(wallMs: UInt64) {
+            entries += 1
+            youngestMs = max(youngestMs, wallMs)
+        }
     }
 
     /// An entry that has outlived its slab.
@@ -312,7 +328,7 @@ import CRDT
     }
 
     /// Passes the bytes of an entry, which must be stored, to a closure.
-    @inline(__always)
+    @inlinable @inline(__always)
     package func read<R, E: Error>(_ position: Int, _ body: (RawSpan) throws(E) -> R) throws(E) -> R {
         let (slab, range) = position >= start ? place(at: position) : keptPlace(at: position)
         let bytes = slab
@@ -326,12 +342,12 @@ import CRDT
         return slab[(range.lowerBound + offset)..<range.upperBound]
     }
 
-    @inline(__always) private func place(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
+    @usableFromInline func place(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
         let record = records[position]
         return (slabs[Int(record.slab) - firstSlab].bytes, Int(record.offset)..<Int(record.offset) + Int(record.length))
     }
 
-    @inline(never) private func keptPlace(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
+    @usableFromInline @inline(never) func keptPlace(at position: Int) -> (bytes: [UInt8], range: Range<Int>) {
         let bytes = kept[position]!.bytes
         return (bytes, 0..<bytes.count)
     }
@@ -362,9 +378,8 @@ import CRDT
         let last = slabs.count - 1
         LogEntry.encodeHeader(
             kind: kind, joinsPrevious: joinsPrevious, time: time, dependencies: dependencies, by: by,
-            into: &slabs[last].bytes)
-        forgetChanges()
-        slabs[last].bytes.append(copying: body)
+            body: body, into: &slabs[last].bytes)
+        if !changed.isEmpty { forgetChanges() }
         return endEntry(slot: mine, start: start, time: time)
     }
 
@@ -386,7 +401,6 @@ import CRDT
     }
 
     private mutating func forgetChanges() {
-        guard !changed.isEmpty else { return }
         for slot in changed { isChanged[slot] = false }
         changed.removeAll(keepingCapacity: true)
     }
@@ -422,6 +436,7 @@ import CRDT
         let start = beginEntry(atMost: entry.byteCount, time: time, joinsPrevious: false)
         slabs[slabs.count - 1].bytes.append(copying: entry)
         let position = addRecord(slot: slot, sequence: sequence, start: start, time: time)
+        logs[slot].records += 1
         unserved[VersionVector.Entry(replica: logs[slot].replica, sequence: sequence)] = position
         unorderedEnd = end
     }
@@ -486,15 +501,9 @@ import CRDT
         let hash = slabs[last].bytes.withUnsafeBytes {
             RunningHash.next(logs[slot].hash, RawSpan(_unsafeBytes: UnsafeRawBufferPointer(rebasing: $0[start...])))
         }
-        logs[slot].hash = hash
-        if RunningHash.isIntact(hash) { logs[slot].time = time }
         let position = addRecord(slot: slot, sequence: before + 1, start: start, time: time)
-        logs[slot].positions.append(position)
+        logs[slot].append(position, hash: hash, time: time)
         if before == 0 { logChanges += 1 }
-        if (before + 1) % Self.markEvery == 0 {
-            logs[slot].marks.append(hash)
-            logs[slot].timeline.note(before + 1, time: time)
-        }
         updateVector(slot)
         return position
     }
@@ -503,12 +512,10 @@ import CRDT
     @inline(__always) private mutating func addRecord(slot: Int, sequence: UInt64, start: Int, time: UInt64) -> Int {
         let last = slabs.count - 1
         let length = slabs[last].bytes.count - start
-        slabs[last].entries += 1
         let wallMs = leads.wallMs(of: HybridTimestamp(time: time, replica: logs[slot].replica))
-        slabs[last].youngestMs = max(slabs[last].youngestMs, wallMs)
+        slabs[last].countEntry(wallMs: wallMs)
         heldBytes += length
         heldEntries += 1
-        logs[slot].records += 1
         return records.append(
             Record(
                 slot: Int32(slot), length: UInt32(length), sequence: sequence, time: time,

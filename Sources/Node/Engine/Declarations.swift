@@ -12,10 +12,9 @@ package struct Declarations: Sendable {
     /// a restored one never sees those values, so no decision of a service may depend on them.
     package var erasableKinds: [DocumentKind] = []
     /// The bus topics on which nodes publish their own reports.
-    package var reports = [
-        Report(SystemTopic.cluster, on: .cluster, .fixed("heals")),
-        Report(SystemTopic.audit, on: .cluster, .fixed("audit")),
-    ]
+    package private(set) var reports: [Report] = []
+    /// A bit for the first byte of each report's topics, modulo 64. It rules out most ordinary topics at once.
+    private var reportInitials: UInt64 = 0
     /// For each document kind, a function that refines the description of a conflict.
     package var interpretations: [DocumentKind: @Sendable (Conflict) -> Conflict] = [:]
     /// Returns the callers whose access was revoked, each with the time of revocation. When a partition heals, writes
@@ -49,10 +48,18 @@ package struct Declarations: Sendable {
         self.managementKinds += managementKinds
         self.reportedFields = reportedFields
         self.movingKinds = movingKinds
-        self.reports += reports
         self.interpretations = interpretations
         self.revocations = revocations
         (self.containerKinds, self.erasableKinds) = (containerKinds, erasableKinds)
+        add(Report(SystemTopic.cluster, on: .cluster, .fixed("heals")))
+        add(Report(SystemTopic.audit, on: .cluster, .fixed("audit")))
+        for report in reports { add(report) }
+    }
+
+    private mutating func add(_ report: Report) {
+        guard !reports.contains(report) else { return }
+        reports.append(report)
+        reportInitials |= 1 &<< UInt64(report.initial ?? 0)
     }
 
     /// Merges the declarations of another service.
@@ -61,7 +68,7 @@ package struct Declarations: Sendable {
         erasableKinds += other.erasableKinds
         reportedFields.merge(other.reportedFields) { $1 }
         movingKinds += other.movingKinds
-        for report in other.reports where !reports.contains(report) { reports.append(report) }
+        for report in other.reports { add(report) }
         interpretations.merge(other.interpretations) { $1 }
         revocations = other.revocations ?? revocations
         limits += other.limits
@@ -83,6 +90,7 @@ package struct Declarations: Sendable {
     func report(on topic: RawSpan) -> Report? {
         guard !topic.isEmpty else { return nil }
         let initial = topic.unsafeLoad(as: UInt8.self)
+        guard reportInitials &>> UInt64(initial) & 1 == 1 else { return nil }
         for at in reports.indices where reports[at].initial == initial && reports[at].topics.matches(topic) {
             return reports[at]
         }

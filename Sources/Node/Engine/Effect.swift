@@ -1,14 +1,15 @@
+import CRDT
 import Gossip
 
 /// Identifies an HTTP request that awaits its reply. The server assigns the id and does not reuse it until the reply.
 /// Pipelined posts (`NodeCore.Input.burst`) are the exception: they share an id and get their replies in order.
-package struct RequestID: Hashable, Sendable {
+package struct RequestID: IntegerKey {
     package let rawValue: UInt64
     package init(_ rawValue: UInt64) { self.rawValue = rawValue }
 }
 
 /// Identifies a client connection on `/ws` or an event stream. The server assigns the id and never reuses it.
-package struct SessionID: Hashable, Comparable, Sendable {
+package struct SessionID: IntegerKey, Comparable {
     package let rawValue: UInt64
     package init(_ rawValue: UInt64) { self.rawValue = rawValue }
     package static func < (a: Self, b: Self) -> Bool { a.rawValue < b.rawValue }

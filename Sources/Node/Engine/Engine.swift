@@ -398,19 +398,21 @@ package struct Engine: ~Copyable, Sendable {
     /// separately.
     private static let stepsPerEntry = 16
 
-    /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position. The
-    /// entry records `writer`, or else the caller's name.
-    package mutating func write(
-        _ kind: EntryKind, time: UInt64, by writer: String? = nil, _ reaction: inout Reaction
+    /// Appends a local entry whose body is `scratch`, with a stamp that was just issued. Returns its position.
+    package mutating func write(_ kind: EntryKind, time: UInt64, _ reaction: inout Reaction) -> Int {
+        let body = scratch
+        return write(kind, time: time, body: body.span.bytes, by: nil, &reaction)
+    }
+
+    /// The entry records `writer`, or else the caller's name.
+    @inline(__always) mutating func write(
+        _ kind: EntryKind, time: UInt64, body: RawSpan, by writer: String?, _ reaction: inout Reaction
     ) -> Int {
         precondition(dryRun == nil, "a dry run writes nothing")
-        // Moving the buffer out and back avoids a retain and a release.
-        let body = exchange(&scratch, with: [])
-        meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.count)
+        meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.byteCount)
         let position = cluster.write(
-            kind, time: time, body: body.span.bytes, by: writer ?? currentRequest.caller.rights.account,
+            kind, time: time, body: body, by: writer ?? currentRequest.caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
-        scratch = consume body
         // Record the entry before the next write can evict it.
         noteEntries()
         trimIndex()

@@ -28,18 +28,13 @@ package struct Reaction: ~Copyable, Sendable {
     // body themselves. The closures below have exclusive access to the buffer, and nothing else can append while they
     // run.
 
-    /// Responds with the event that `Engine.postEvent` or `Engine.post` has just returned.
-    @inline(__always) package mutating func reply(_ id: RequestID, posted: (status: UInt16, body: Range<Int>)) {
-        effects.append(.reply(id, Reply(status: posted.status), body: posted.body))
-    }
-
     /// Responds with a JSON value.
     package mutating func reply(_ id: RequestID, _ reply: Reply, _ body: JSONValue) {
         self.reply(id, reply) { $0 += body.encoded() }
     }
 
     /// Responds with the bytes that `body` appends.
-    package mutating func reply(
+    @inline(__always) package mutating func reply(
         _ id: RequestID, _ reply: Reply = Reply(status: 200), _ body: (inout [UInt8]) -> Void
     ) {
         let start = bytes.count

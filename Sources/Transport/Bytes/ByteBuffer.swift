@@ -60,6 +60,13 @@ struct ByteBuffer: ~Copyable {
         append(UnsafeRawBufferPointer(start: text.utf8Start, count: text.utf8CodeUnitCount))
     }
 
+    @inline(__always) mutating func append(_ header: FrameHeader, _ payload: borrowing RawSpan) {
+        reserve(FrameHeader.maximumBytes + payload.byteCount)
+        let space = base! + end
+        payload.withUnsafeBytes { header.write(before: $0, to: space) }
+        end += header.count + payload.byteCount
+    }
+
     mutating func append(_ byte: UInt8) {
         reserve(1)
         base!.storeBytes(of: byte, toByteOffset: end, as: UInt8.self)

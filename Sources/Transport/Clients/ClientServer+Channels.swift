@@ -75,8 +75,7 @@ extension ClientServer {
     /// Queues a WebSocket frame for this connection only.
     func appendFrame(_ connection: ClientConnection, _ opcode: WebSocketFrame.Opcode, _ payload: RawSpan) {
         holdMember(connection)
-        FrameHeader(opcode.rawValue, payload.byteCount).withBytes { connection.output.append($0) }
-        connection.output.append(payload)
+        connection.output.append(FrameHeader(opcode.rawValue, payload.byteCount), payload)
         markDirty(connection)
     }
 
@@ -160,7 +159,7 @@ extension ClientServer {
         }
         leaveChannel(connection)
         guard wanted >= 0 else { return }
-        let fanout = fanout(UInt32(wanted), framing)
+        let fanout = fanout(BroadcastChannel(UInt32(wanted)), framing)
         connection.channel = wanted
         connection.fanout = fanout
         connection.joinedAt = fanout.ring.head
@@ -171,11 +170,11 @@ extension ClientServer {
 
     /// Returns the broadcast buffer (`Fanout`) of a channel for connections that use this framing, creating it if
     /// necessary.
-    private func fanout(_ index: UInt32, _ framing: Framing) -> Fanout {
+    private func fanout(_ index: BroadcastChannel, _ framing: Framing) -> Fanout {
         let base: Framing = framing.isStream ? .chunks : .frames
         let found: Fanout
         if let fanout = channels[index], fanout.ring.framing == base || fanout.totalCount > 0 {
-            precondition(fanout.ring.framing == base, "channel \(index) mixes WebSockets and event streams")
+            precondition(fanout.ring.framing == base, "channel \(index.rawValue) mixes WebSockets and event streams")
             found = fanout
         } else {
             found = Fanout(base, budget: settings.subscriberBytes)
@@ -205,7 +204,7 @@ extension ClientServer {
     ///   slow, `ClientHandler.overran` reports the mark of the last message that it receives.
     package func broadcast(_ channel: BroadcastChannel, _ bytes: RawSpan, mark: UInt64 = 0) {
         limitOutput()
-        guard let fanout = channels[channel.rawValue] else { return }
+        guard let fanout = channels[channel] else { return }
         broadcast(fanout, bytes, mark)
         if let bare = fanout.bare { broadcast(bare, bytes, mark) }
     }
@@ -235,7 +234,7 @@ extension ClientServer {
     /// Removes all members from a channel, after which its number can be reused. They still receive their pending
     /// messages.
     package func closeChannel(_ channel: BroadcastChannel) {
-        guard let fanout = channels.removeValue(forKey: channel.rawValue) else { return }
+        guard let fanout = channels.removeValue(forKey: channel) else { return }
         empty(fanout)
         if let bare = fanout.bare { empty(bare) }
     }

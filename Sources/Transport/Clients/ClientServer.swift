@@ -24,7 +24,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     private var nextSweep = UInt64.max
     /// The buffer that all connections read into. Input that is not consumed immediately is copied to the connection.
     let readBuffer = UnsafeMutableRawBufferPointer.allocate(byteCount: 256 << 10, alignment: 64)
-    var channels: [UInt32: Fanout] = [:]
+    var channels: [BroadcastChannel: Fanout] = [:]
     var dirty: [Int32] = []
     var dirtyChannels: [Fanout] = []
     /// A handler callback that is deferred to the end of the iteration, so that the handler is never re-entered.

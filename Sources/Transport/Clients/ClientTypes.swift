@@ -17,6 +17,11 @@ package struct ConnectionID: Hashable, Comparable, Sendable {
 package struct BroadcastChannel: Hashable, Sendable {
     package let rawValue: UInt32
     package init(_ rawValue: UInt32) { self.rawValue = rawValue }
+
+    /// Spares each broadcast the cost of SipHash. Clients do not choose the numbers.
+    package func _rawHashValue(seed: Int) -> Int {
+        Int(truncatingIfNeeded: (UInt64(rawValue) &* 0x9e37_79b9_7f4a_7c15) >> 32) ^ seed
+    }
 }
 
 /// The application side of a `ClientServer`. Methods are called on the event loop's thread and, except where noted,

@@ -37,7 +37,9 @@ struct FrameRing: ~Copyable {
     /// How many frames are in the ring, wholly or partly.
     var heldFrames: Int { ends.count }
 
-    func hasCapacity(forMessage length: Int) -> Bool { held + framing.size(ofMessage: length) <= capacity }
+    @inline(__always) func hasCapacity(forMessage length: Int) -> Bool {
+        held + framing.size(ofMessage: length) <= capacity
+    }
 
     /// Frames and appends a message, growing the ring if necessary. WebSocket messages are framed as text.
     mutating func append(_ payload: borrowing RawSpan, mark: UInt64 = 0) {

@@ -8,7 +8,7 @@ enum Framing: UInt8 {
     case bare
 
     /// Returns the size of a message including its framing.
-    func size(ofMessage length: Int) -> Int {
+    @inline(__always) func size(ofMessage length: Int) -> Int {
         switch self {
         case .frames: length + (length < 126 ? 2 : length < 65_536 ? 4 : 10)
         case .chunks: length + FrameHeader(chunk: length).count + 2

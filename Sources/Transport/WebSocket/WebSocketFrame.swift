@@ -37,7 +37,7 @@ public enum WebSocketFrame {
         let start = out.count + 4
         withUnsafeBytes(of: mask) { out.append(contentsOf: $0) }
         payload.withUnsafeBytes { out.append(contentsOf: $0) }
-        out.withUnsafeMutableBytes { Masking.apply(mask, UnsafeMutableRawBufferPointer(rebasing: $0[start...])) }
+        out.withUnsafeMutableBytes { _ = Masking.apply(mask, UnsafeMutableRawBufferPointer(rebasing: $0[start...])) }
     }
 
     /// Appends an unfragmented, unmasked frame, as a server must send it.
@@ -73,7 +73,7 @@ struct FrameHeader {
     private var high: UInt16 = 0
     private(set) var count: Int
 
-    init(_ opcode: UInt8, _ length: Int) {
+    @inline(__always) init(_ opcode: UInt8, _ length: Int) {
         // Written as little-endian integers, so that the first byte in memory is the first on the wire.
         let first = UInt64(0x80 | opcode)
         if length < 126 {
@@ -111,6 +111,16 @@ struct FrameHeader {
 
     mutating func setMasked() { low |= 0x8000 }
 
+    /// The space that `write` needs in addition to that of the payload.
+    static var maximumBytes: Int { 10 }
+
+    /// Writes the header and then the payload. It may overwrite bytes after them, within `maximumBytes` of the start.
+    @inline(__always) func write(before payload: UnsafeRawBufferPointer, to space: UnsafeMutableRawPointer) {
+        space.storeBytes(of: low.littleEndian, as: UInt64.self)
+        space.storeBytes(of: high.littleEndian, toByteOffset: 8, as: UInt16.self)
+        if let source = payload.baseAddress { memcpy(space + count, source, payload.count) }
+    }
+
     @inline(__always)
     func withBytes<Result>(_ body: (UnsafeRawBufferPointer) -> Result) -> Result {
         var bytes = (low.littleEndian, high.littleEndian)
@@ -120,23 +130,36 @@ struct FrameHeader {
 
 /// Masking of client frames (RFC 6455, section 5.3).
 enum Masking {
-    /// XORs `bytes` with the mask, eight bytes at a time. The mask's byte order in memory is its order on the wire.
-    static func apply(_ mask: UInt32, _ bytes: UnsafeMutableRawBufferPointer) {
-        guard let base = bytes.baseAddress else { return }
-        let wide = UInt64(mask) << 32 | UInt64(mask)
-        let count = bytes.count
-        var at = 0
-        while count - at >= 8 {
-            let word = (base + at).loadUnaligned(as: UInt64.self)
-            (base + at).storeBytes(of: word ^ wide, as: UInt64.self)
-            at += 8
+    /// XORs `bytes` with the mask, whose byte order in memory is its order on the wire. Returns whether the result is
+    /// ASCII, which spares most text another pass to validate it.
+    @discardableResult static func apply(_ mask: UInt32, _ bytes: UnsafeMutableRawBufferPointer) -> Bool {
+        guard let base = bytes.baseAddress else { return true }
+        let (count, wide) = (bytes.count, UInt64(mask) << 32 | UInt64(mask))
+        let lanes = SIMD2<UInt64>(wide, wide)
+        @inline(__always) func unmaskBlock(at offset: Int) -> SIMD2<UInt64> {
+            let block = base.loadUnaligned(fromByteOffset: offset, as: SIMD2<UInt64>.self) ^ lanes
+            base.storeBytes(of: block, toByteOffset: offset, as: SIMD2<UInt64>.self)
+            return block
+        }
+        var (at, blocks) = (0, SIMD2<UInt64>(0, 0))
+        while at &+ 32 <= count {
+            blocks |= unmaskBlock(at: at) | unmaskBlock(at: at &+ 16)
+            at &+= 32
+        }
+        var seen = blocks.x | blocks.y
+        while at &+ 8 <= count {
+            let word = base.loadUnaligned(fromByteOffset: at, as: UInt64.self) ^ wide
+            base.storeBytes(of: word, toByteOffset: at, as: UInt64.self)
+            seen |= word
+            at &+= 8
         }
         var rest = wide
         while at < count {
-            let byte = (base + at).load(as: UInt8.self)
-            (base + at).storeBytes(of: byte ^ UInt8(truncatingIfNeeded: rest), as: UInt8.self)
-            rest = rest >> 8 | rest << 24
-            at += 1
+            bytes[at] ^= UInt8(truncatingIfNeeded: rest)
+            seen |= UInt64(bytes[at])
+            rest >>= 8
+            at &+= 1
         }
+        return seen & 0x8080_8080_8080_8080 == 0
     }
 }

@@ -97,11 +97,10 @@ public struct WebSocketReceiver: Sendable {
         guard available - size - maskSize >= length else { return nil }
         let start = offset + size + maskSize
         let payload = UnsafeMutableRawBufferPointer(rebasing: all[start..<start + length])
-        if role == .server {
-            Masking.apply((all.baseAddress! + start - 4).loadUnaligned(as: UInt32.self), payload)
-        }
+        let isASCII =
+            role == .server && Masking.apply((all.baseAddress! + start - 4).loadUnaligned(as: UInt32.self), payload)
         offset = start + length
-        return .some(take(header, UnsafeRawBufferPointer(payload), start..<start + length))
+        return .some(take(header, UnsafeRawBufferPointer(payload), start..<start + length, isASCII: isASCII))
     }
 
     private struct Header {
@@ -112,7 +111,7 @@ public struct WebSocketReceiver: Sendable {
     private struct Violation: Error { var reason: String }
 
     /// Checks the first two bytes (RFC 6455, sections 5.1, 5.2, 5.4 and 5.5).
-    private func check(_ first: UInt8, _ second: UInt8) -> Result<Header, Violation> {
+    @inline(__always) private func check(_ first: UInt8, _ second: UInt8) -> Result<Header, Violation> {
         if first & 0x70 != 0 {
             return .failure(Violation(reason: "a reserved bit is set; no extension was negotiated"))
         }
@@ -137,7 +136,9 @@ public struct WebSocketReceiver: Sendable {
         return .success(Header(opcode: opcode, isFinal: isFinal))
     }
 
-    private mutating func take(_ header: Header, _ payload: UnsafeRawBufferPointer, _ range: Range<Int>) -> Step? {
+    @inline(__always) private mutating func take(
+        _ header: Header, _ payload: UnsafeRawBufferPointer, _ range: Range<Int>, isASCII: Bool
+    ) -> Step? {
         switch header.opcode {
         case .ping: return .ping(range)
         case .pong: return .pong(range)
@@ -145,7 +146,7 @@ public struct WebSocketReceiver: Sendable {
         case .text, .binary, .continuation: break
         }
         let kind = fragmented ?? (header.opcode == .text ? .text : .binary)
-        if kind == .text {
+        if kind == .text, !isASCII || !utf8.isAtBoundary {
             guard utf8.accept(payload), !header.isFinal || utf8.isAtBoundary else {
                 return .failed(code: 1007, reason: "a text message is not UTF-8")
             }

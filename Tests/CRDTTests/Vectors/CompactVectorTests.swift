@@ -20,13 +20,7 @@ private func read(_ text: String) throws(DecodeError) -> CompactVector {
 }
 
 /// Encodes arbitrary bytes as base64url, to build malformed vectors.
-private func base64(_ bytes: [UInt8]) -> String {
-    var out: [UInt8] = []
-    var writer = Base64URL.Writer()
-    for byte in bytes { writer.append(byte, into: &out) }
-    writer.finish(into: &out)
-    return String(decoding: out, as: UTF8.self)
-}
+private func base64(_ bytes: [UInt8]) -> String { Base64URL.encode(bytes) }
 
 private let safe = Set("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_")
 

@@ -97,18 +97,26 @@ extension Engine {
     // MARK: - Events
 
     /// Refuses an event or message that the caller may not send.
-    func checkMayWrite(_ draft: borrowing some EventDraft, _ bytes: RawSpan) throws(NodeError) {
-        guard !currentRequest.caller.isOperator, let grants = currentRequest.caller.grants else { return }
-        let (kind, name, agent) = draft.addressee(bytes)
-        func show(_ text: [UInt8]) -> String { (JSONText.text(canonical: text.span.bytes) ?? "").shown }
-        if kind == .topic { try checkMayWrite(reportsOn: name.span.bytes) }
-        if kind == .topic || kind == .scope, grants.allows(.relay, kind, name.span.bytes) {
-            try checkIsNotDenied(.write, kind, JSONText.text(canonical: name.span.bytes))
-            return try checkIsNotDenied(.act, .agent, JSONText.text(canonical: agent.span.bytes))
+    @inline(__always) func checkMayWrite<Draft: EventDraft>(_ draft: Draft, _ bytes: RawSpan) throws(NodeError) {
+        guard !currentRequest.caller.isOperator else { return }
+        try draft.withNames(bytes) { (address, agent) throws(NodeError) in
+            try checkMayWrite(Draft.kind.grantKind, address, as: agent)
         }
-        guard grants.allows(.write, kind, name.span.bytes) else { throw lacking("write \(kind) \(show(name))") }
-        let isOwn = currentRequest.caller.agent.map { agent.elementsEqual($0.canonical) } ?? false
-        guard isOwn || grants.allows(.act, .agent, agent.span.bytes) else { throw lacking("act agent \(show(agent))") }
+    }
+
+    private func checkMayWrite(_ kind: Grant.Kind, _ name: RawSpan, as agent: RawSpan) throws(NodeError) {
+        guard let grants = currentRequest.caller.grants else { return }
+        func show(_ text: RawSpan) -> String { (JSONText.text(canonical: text) ?? "").shown }
+        if kind == .topic { try checkMayWrite(reportsOn: name) }
+        if kind == .topic || kind == .scope, grants.allows(.relay, kind, name) {
+            try checkIsNotDenied(.write, kind, JSONText.text(canonical: name))
+            return try checkIsNotDenied(.act, .agent, JSONText.text(canonical: agent))
+        }
+        guard grants.allows(.write, kind, name) else { throw lacking("write \(kind) \(show(name))") }
+        if grants.allows(.act, .agent, agent) { return }
+        guard let own = currentRequest.caller.agent, agent.isEqual(to: own.canonical) else {
+            throw lacking("act agent \(show(agent))")
+        }
     }
 
     /// Refuses a topic on which the caller may not publish.

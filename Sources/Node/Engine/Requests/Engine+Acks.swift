@@ -150,11 +150,11 @@ extension Engine {
 
     /// Confirms a publish to its session, immediately or once enough nodes have the event.
     mutating func confirmPublished(
-        _ session: SessionID, ref: [UInt8]?, _ event: EventKey, _ goal: AckWaits.Goal?, _ reaction: inout Reaction
+        _ session: SessionID, ref: [UInt8]?, _ event: AcceptedEvent, _ goal: AckWaits.Goal?, _ reaction: inout Reaction
     ) {
         guard let goal else { return sendPublished(session, ref: ref, event.id, nil, &reaction) }
         var entries = VersionVector()
-        if let found = entry(of: event) { entries.advance(found.log, to: found.sequence) }
+        if let found = event.position.map({ entryName(at: $0) }) { entries.advance(found.log, to: found.sequence) }
         let events = RequiredEvents(isNew: acks.repeats.isEmpty, repeats: acks.repeats)
         let nodes = countCopies(of: entries, events, goal)
         guard nodes < goal.needed else {
@@ -278,14 +278,23 @@ extension Engine {
     private func sendPublished(
         _ session: SessionID, ref: [UInt8]?, _ event: UUID, _ reached: AckLevel?, _ reaction: inout Reaction
     ) {
-        send("published", to: session, ref: ref, &reaction) { out in
+        // Every publish is confirmed, so this writes the message in one piece. Only sessions on `/ws` can publish.
+        let start = reaction.bytes.count
+        reaction.bytes.append(atMost: 128 + (ref?.count ?? 0)) { out in
+            out.append(constant: "{\"type\":\"published\"")
+            if let ref {
+                out.append(constant: ",\"ref\":")
+                out.append(copying: ref.span.bytes)
+            }
             out.append(constant: ",\"id\":\"")
             event.write(into: &out)
-            out.append(UInt8(ascii: "\""))
-            guard let reached else { return }
-            out.append(constant: ",\"ack\":")
-            out.append(json: reached.description)
+            if let reached {
+                out.append(constant: "\",\"ack\":\"")
+                for byte in reached.description.utf8 { out.append(byte) }
+            }
+            out.append(constant: "\"}")
         }
+        reaction.effects.append(.send(session, start..<reaction.bytes.count))
     }
 
     /// Responds to a write that has not reached its level. The status is 504, because the write is not rolled back.

@@ -19,7 +19,7 @@ struct Cursors: Sendable {
     mutating func text(through position: Int, in log: borrowing ReplicatedLog) -> [UInt8] {
         guard position + 1 < log.end else { return latest(in: log) }
         var text: [UInt8] = []
-        CompactVector(log.seen(through: position)).encode(into: &text)
+        CompactVector.encode(log.seen(through: position), into: &text)
         return text
     }
 
@@ -27,8 +27,9 @@ struct Cursors: Sendable {
     private mutating func latest(in log: borrowing ReplicatedLog) -> [UInt8] {
         let digest = log.digest
         if cached.digest != digest || cached.text.isEmpty {
-            cached = (digest, [])
-            CompactVector(log.seen(through: log.end - 1)).encode(into: &cached.text)
+            cached.digest = digest
+            cached.text.removeAll(keepingCapacity: true)
+            CompactVector.encode(log.seen(through: log.end - 1), into: &cached.text)
         }
         return cached.text
     }

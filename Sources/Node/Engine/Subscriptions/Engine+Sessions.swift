@@ -84,7 +84,7 @@ extension Engine {
     ) {
         // If the session has just been closed, assume WebSocket framing. The message is then the response to a command,
         // and event streams have no commands.
-        let form = sessions[session]?.form ?? .webSocket
+        let form = sessions.form(of: session) ?? .webSocket
         let frame = EventFrame.append(message: type, form, ref: ref, name: name, into: &reaction.bytes, rest)
         reaction.effects.append(.send(session, frame))
     }

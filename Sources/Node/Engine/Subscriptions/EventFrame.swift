@@ -4,7 +4,7 @@ import CRDT
 /// 9.2.6) whose data has no line break.
 package enum EventFrame {
     /// The prefix of the event's JSON on `/ws`.
-    package static let opening: StaticString = "{\"type\":\"event\",\"data\":"
+    package static var opening: StaticString { "{\"type\":\"event\",\"data\":" }
 
     /// Begins a frame; the event's JSON follows.
     package static func open(_ form: Sessions.Form, _ cursor: @autoclosure () -> [UInt8], into out: inout [UInt8]) {
@@ -32,16 +32,28 @@ package enum EventFrame {
         }
     }
 
-    /// A frame for an event whose JSON is in the buffer already.
-    package static func append(
-        _ json: Range<Int>, _ form: Sessions.Form, cursor: [UInt8], into out: inout [UInt8]
-    ) -> Range<Int> {
+    /// Appends the whole frame of an event for `/ws`.
+    @inline(__always) static func append(event json: RawSpan, cursor: [UInt8]?, into out: inout [UInt8]) -> Range<Int> {
         let start = out.count
-        open(form, cursor, into: &out)
-        // Appending the slice itself would copy the whole buffer.
-        let event = Array(out[json])
-        out += event
-        close(form, from: start, cursor: cursor, into: &out)
+        out.append(atMost: json.byteCount + (cursor?.count ?? 0) + 48) { out in
+            out.append(constant: opening)
+            out.append(copying: json)
+            if let cursor {
+                out.append(constant: ",\"cursor\":\"")
+                out.append(copying: cursor.span.bytes)
+                out.append(UInt8(ascii: "\""))
+            }
+            out.append(UInt8(ascii: "}"))
+        }
+        return start..<out.count
+    }
+
+    /// Appends the whole frame of an event for an event stream.
+    static func append(streamed json: RawSpan, cursor: [UInt8], into out: inout [UInt8]) -> Range<Int> {
+        let start = out.count
+        open(.eventStream, cursor, into: &out)
+        out.append(copying: json)
+        close(.eventStream, from: start, cursor: cursor, into: &out)
         return start..<out.count
     }
 

@@ -15,6 +15,8 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
 
     /// The filters with the same pattern.
     private struct Bucket: Sendable {
+        /// The targets of the filters that have no further criteria, sorted.
+        var unconditional: [Target] = []
         var entries: [Key: [Target: [Filter]]] = [:]
         /// How many filters here name agents, and how many name types.
         var namesAgents = 0
@@ -41,7 +43,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
     /// Filters without a pattern, by kind of event.
     private var everywhere: [Bucket?] = [nil, nil, nil]
     /// Children with a literal segment, by the hash of parent and segment.
-    private var children: [UInt64: [Int]] = [:]
+    private var children: [SegmentHash: [Int]] = [:]
     private var free: [Int] = []
     /// The number of filters, over all targets.
     package private(set) var count = 0
@@ -59,6 +61,10 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         guard !filter.kind.isForMembers else { return }
         count += 1
         change(filter, isInsertion: true) { bucket in
+            if filter.isUnconditional {
+                let at = bucket.unconditional.partitionPoint { $0 > target }
+                return bucket.unconditional.insert(target, at: at)
+            }
             for key in Self.keys(of: filter) {
                 bucket.entries[key, default: [:]][target, default: []].append(filter)
             }
@@ -70,6 +76,11 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         guard !filter.kind.isForMembers else { return }
         count -= 1
         change(filter, isInsertion: false) { bucket in
+            if filter.isUnconditional {
+                let at = bucket.unconditional.partitionPoint { $0 >= target }
+                if bucket.unconditional[at...].first == target { bucket.unconditional.remove(at: at) }
+                return
+            }
             for key in Self.keys(of: filter) {
                 guard let at = bucket.entries[key]?[target]?.lastIndex(of: filter) else { continue }
                 bucket.entries[key]?[target]?.remove(at: at)
@@ -86,7 +97,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
             body(&changed)
             changed.namesAgents += filter.agents == nil ? 0 : isInsertion ? 1 : -1
             changed.namesTypes += filter.types == nil ? 0 : isInsertion ? 1 : -1
-            bucket = changed.entries.isEmpty ? nil : changed
+            bucket = changed.entries.isEmpty && changed.unconditional.isEmpty ? nil : changed
         }
         let root = Int(filter.kind.rawValue)
         guard let pattern = filter.address else { return apply(&everywhere[root]) }
@@ -111,7 +122,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         return at
     }
 
-    private mutating func addChild(to parent: Int, _ text: [UInt8], _ hash: UInt64) -> Int {
+    private mutating func addChild(to parent: Int, _ text: [UInt8], _ hash: SegmentHash) -> Int {
         let at = add(Node(parent: parent, segment: text))
         nodes[parent].children += 1
         children[hash, default: []].append(at)
@@ -179,22 +190,31 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         _ at: Int, _ address: RawSpan, from start: Int, _ event: EventView, _ json: RawSpan, _ search: inout Search,
         into targets: inout [Target]
     ) {
+        // The loop follows the literal segments, so only a `*` takes another call.
+        var (at, start) = (at, start)
+        while start <= address.byteCount {
+            search.steps += 1
+            if let bucket = nodes[at].tail { match(bucket, event, json, &search, into: &targets) }
+            let end = AddressPattern.segmentEnd(address, from: start)
+            if nodes[at].any >= 0 { walk(nodes[at].any, address, from: end + 1, event, json, &search, into: &targets) }
+            guard nodes[at].children > 0 else { return }
+            let segment = address.extracting(start..<end)
+            guard let child = child(of: at, segment, Self.hash(at, segment)) else { return }
+            (at, start) = (child, end + 1)
+        }
         search.steps += 1
-        guard start <= address.byteCount else {
-            if let bucket = nodes[at].here { match(bucket, event, json, &search, into: &targets) }
-            return
-        }
-        if let bucket = nodes[at].tail { match(bucket, event, json, &search, into: &targets) }
-        let end = AddressPattern.segmentEnd(address, from: start)
-        if nodes[at].any >= 0 { walk(nodes[at].any, address, from: end + 1, event, json, &search, into: &targets) }
-        guard nodes[at].children > 0 else { return }
-        let segment = address.extracting(start..<end)
-        if let child = child(of: at, segment, Self.hash(at, segment)) {
-            walk(child, address, from: end + 1, event, json, &search, into: &targets)
-        }
+        if let bucket = nodes[at].here { match(bucket, event, json, &search, into: &targets) }
     }
 
-    private func match(
+    @inline(__always) private func match(
+        _ bucket: Bucket, _ event: EventView, _ json: RawSpan, _ search: inout Search, into targets: inout [Target]
+    ) {
+        search.steps += 2 * bucket.unconditional.count
+        for target in bucket.unconditional { targets.append(target) }
+        if !bucket.entries.isEmpty { matchCriteria(bucket, event, json, &search, into: &targets) }
+    }
+
+    private func matchCriteria(
         _ bucket: Bucket, _ event: EventView, _ json: RawSpan, _ search: inout Search, into targets: inout [Target]
     ) {
         take(bucket, Key(agent: 0, type: 0), event, json, &search, into: &targets)
@@ -210,11 +230,10 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         into targets: inout [Target]
     ) {
         guard let entries = bucket.entries[key] else { return }
-        let isSure = key.agent == 0 && key.type == 0
         for (target, filters) in entries {
             search.steps += 1 + filters.count
-            // Keys are hashes and can collide, so check the filter itself unless it has no further criteria.
-            if filters.contains(where: { isSure && $0.payload == nil || $0.matches(event, json, &search.fields) }) {
+            // Keys are hashes and can collide, so check the filter itself.
+            if filters.contains(where: { $0.matches(event, json, &search.fields) }) {
                 targets.append(target)
             }
         }
@@ -228,14 +247,21 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         return Set(agents.flatMap { agent in types.map { Key(agent: agent, type: $0) } }).map { $0 }
     }
 
-    private func child(of parent: Int, _ segment: RawSpan, _ hash: UInt64) -> Int? {
+    @inline(__always) private func child(of parent: Int, _ segment: RawSpan, _ hash: SegmentHash) -> Int? {
         guard let found = children[hash] else { return nil }
         return found.first { nodes[$0].parent == parent && segment.isEqual(to: nodes[$0].segment) }
     }
 
     /// Never zero, which is reserved for the wildcard.
     private static func hash(_ text: RawSpan) -> UInt64 { XXH64.hash(text) | 1 }
-    private static func hash(_ parent: Int, _ segment: RawSpan) -> UInt64 {
-        XXH64.hash(segment, seed: UInt64(parent))
+    private static func hash(_ parent: Int, _ segment: RawSpan) -> SegmentHash {
+        SegmentHash(rawValue: XXH64.hash(segment, seed: UInt64(parent)))
     }
+}
+
+private struct SegmentHash: IntegerKey { let rawValue: UInt64 }
+
+extension Filter {
+    /// Whether it matches all events on its addresses.
+    fileprivate var isUnconditional: Bool { types == nil && agents == nil && payload == nil }
 }

@@ -83,13 +83,15 @@ package struct Sessions: Sendable {
     var channelCount: Int { numbers.count + 1 }
     var filterCount: Int { index.count }
     /// Whether no channel can match an event, so that live delivery can be skipped.
-    package var isSilent: Bool { index.isEmpty && channels[0]?.listeners == 0 }
+    package var isSilent: Bool { index.isEmpty && channels[0]!.listeners == 0 }
     /// The channels whose sessions get cursors, sorted.
     var channelsWithCursors: [ChannelID] { cursorChannels.sorted() }
     /// Whether any session needs periodic cursors.
     var needsHeartbeat: Bool { !cursorChannels.isEmpty || !resuming.isEmpty }
 
     package subscript(id: SessionID) -> Session? { sessions[id] }
+    /// Unlike the subscript, it does not copy the session.
+    func form(of id: SessionID) -> Form? { sessions.index(forKey: id).map { sessions.values[$0].form } }
 
     /// Whether any client has identified its agent.
     package var hasAgents: Bool { !agents.isEmpty }
@@ -108,10 +110,20 @@ package struct Sessions: Sendable {
         channels[Int(channel.rawValue)]?.subscription ?? .standard
     }
 
+    // These two are called for each event and channel, and avoid a copy of the subscription. The channel must exist.
+    @inline(__always) func framing(of channel: ChannelID) -> (form: Form, wantsCursors: Bool) {
+        let number = Int(channel.rawValue)
+        return (channels[number]!.subscription.form, channels[number]!.subscription.wantsCursors)
+    }
+
+    @inline(__always) func grants(of channel: ChannelID) -> Grants? {
+        channels[Int(channel.rawValue)]!.subscription.grants
+    }
+
     /// Appends the channels that match an event, sorted. Returns the cost in work units (`Meter` steps).
     @inline(__always)
     package func channels(for event: EventView, _ json: RawSpan, into found: inout [ChannelID]) -> Int {
-        if event.kind == .semp, let standard = channels[0], standard.listeners > 0 { found.append(ChannelID(0)) }
+        if event.kind == .semp, channels[0]!.listeners > 0 { found.append(ChannelID(0)) }
         return index.match(event, json, into: &found)
     }
 

@@ -14,21 +14,34 @@ package struct EventWriter: ~Copyable, EngineView {
     package func keep(_ trace: TraceContext?) { engine.currentRequest.traceparent = trace.map { Array($0.text.utf8) } }
 
     /// Accepts one SEMP or bus event.
+    @discardableResult package mutating func accept(_ json: RawSpan) throws(NodeError) -> AcceptedEvent {
+        try engine.accept(json, &reaction)
+    }
+
+    /// Accepts one SEMP or bus event.
     ///
     /// - Returns: 201 and the event, or 200 and the event as it was first stored if its id is known.
     package mutating func post(_ json: RawSpan) throws(NodeError) -> (status: UInt16, event: [UInt8]) {
-        taking(try engine.postEvent(json, &reaction))
+        response(to: try engine.accept(json, &reaction))
     }
 
     /// Accepts one event of any kind, whose draft was parsed from `json`. The result is that of `post(_:)`.
     package mutating func post(
         _ draft: some EventDraft, _ json: RawSpan
-    ) throws(NodeError) -> (status: UInt16, event: [UInt8]) { taking(try engine.post(draft, json, &reaction)) }
+    ) throws(NodeError) -> (status: UInt16, event: [UInt8]) {
+        response(to: try engine.accept(draft: draft, json, &reaction))
+    }
 
-    /// Accepts one SEMP or bus event and responds with it, without copying it.
+    private func response(to accepted: AcceptedEvent) -> (status: UInt16, event: [UInt8]) {
+        let text = engine.scratch
+        return (accepted.status, accepted.position == nil ? [] : text.span.bytes.array)
+    }
+
+    /// Accepts one SEMP or bus event and responds with it.
     package mutating func post(_ json: RawSpan, respondingTo id: RequestID) throws(NodeError) {
-        let posted = try engine.postEvent(json, &reaction)
-        reaction.reply(id, posted: posted)
+        let accepted = try engine.accept(json, &reaction)
+        let text = engine.scratch
+        reaction.reply(id, Reply(status: accepted.status)) { $0.append(copying: text.span.bytes) }
     }
 
     /// Accepts all events of a JSON array or none, and responds with the result of each.
@@ -43,29 +56,21 @@ package struct EventWriter: ~Copyable, EngineView {
         reaction.reply(id) { $0 += results }
     }
 
-    /// Accepts one event from a session, and sends `published` once the level is reached.
+    /// Accepts the event that was scanned in a session's message, and sends `published` once the level is reached.
     package mutating func post(
-        _ json: RawSpan, ack level: AckLevel, confirmingTo session: SessionID, ref: [UInt8]?
+        _ fields: borrowing EventFields, in message: RawSpan, ack level: AckLevel, confirmingTo session: SessionID,
+        ref: [UInt8]?
     ) throws(NodeError) {
         let goal = try engine.goal(of: level)
-        let (_, body) = try engine.postEvent(json, &reaction)
-        guard let key = EventKey(of: reaction.bytes.span.bytes.extracting(body)) else { return }
-        engine.confirmPublished(session, ref: ref, key, goal, &reaction)
-    }
-
-    private func taking(_ posted: (status: UInt16, body: Range<Int>)) -> (status: UInt16, event: [UInt8]) {
-        let event = Array(reaction.bytes[posted.body])
-        reaction.bytes.removeLast(event.count)
-        return (posted.status, event)
+        try engine.checkWritable()
+        let accepted = try engine.accept(fields, message, &reaction)
+        engine.confirmPublished(session, ref: ref, accepted, goal, &reaction)
     }
 
     /// Stages a SEMP or bus event within `Transaction.staged`. Returns the status that `post` would, and its id.
     package mutating func stage(_ json: RawSpan) throws(NodeError) -> (status: UInt16, id: UUID?) {
-        let (status, known) = try engine.postEvent(json, &reaction)
-        if known.isEmpty, case .event(_, _, let id)? = engine.dryRun?.staged?.last { return (status, id) }
-        let id = EventView(reaction.bytes.span.bytes.extracting(known))?.id
-        reaction.bytes.removeLast(known.count)
-        return (status, id)
+        let accepted = try accept(json)
+        return (accepted.status, accepted.id)
     }
 
     // MARK: - Checking

@@ -11,8 +11,10 @@ public struct JSONError: Error, Equatable {
     }
 
     /// A duplicate key. It is an error because parsers disagree on which value wins.
-    public static func twice(_ key: JSONScanner.Value) -> JSONError {
-        JSONError(offset: key.range.lowerBound, reason: "a duplicate field")
+    public static func twice(_ key: JSONScanner.Value) -> JSONError { twice(at: key.range.lowerBound) }
+
+    @usableFromInline static func twice(at offset: Int) -> JSONError {
+        JSONError(offset: offset, reason: "a duplicate field")
     }
 
     /// Compares the reasons as text, because `StaticString` is not `Equatable`.
@@ -106,40 +108,38 @@ public struct JSONScanner {
     /// Scans the next value whole.
     @inlinable @inline(__always) public mutating func value(_ bytes: RawSpan) throws(JSONError) -> Value {
         // Many encoders write one space after a colon. Skipping it here keeps their strings on the fast path.
-        if at < end, byte(bytes) == UInt8(ascii: " ") { (at, skipped) = (at &+ 1, skipped &+ 1) }
-        if let string = plainString(at: at, bytes) {
-            at = string.range.upperBound
-            return string
-        }
+        skipBlank(bytes)
+        if let string = plainString(bytes) { return string }
         return try anyValue(bytes)
     }
 
     @usableFromInline mutating func anyValue(_ bytes: RawSpan) throws(JSONError) -> Value {
         skipSpace(bytes)
-        let start = at
         guard at < end else { throw JSONError(offset: at, reason: "the text ends where a value should be") }
+        let (start, before) = (at, skipped)
         switch byte(bytes) {
-        case UInt8(ascii: "\""):
-            return try string(bytes)
         case UInt8(ascii: "{"):
-            let before = skipped
             try enterObject(bytes)
-            while let _ = try nextKey(bytes) { _ = try value(bytes) }
-            return Value(kind: .object, range: start..<at, isLoose: skipped > before)
+            while let _ = try nextKey(bytes) { try skipValue(bytes) }
+            return Value(kind: .object, range: Range(uncheckedBounds: (start, at)), isLoose: skipped > before)
         case UInt8(ascii: "["):
-            let before = skipped
             try enterArray(bytes)
-            while try nextElement(bytes) {
-                // Numbers are the densest input, so they are scanned without a call.
-                _ = at < end && isDigit(bytes) ? try number(bytes) : try value(bytes)
-            }
-            return Value(kind: .array, range: start..<at, isLoose: skipped > before)
+            while try nextElement(bytes) { try skipValue(bytes) }
+            return Value(kind: .array, range: Range(uncheckedBounds: (start, at)), isLoose: skipped > before)
+        case UInt8(ascii: "\""): return try anyString(bytes)
         case UInt8(ascii: "t"): return try word("true", .true_, bytes)
         case UInt8(ascii: "f"): return try word("false", .false_, bytes)
         case UInt8(ascii: "n"): return try word("null", .null, bytes)
         case UInt8(ascii: "-"), UInt8(ascii: "0")...UInt8(ascii: "9"): return try number(bytes)
         default: throw JSONError(offset: at, reason: "expected a value")
         }
+    }
+
+    /// Like `value`, inside an object or array. Numbers are the densest input, so they are scanned without a call.
+    @_transparent private mutating func skipValue(_ bytes: RawSpan) throws(JSONError) {
+        skipBlank(bytes)
+        guard plainString(bytes) == nil else { return }
+        _ = at < end && isDigit(bytes) ? try number(bytes) : try anyValue(bytes)
     }
 
     /// The kind of the next value, without moving past it.
@@ -238,19 +238,23 @@ public struct JSONScanner {
 
     /// Consumes the next field's key and colon; nil at the end of the object.
     @inlinable @inline(__always) public mutating func nextKey(_ bytes: RawSpan) throws(JSONError) -> Value? {
-        // Fast path: most keys have no escapes and no surrounding white space.
-        if at < end, isFirst || byte(bytes) == UInt8(ascii: ","),
-            let key = plainString(at: isFirst ? at : at &+ 1, bytes),
-            key.range.upperBound < end,
-            bytes.unsafeLoad(fromUncheckedByteOffset: key.range.upperBound, as: UInt8.self) == UInt8(ascii: ":")
-        {
-            at = key.range.upperBound &+ 1
-            isFirst = false
-            return key
+        if leaveObject(bytes) { return nil }
+        // Fast path: most keys have no escapes, and no white space except one space before them.
+        guard isFirst || has(",", at: at, bytes) else { return try anyKey(bytes) }
+        let next = isFirst ? at : at &+ 1
+        let start = has(" ", at: next, bytes) ? next &+ 1 : next
+        guard let colon = plainStringEnd(from: start, bytes), has(":", at: colon, bytes) else {
+            return try anyKey(bytes)
         }
-        guard at < end, byte(bytes) == UInt8(ascii: "}") else { return try anyKey(bytes) }
+        (at, isFirst, skipped) = (colon &+ 1, false, skipped &+ start &- next)
+        return Value(kind: .string, range: Range(uncheckedBounds: (start, colon)), isLoose: false)
+    }
+
+    /// Consumes the closing brace of an object if it is the next byte, and returns whether it was.
+    @inlinable @inline(__always) mutating func leaveObject(_ bytes: RawSpan) -> Bool {
+        guard has("}", at: at, bytes) else { return false }
         leave()
-        return nil
+        return true
     }
 
     /// Consumes the next key and colon if the key is `word`, and returns the key's offset. Otherwise returns nil and
@@ -331,27 +335,28 @@ public struct JSONScanner {
 
     // MARK: - Strings
 
-    /// The string that begins at an offset, if it is ASCII without escapes; nil for everything else.
-    @inlinable @inline(__always) func plainString(at start: Int, _ bytes: RawSpan) -> Value? {
-        guard start < end, bytes.unsafeLoad(fromUncheckedByteOffset: start, as: UInt8.self) == UInt8(ascii: "\"") else {
-            return nil
-        }
+    /// The offset after the string that begins at `start`, if it is ASCII without escapes; nil for everything else.
+    @inlinable @inline(__always) func plainStringEnd(from start: Int, _ bytes: RawSpan) -> Int? {
+        guard has("\"", at: start, bytes) else { return nil }
         let last = plainEnd(from: start &+ 1, bytes)
-        guard last < end, bytes.unsafeLoad(fromUncheckedByteOffset: last, as: UInt8.self) == UInt8(ascii: "\"") else {
-            return nil
-        }
-        return Value(kind: .string, range: Range(uncheckedBounds: (start, last &+ 1)), isLoose: false)
+        return has("\"", at: last, bytes) ? last &+ 1 : nil
+    }
+
+    /// Consumes the next value if it is such a string.
+    @inlinable @inline(__always) mutating func plainString(_ bytes: RawSpan) -> Value? {
+        guard let next = plainStringEnd(from: at, bytes) else { return nil }
+        defer { at = next }
+        return Value(kind: .string, range: Range(uncheckedBounds: (at, next)), isLoose: false)
     }
 
     /// The offset of the next quote, backslash, control character or byte beyond ASCII; `end` if there is none.
     @inlinable @inline(__always) func plainEnd(from start: Int, _ bytes: RawSpan) -> Int {
         var at = start
         while at &+ 16 <= end {
-            // As signed bytes, non-ASCII bytes also compare below the space.
+            // Flipping bit 1 exchanges the quote and the space, so that one comparison finds quotes and control
+            // characters. It also finds non-ASCII bytes, which are negative.
             let block = bytes.unsafeLoadUnaligned(fromUncheckedByteOffset: at, as: SIMD16<Int8>.self)
-            let marks =
-                (block .== Self.block(of: 0x22)) .| (block .== Self.block(of: 0x5c))
-                .| (block .< Self.block(of: 0x20))
+            let marks = (block ^ Self.block(of: 0x02) .< Self.block(of: 0x21)) .| (block .== Self.block(of: 0x5c))
             let found = unsafeBitCast(marks, to: (x: UInt64, y: UInt64).self)
             if found.x != 0 { return at &+ found.x.littleEndian.trailingZeroBitCount &>> 3 }
             if found.y != 0 { return at &+ 8 &+ found.y.littleEndian.trailingZeroBitCount &>> 3 }
@@ -373,9 +378,8 @@ public struct JSONScanner {
 
     /// Scans the string at the current offset, which must be its opening quote.
     @inlinable @inline(__always) public mutating func string(_ bytes: RawSpan) throws(JSONError) -> Value {
-        guard let plain = plainString(at: at, bytes) else { return try anyString(bytes) }
-        at = plain.range.upperBound
-        return plain
+        if let plain = plainString(bytes) { return plain }
+        return try anyString(bytes)
     }
 
     @usableFromInline @inline(never) mutating func anyString(_ bytes: RawSpan) throws(JSONError) -> Value {
@@ -508,29 +512,39 @@ public struct JSONScanner {
         return Value(kind: .number, range: start..<at, isLoose: false)
     }
 
-    private mutating func digits(_ bytes: RawSpan) throws(JSONError) {
-        let start = at
-        while at < end, isDigit(bytes) { at &+= 1 }
-        guard at > start else { throw JSONError(offset: at, reason: "expected a digit") }
+    @inline(__always) private mutating func digits(_ bytes: RawSpan) throws(JSONError) {
+        var next = at
+        while next < end, bytes.unsafeLoad(fromUncheckedByteOffset: next, as: UInt8.self) &- UInt8(ascii: "0") < 10 {
+            next &+= 1
+        }
+        guard next > at else { throw JSONError(offset: at, reason: "expected a digit") }
+        at = next
     }
 
     private func isDigit(_ bytes: RawSpan) -> Bool { byte(bytes) &- UInt8(ascii: "0") < 10 }
 
+    @inline(__always)
     private mutating func word(_ word: StaticString, _ kind: Kind, _ bytes: RawSpan) throws(JSONError) -> Value {
-        let start = at
-        for i in 0..<word.utf8CodeUnitCount {
-            guard at < end, byte(bytes) == word.utf8Start[i] else {
-                throw JSONError(offset: start, reason: "expected a value")
-            }
-            at &+= 1
+        let next = at &+ word.utf8CodeUnitCount
+        guard next <= end, JSONText.has(word, at: at, bytes) else {
+            throw JSONError(offset: at, reason: "expected a value")
         }
-        return Value(kind: kind, range: start..<at, isLoose: false)
+        defer { at = next }
+        return Value(kind: kind, range: at..<next, isLoose: false)
     }
 
     // MARK: - Bytes
 
     @inlinable @inline(__always) func byte(_ bytes: RawSpan) -> UInt8 {
         bytes.unsafeLoad(fromUncheckedByteOffset: at, as: UInt8.self)
+    }
+
+    @inlinable @inline(__always) func has(_ letter: Unicode.Scalar, at offset: Int, _ bytes: RawSpan) -> Bool {
+        offset < end && bytes.unsafeLoad(fromUncheckedByteOffset: offset, as: UInt8.self) == UInt8(ascii: letter)
+    }
+
+    @inlinable @inline(__always) mutating func skipBlank(_ bytes: RawSpan) {
+        if at < end, byte(bytes) == UInt8(ascii: " ") { (at, skipped) = (at &+ 1, skipped &+ 1) }
     }
 
     @inlinable @inline(__always) mutating func skipSpace(_ bytes: RawSpan) {

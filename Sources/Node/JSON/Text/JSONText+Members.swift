@@ -42,7 +42,7 @@ extension JSONText {
     }
 
     /// Throws if two fields have the same name. Takes time linear in the length of the names.
-    package static func checkDistinct(
+    @usableFromInline package static func checkDistinct(
         _ fields: [(key: JSONScanner.Value, value: JSONScanner.Value)], _ bytes: RawSpan
     ) throws(JSONError) {
         // Comparing a few plain names in pairs is cheaper than building a set.

@@ -24,10 +24,10 @@ public enum JSONText {
 
     /// Calls `body` with the canonical text of a scanned string: its contents without quotes, minimally escaped. A
     /// string without escapes is not copied.
-    @inlinable public static func withCanonical<R>(
-        _ string: JSONScanner.Value, _ bytes: RawSpan, _ body: (RawSpan) -> R
-    ) -> R {
-        string.isLoose ? body(canonical(string, bytes).span.bytes) : body(bytes.extracting(string.inner))
+    @inlinable public static func withCanonical<R, Failure: Error>(
+        _ string: JSONScanner.Value, _ bytes: RawSpan, _ body: (RawSpan) throws(Failure) -> R
+    ) throws(Failure) -> R {
+        try string.isLoose ? body(canonical(string, bytes).span.bytes) : body(bytes.extracting(string.inner))
     }
 
     /// Escapes a plain string, such as a path or query parameter, into canonical text: the contents of a JSON string,
@@ -204,6 +204,15 @@ public enum JSONText {
         return (x &+ 0x3030_3030_3030_3030 &+ isLetter &* 39).byteSwapped
     }
 
+    /// Converts a number to sixteen hexadecimal digits, in two words of eight. Assumes a little-endian processor.
+    @inlinable @inline(__always) public static func hexText(wide value: UInt64) -> SIMD2<UInt64> {
+        let bytes = SIMD8<UInt16>(truncatingIfNeeded: unsafeBitCast(value.bigEndian, to: SIMD8<UInt8>.self))
+        let nibbles = unsafeBitCast((bytes &>> 4) | (bytes & 15) &<< 8, to: SIMD16<Int8>.self)
+        let isLetter = unsafeBitCast(nibbles .> JSONScanner.block(of: 9), to: SIMD16<Int8>.self)
+        let digits = nibbles &+ JSONScanner.block(of: 48) &+ (isLetter & JSONScanner.block(of: 39))
+        return unsafeBitCast(digits, to: SIMD2<UInt64>.self)
+    }
+
     /// The inverse of `hexText`, for upper or lower case; nil if a byte is not a digit.
     static func number(hexText text: UInt64) -> UInt32? {
         let isLetter = text >> 6 & 0x0101_0101_0101_0101
@@ -275,6 +284,11 @@ extension ByteAppender {
                 rest /= 10
             }
         }
+    }
+
+    /// Appends a number as sixteen hexadecimal digits.
+    @inlinable @inline(__always) public mutating func append(hex number: UInt64) {
+        append(exactly: 16) { $0.storeBytes(of: JSONText.hexText(wide: number), as: SIMD2<UInt64>.self) }
     }
 
     /// Appends the canonical text of a scanned string, which is never longer than the string. Returns its range.

@@ -11,6 +11,10 @@ package enum ISOTime {
 
     /// Appends the 24 characters. Years above 9999 are written as 9999.
     package static func write(milliseconds: UInt64, into out: inout [UInt8]) {
+        out.append(atMost: 24) { write(milliseconds: milliseconds, into: &$0) }
+    }
+
+    package static func write(milliseconds: UInt64, into out: inout ByteAppender) {
         let (days, ms) = (milliseconds / 86_400_000, milliseconds % 86_400_000)
         var (year, month, day) = civil(days: days)
         year = min(year, 9_999)

@@ -48,14 +48,14 @@ package struct UUID: Hashable, Comparable {
     package func write(into out: inout [UInt8]) { out.append(atMost: 36) { write(into: &$0) } }
 
     package func write(into out: inout ByteAppender) {
+        let (first, second) = (JSONText.hexText(wide: high), JSONText.hexText(wide: low))
         out.append(exactly: 36) { room in
-            JSONText.write(hex: high >> 32, digits: 8, to: room)
-            let middle = (JSONText.hexText(UInt32(truncatingIfNeeded: high)), JSONText.hexText(UInt32(low >> 32)))
-            room.storeBytes(of: UInt32(truncatingIfNeeded: middle.0), toByteOffset: 9, as: UInt32.self)
-            room.storeBytes(of: UInt32(middle.0 >> 32), toByteOffset: 14, as: UInt32.self)
-            room.storeBytes(of: UInt32(truncatingIfNeeded: middle.1), toByteOffset: 19, as: UInt32.self)
-            room.storeBytes(of: UInt32(middle.1 >> 32), toByteOffset: 24, as: UInt32.self)
-            JSONText.write(hex: low, digits: 8, to: room + 28)
+            room.storeBytes(of: first.x, as: UInt64.self)
+            room.storeBytes(of: UInt32(truncatingIfNeeded: first.y), toByteOffset: 9, as: UInt32.self)
+            room.storeBytes(of: UInt32(first.y >> 32), toByteOffset: 14, as: UInt32.self)
+            room.storeBytes(of: UInt32(truncatingIfNeeded: second.x), toByteOffset: 19, as: UInt32.self)
+            room.storeBytes(of: UInt32(second.x >> 32), toByteOffset: 24, as: UInt32.self)
+            room.storeBytes(of: second.y, toByteOffset: 28, as: UInt64.self)
             let dash = UInt8(ascii: "-")
             room.storeBytes(of: dash, toByteOffset: 8, as: UInt8.self)
             room.storeBytes(of: dash, toByteOffset: 13, as: UInt8.self)

@@ -100,9 +100,11 @@ struct SubscriberFrameTests {
             return Array("c".utf8)
         }
         let event = Array(#"{"a":1}"#.utf8)
-        var frames = BroadcastFrames(event.span.bytes, into: &out)
+        var frames = BroadcastFrames()
         let kinds: [(Sessions.Form, Bool)] = [(.webSocket, false), (.webSocket, true), (.eventStream, true)]
-        let ranges = (kinds + kinds).map { frames.frame($0, wantsCursors: $1, cursor: cursor(), into: &out) }
+        let ranges = (kinds + kinds).map {
+            frames.frame(of: event.span.bytes, $0, wantsCursors: $1, cursor: cursor(), into: &out)
+        }
         #expect(ranges[..<3] == ranges[3...] && cursors == 2)
         let expected = [
             #"{"type":"event","data":{"a":1}}"#, #"{"type":"event","data":{"a":1},"cursor":"c"}"#,

@@ -339,7 +339,7 @@ extension Subjects {
         let event = try EventMessage.event(of: message, bytes, source: source)
         let before = settings.hasEcho ? nil : tx.events.positions.upperBound
         try tx.posting.checkReferences(in: event.span.bytes)
-        _ = try tx.posting.post(event.span.bytes)
+        try tx.posting.accept(event.span.bytes)
         counters.stored += 1
         if let before { for position in before..<tx.events.positions.upperBound { silent[position] = session } }
     }

@@ -9,9 +9,7 @@ package enum BusField: Int, FieldName {
 
     package static let subject: StaticString = "an event"
 
-    package static let words = allCases.map(\.word)
-
-    package var word: StaticString {
+    @inline(__always) package var word: StaticString {
         switch self {
         case .id: "id"
         case .topic: "topic"
@@ -34,9 +32,14 @@ package enum BusField: Int, FieldName {
 package typealias BusFields = NamedFields<BusField>
 
 extension BusFields {
-    /// The index in `extras` of the `trace_id`, if it is a string. It is one of the client's own fields, of any type.
-    func traceIndex(_ json: RawSpan) -> Int? {
-        extras.firstIndex { $0.value.kind == .string && JSONText.matches($0.key, "trace_id", json) }
+    /// The index in `extras` of the `trace_id`, if it is a string.
+    func traceIndex(_ json: RawSpan) -> Int? { extras.traceIndex(json) }
+}
+
+extension [(key: JSONScanner.Value, value: JSONScanner.Value)] {
+    /// The `trace_id` of a bus event is one of the client's own fields, of any type.
+    fileprivate func traceIndex(_ json: RawSpan) -> Int? {
+        firstIndex { $0.value.kind == .string && JSONText.matches($0.key, "trace_id", json) }
     }
 }
 
@@ -56,7 +59,7 @@ extension BusDraft {
     func check(_ rules: [PayloadRule: PayloadSchema], _ bytes: RawSpan, _ meter: Meter) throws(NodeError) {
         let type = JSONText.canonical(self.type, bytes)
         guard let schema = rules[PayloadRule(JSONText.canonical(topic, bytes), type)] else { return }
-        let data = meter.parse(bytes)?["data"] ?? .null
+        let data = self.data.flatMap { meter.parse(bytes.extracting($0.range)) } ?? .null
         guard let problem = try schema.problem(in: data, within: meter) else { return }
         throw .invalid(
             field: "data",
@@ -68,28 +71,31 @@ extension BusDraft {
 package struct BusDraft: EventDraft {
     package static let kind = EventKind.bus
 
-    package let fields: BusFields
     package let id: UUID?
     package let topic: JSONScanner.Value
     package let type: JSONScanner.Value
     package let source: JSONScanner.Value
     package let correlation: JSONScanner.Value?
+    let responseEvent: JSONScanner.Value?
+    let responseTopic: JSONScanner.Value?
+    let data: JSONScanner.Value?
+    let extras: [(key: JSONScanner.Value, value: JSONScanner.Value)]
 
     /// Parses and validates a request body.
     package init(_ bytes: RawSpan) throws(NodeError) { try self.init(BusFields(bytes), bytes) }
 
-    init(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) {
-        self.fields = fields
+    @inline(__always) init(_ fields: borrowing BusFields, _ bytes: RawSpan) throws(NodeError) {
         topic = try JSONText.nonEmpty(fields[.topic], "topic")
         try Self.checkTopic(topic, "topic", bytes)
         type = try JSONText.nonEmpty(fields[.type], "type")
         source = try JSONText.nonEmpty(fields[.source], "source")
         correlation = try fields.optionalText(.correlationID)
-        _ = try fields.optionalText(.responseEvent)
-        if let response = try fields.optionalText(.responseTopic) {
-            try Self.checkTopic(response, "response_topic", bytes)
-        }
-        id = try JSONText.id(fields[.id], bytes)
+        responseEvent = try fields.optionalText(.responseEvent)
+        responseTopic = try fields.optionalText(.responseTopic)
+        if let responseTopic { try Self.checkTopic(responseTopic, "response_topic", bytes) }
+        id = fields[.id] == nil ? nil : try JSONText.id(fields[.id], bytes)
+        data = fields[.data]
+        extras = fields.extras
     }
 
     /// Refuses wildcards in a topic, because no filter could select only the events on a literal `a.*`.
@@ -103,10 +109,12 @@ package struct BusDraft: EventDraft {
         }
     }
 
-    package func acceptsTraceparent(_ bytes: RawSpan) -> Bool { fields.extras.acceptsTraceparent(bytes) }
+    package func acceptsTraceparent(_ bytes: RawSpan) -> Bool { extras.acceptsTraceparent(bytes) }
 
-    package func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
-        (.topic, JSONText.canonical(topic, bytes), JSONText.canonical(source, bytes))
+    package func withNames<Result, Failure: Error>(
+        _ bytes: RawSpan, _ body: (RawSpan, RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        try JSONText.withCanonical(topic, source, bytes, body)
     }
 
     package func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {
@@ -124,26 +132,25 @@ package struct BusDraft: EventDraft {
                 view.correlation = out.append(canonical: correlation, bytes)
                 out.append(UInt8(ascii: "\""))
             }
-            if let value = fields[.responseEvent], value.kind != .null {
+            if let responseEvent {
                 out.append(constant: ",\"response_event\":")
-                out.append(compact: value, bytes)
+                out.append(compact: responseEvent, bytes)
             }
-            if let value = fields[.responseTopic], value.kind != .null {
+            if let responseTopic {
                 out.append(constant: ",\"response_topic\":")
-                out.append(compact: value, bytes)
+                out.append(compact: responseTopic, bytes)
             }
-            if let value = fields[.data] {
+            if let data {
                 out.append(constant: ",\"data\":")
-                out.append(compact: value, bytes)
+                out.append(compact: data, bytes)
             }
-            guard !fields.extras.isEmpty else { return }
-            var extras = fields.extras
-            if let at = fields.traceIndex(bytes) {
-                out.append(constant: ",\"trace_id\":\"")
-                view.trace = out.append(canonical: extras.remove(at: at).value, bytes)
-                out.append(UInt8(ascii: "\""))
-            }
-            out.append(extras: extras, bytes)
+            guard !extras.isEmpty else { return }
+            guard let at = extras.traceIndex(bytes) else { return out.append(extras: extras[...], bytes) }
+            out.append(constant: ",\"trace_id\":\"")
+            view.trace = out.append(canonical: extras[at].value, bytes)
+            out.append(UInt8(ascii: "\""))
+            out.append(extras: extras[..<at], bytes)
+            out.append(extras: extras[(at + 1)...], bytes)
         }
         return view
     }

@@ -26,8 +26,8 @@ package enum ChatReview {
         return UUID(topic.extracting(replyPrefix.count..<topic.byteCount))
     }
 
-    fileprivate static func isRequest(_ fields: BusFields, _ json: RawSpan) -> Bool {
-        guard let topic = fields[.responseTopic], topic.kind == .string else { return false }
+    @inline(__always) fileprivate static func isRequest(responseTopic: JSONScanner.Value?, _ json: RawSpan) -> Bool {
+        guard let topic = responseTopic, topic.kind == .string else { return false }
         return JSONText.withCanonical(topic, json) { request(ofReplyTopic: $0) != nil }
     }
 
@@ -35,7 +35,7 @@ package enum ChatReview {
         guard event.typeText.count == requestType.utf8.count,
             json.extracting(event.typeText).isEqual(to: requestTypeText)
         else { return false }
-        return (try? BusFields(json, isStored: true)).map { isRequest($0, json) } ?? false
+        return isRequest(responseTopic: (try? BusFields(json, isStored: true))?[.responseTopic], json)
     }
 
     /// The reviewers that the `data` of an event lists, as canonical text. A reply has none.
@@ -76,7 +76,7 @@ extension Engine {
     /// The node that waits for the reply cannot check this, because the log does not record who is an operator.
     func checkIsNoForgedReview(_ draft: BusDraft, _ bytes: RawSpan) throws(NodeError) {
         let id = JSONText.withCanonical(draft.topic, bytes) { ChatReview.request(ofReplyTopic: $0) }
-        guard id != nil || ChatReview.isRequest(draft.fields, bytes) else { return }
+        guard id != nil || ChatReview.isRequest(responseTopic: draft.responseTopic, bytes) else { return }
         let caller = currentRequest.caller
         if caller.isOperator, !caller.isNode { return }
         guard let id else {

@@ -73,7 +73,9 @@ extension Engine {
                             + "request")
                 }
                 try meter.require(for: "accepting these events")
-                try add(SEMPFields(bytes.extracting(start..<end)), bytes, start..<end, to: &drafts)
+                var fields = EventFields()
+                try fields.read(bytes.extracting(start..<end))
+                try add(fields, bytes, start..<end, to: &drafts)
                 if drafts.order.last?.isBus == false { try checkCapacity() }
                 try accept(drafts.order.count - 1, of: drafts, bytes, into: &out, &reaction)
             } catch {
@@ -121,7 +123,7 @@ extension Engine {
             // Field ranges are relative to the start of the event.
             let rest = bytes.extracting(start..<bytes.byteCount)
             var inner = JSONScanner(rest)
-            var fields = SEMPFields()
+            var fields = EventFields()
             let isObject: Bool
             do throws(JSONError) {
                 isObject = try inner.peek(rest) == .object
@@ -143,16 +145,18 @@ extension Engine {
     }
 
     /// Validates the event in a range of the bytes, and adds it to `drafts`.
-    private func add(_ fields: borrowing SEMPFields, _ bytes: RawSpan, _ range: Range<Int>, to drafts: inout Drafts)
+    private func add(_ fields: borrowing EventFields, _ bytes: RawSpan, _ range: Range<Int>, to drafts: inout Drafts)
         throws(NodeError)
     {
         let event = bytes.extracting(range)
-        if fields[.id] != nil { drafts.hasIDs = true }
-        guard !isBus(fields, event) else {
-            drafts.bus.append(try busDraft(BusFields(event), event))
-            return drafts.order.append((true, drafts.bus.count - 1, range))
+        if fields.isBus {
+            let draft = try busDraft(fields.bus, event)
+            if draft.id != nil { drafts.hasIDs = true }
+            drafts.order.append((true, drafts.bus.count, range))
+            return drafts.bus.append(draft)
         }
-        let draft = try SEMPDraft(fields, event)
+        let draft = try SEMPDraft(fields.semp, event)
+        if draft.id != nil { drafts.hasIDs = true }
         if draft.pattern != nil {
             drafts.findsSignals = true
         } else if draft.type.adjustsSignals {
@@ -174,15 +178,16 @@ extension Engine {
     ) throws(NodeError) {
         let (isBus, index, range) = drafts.order[number]
         let event = bytes.extracting(range)
-        let status =
-            isBus ? try accept(drafts.bus[index], event, &reaction) : try accept(drafts.semp[index], event, &reaction)
+        let accepted =
+            isBus
+            ? try accept(draft: drafts.bus[index], event, &reaction)
+            : try accept(listed: drafts.semp[index], event, &reaction)
         guard dryRun == nil else { return }
         out.append(atMost: 64) { out in
-            Self.beginResult(status, &out)
-            out.append(UInt8(ascii: ","))
-            // Copy the `id` field from the start of the rendered event, skipping the opening brace.
-            out.append(copying: scratch.span.bytes.extracting(1..<EventView.contentStart))
-            out.append(UInt8(ascii: "}"))
+            Self.beginResult(accepted.status, &out)
+            out.append(constant: ",\"id\":\"")
+            accepted.id.write(into: &out)
+            out.append(constant: "\"}")
         }
     }
 

@@ -6,48 +6,30 @@ import JSON
 extension Engine {
     // MARK: - Accepting
 
-    /// Accepts one SEMP or bus event. Returns 201 and the range of its JSON in the reaction's bytes, or 200 and the
-    /// stored event if its id is known.
-    mutating func postEvent(
-        _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
+    /// Accepts one SEMP or bus event, which must be all of the bytes.
+    ///
+    /// Like all methods that return an `AcceptedEvent`, it leaves the JSON for the client in `scratch`, unless the
+    /// result has no position.
+    mutating func accept(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> AcceptedEvent {
         try checkWritable()
-        if Self.namesTopicFirst(bytes) {
-            let fields = try BusFields(bytes)
-            if !fields.extras.contains(where: { JSONText.matches($0.key, "scope", bytes) }) {
-                return try post(try busDraft(fields, bytes), bytes, &reaction)
-            }
-        }
-        let draft = try SEMPDraft(SEMPFields(bytes), bytes)
-        if let known = try repeated(draft, bytes, &reaction) { return (200, known) }
+        var fields = EventFields()
+        try fields.read(bytes)
+        return try accept(fields, bytes, &reaction)
+    }
+
+    /// Validates and accepts an event that was scanned in the bytes.
+    mutating func accept(
+        _ fields: borrowing EventFields, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> AcceptedEvent {
+        if fields.isBus { return try accept(draft: try busDraft(fields.bus, bytes), bytes, &reaction) }
+        let draft = try SEMPDraft(fields.semp, bytes)
+        if let known = try repeated(draft, bytes, reaction) { return known }
         try checkCapacity()
-        return (201, try write(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction))
-    }
-
-    /// Whether an event has a topic, and no scope before it. Reads only up to the first of the two.
-    private static func namesTopicFirst(_ bytes: RawSpan) -> Bool {
-        var scanner = JSONScanner(bytes)
-        do throws(JSONError) {
-            guard try scanner.peek(bytes) == .object else { return false }
-            try scanner.enterObject(bytes)
-            while let key = try scanner.nextKey(bytes), !JSONText.matches(key, "scope", bytes) {
-                if JSONText.matches(key, "topic", bytes) { return true }
-                _ = try scanner.value(bytes)
-            }
-            return false
-        } catch {
-            return false
-        }
-    }
-
-    /// An event that names a topic and no scope is a bus event.
-    @inline(__always) func isBus(_ fields: borrowing SEMPFields, _ bytes: RawSpan) -> Bool {
-        guard fields[.scope] == nil else { return false }
-        return fields.extras.contains { JSONText.matches($0.key, "topic", bytes) }
+        return try add(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction)
     }
 
     /// Validates a client's bus event, including its topic and the schema of its data.
-    func busDraft(_ fields: BusFields, _ bytes: RawSpan) throws(NodeError) -> BusDraft {
+    @inline(__always) func busDraft(_ fields: borrowing BusFields, _ bytes: RawSpan) throws(NodeError) -> BusDraft {
         let draft = try BusDraft(fields, bytes)
         guard !JSONText.withCanonical(draft.topic, bytes, { declarations.isReserved($0) }) else {
             throw .invalid(field: "topic", "only nodes may publish on system topics; choose another topic")
@@ -57,56 +39,31 @@ extension Engine {
         return draft
     }
 
-    /// Like `postEvent`, for an event that is already parsed. Returns the status. Except in a dry run, `scratch` then
-    /// begins with the event's id.
-    mutating func accept(_ draft: SEMPDraft, _ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> UInt16 {
-        if try isRepeated(draft, bytes, &reaction) { return 200 }
-        try add(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction)
-        return 201
+    /// Accepts a SEMP event of a list, whose request has checked the memory limit.
+    mutating func accept(
+        listed draft: SEMPDraft, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> AcceptedEvent {
+        if let known = try repeated(draft, bytes, reaction) { return known }
+        return try add(draft, bytes, patterns(for: draft, bytes, now: reaction.now), &reaction)
     }
 
-    mutating func accept(_ draft: BusDraft, _ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> UInt16 {
-        if try isRepeated(draft, bytes, &reaction) { return 200 }
-        try add(draft, bytes, [], &reaction)
-        return 201
+    /// Accepts an event of any kind for which the node chooses no signals.
+    mutating func accept(
+        draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> AcceptedEvent {
+        if let known = try repeated(draft, bytes, reaction) { return known }
+        return try add(draft, bytes, [], &reaction)
     }
 
-    /// Whether the event is already stored. Unlike `repeated`, it adds no JSON to the reaction's bytes.
-    private mutating func isRepeated(
-        _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> Bool {
-        guard let known = try repeated(draft, bytes, &reaction) else { return false }
-        reaction.bytes.removeLast(known.count)
-        return true
-    }
-
-    /// Writes and counts a client's event. Returns false in a dry run.
-    @discardableResult private mutating func add(
+    /// Writes and counts a client's event.
+    @inline(__always) private mutating func add(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
-    ) throws(NodeError) -> Bool {
+    ) throws(NodeError) -> AcceptedEvent {
         try admitToBacklogs(draft, bytes)
         let id = draft.id ?? newID()
         let position = try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction)
         counters.accepted += 1
-        return position != nil
-    }
-
-    /// Accepts one event of any kind, or returns the stored event if its id is known.
-    package mutating func post(
-        _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> (status: UInt16, body: Range<Int>) {
-        if let known = try repeated(draft, bytes, &reaction) { return (200, known) }
-        return (201, try write(draft, bytes, [], &reaction))
-    }
-
-    /// Like `add`, for a response that includes the event. Returns the range of its JSON in the reaction's bytes.
-    private mutating func write(
-        _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
-    ) throws(NodeError) -> Range<Int> {
-        guard try add(draft, bytes, patterns, &reaction) else { return 0..<0 }
-        let start = reaction.bytes.count
-        reaction.bytes.append(copying: scratch.span.bytes)
-        return start..<reaction.bytes.count
+        return AcceptedEvent(id: id, isNew: true, position: position)
     }
 
     /// Appends an event to the local log and applies it. Returns its position; nil in a dry run.
@@ -172,38 +129,43 @@ extension Engine {
     private mutating func write(
         _ view: EventView, isNew: Bool, at stamp: HybridTimestamp, _ reaction: inout Reaction
     ) -> Int {
-        let mayRefer = view.mayReferToBlobs(scratch.span.bytes)
+        let text = scratch
+        let json = text.span.bytes
+        let mayRefer = view.mayReferToBlobs(json)
         let writer = mayRefer ? keeperNameOfNewEvent() : nil
-        let position = write(view.kind.entryKind, time: stamp.time, by: writer, &reaction)
+        let position = write(view.kind.entryKind, time: stamp.time, body: json, by: writer, &reaction)
         // The JSON is the last part of the entry, which gives its offset.
         let record = cluster.log.record(at: position)
-        let json = exchange(&scratch, with: [])
-        let offset = Int(record.length) - json.count
+        let offset = Int(record.length) - json.byteCount
         var outcome: EventIndex.Outcome?
         if isNew {
-            index.append(view, json.span.bytes, jsonOffset: offset, record)
+            index.append(view, json, jsonOffset: offset, record)
         } else {
-            outcome = index.insert(view, json.span.bytes, jsonOffset: offset, stamp: stamp, log: cluster.log)
+            outcome = index.insert(view, json, jsonOffset: offset, stamp: stamp, log: cluster.log)
         }
         if mayRefer { countReferences(ofEventAt: position) }
-        scratch = consume json
-        apply(view, at: position, outcome, &reaction)
+        apply(view, json, at: position, outcome, &reaction)
         return position
     }
 
-    /// If the event's id is known, appends the stored JSON to the reaction's bytes and returns its range; nil for a new
-    /// event. Throws if the caller may not send the event, or if a different event has that id.
-    private mutating func repeated(
-        _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: inout Reaction
-    ) throws(NodeError) -> Range<Int>? {
+    /// Recognizes an event that the client has sent before; nil for a new one. Throws if the caller may not send the
+    /// event, or if a different event has its id.
+    @inline(__always) private mutating func repeated(
+        _ draft: some EventDraft, _ bytes: RawSpan, _ reaction: borrowing Reaction
+    ) throws(NodeError) -> AcceptedEvent? {
         try checkMayWrite(draft, bytes)
         // Most ids are new, and need no key.
-        guard let id = draft.id, case let uses = index.positions(withID: id).count, uses > 0, let key = draft.key(bytes)
-        else { return nil }
-        meter.charge(steps: uses)
+        guard let id = draft.id, index.mayHave(id), let key = draft.key(bytes) else { return nil }
+        return try repeated(draft, bytes, key, reaction)
+    }
+
+    private mutating func repeated<Draft: EventDraft>(
+        _ draft: Draft, _ bytes: RawSpan, _ key: EventKey, _ reaction: borrowing Reaction
+    ) throws(NodeError) -> AcceptedEvent? {
+        let id = key.id
+        meter.charge(steps: index.positions(withID: id).count)
         if history.rules.lastDeletion > 0 {
-            let address = draft.addressee(bytes).name
-            let time = history.rules.deletionTime(id, type(of: draft).kind, address.span.bytes)
+            let time = draft.withNames(bytes) { address, _ in history.rules.deletionTime(id, Draft.kind, address) }
             index.forgetCopies(of: key, through: time, log: cluster.log)
         }
         guard let known = index.newest(key, log: cluster.log) else { return nil }
@@ -226,27 +188,22 @@ extension Engine {
                 stamp: stamp, sequence: cluster.log.record(at: known).sequence,
                 opening: Acceptance.Opening(stamp, wallMs: wallMs(of: stamp), origin: JSONText.canonical(origin)),
                 signals: []), into: &scratch)
-        let start = reaction.bytes.count
-        if isHeld { readEvent(at: known) { reaction.bytes.append(copying: $0) } } else { reaction.bytes += scratch }
-        let json = start..<reaction.bytes.count
-        meter.charge(bytes: 4 * json.count)
+        let stored = isHeld ? readEvent(at: known) { $0.array } : scratch
+        meter.charge(bytes: 4 * stored.count)
         let isSame =
             isHeld
-            ? Self.isSameEvent(scratch.span.bytes, reaction.bytes.span.bytes.extracting(json))
+            ? Self.isSameEvent(scratch.span.bytes, stored.span.bytes)
             : index.mayBeSame(known, as: view, scratch.span.bytes)
         guard isSame else {
-            reaction.bytes.removeLast(json.count)
             throw .conflict(
                 "event \(id.text) already exists with different content; use a new id for a different event")
         }
         counters.repeated += 1
         noteRepeat(stamp.replica, cluster.log.record(at: known).sequence)
-        guard isHeld, !isReadable(known, for: currentRequest.caller) else { return json }
-        // The caller may not read the stored event, which can have fields that the comparison ignores, such as its
-        // signals. Return the caller's own version instead.
-        reaction.bytes.removeLast(json.count)
-        reaction.bytes += scratch
-        return start..<reaction.bytes.count
+        // The stored event can have fields that the comparison ignores, such as its signals. A caller who may not read
+        // it gets its own version instead.
+        if isHeld, isReadable(known, for: currentRequest.caller) { scratch = stored }
+        return AcceptedEvent(id: id, isNew: false, position: known)
     }
 
     /// Whether a new event with the id of the one at a position is its duplicate: while that is held, and for ten minutes in any
@@ -284,12 +241,13 @@ extension Engine {
     mutating func apply(event position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ reaction: inout Reaction)
     {
         guard let (view, outcome) = insert(position, body, at: stamp) else { return }
-        apply(view, at: position, outcome, &reaction)
+        let json = json(ofEventAt: position)
+        apply(view, json.span.bytes, at: position, outcome, &reaction)
     }
 
     /// Applies an indexed event to the signals and rankings, delivers it to subscribers, and reports it to the services.
     private mutating func apply(
-        _ view: EventView, at position: Int, _ outcome: EventIndex.Outcome?, _ reaction: inout Reaction
+        _ view: EventView, _ json: RawSpan, at position: Int, _ outcome: EventIndex.Outcome?, _ reaction: inout Reaction
     ) {
         if let outcome {
             settle(outcome, with: position)
@@ -299,9 +257,10 @@ extension Engine {
         }
         applyToRankings(position, view)
         let isLive = outcome?.sibling == nil && !view.isImported
-        var event: AppliedEvent { AppliedEvent(position: position, view: view, isLive: isLive) }
-        if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(event, &reaction) }
-        if !isLive || notifications.followed.contains(EventKinds(view.kind)) { note(.event(event)) }
+        if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(view, json, at: position, &reaction) }
+        if !isLive || notifications.followed.contains(EventKinds(view.kind)) {
+            note(.event(AppliedEvent(position: position, view: view, isLive: isLive)))
+        }
         if partitions.isWatching, view.kind == .bus { noteHealed(position, view) }
     }
 

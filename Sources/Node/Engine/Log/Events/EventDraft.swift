@@ -6,8 +6,10 @@ package protocol EventDraft: Sendable {
     static var kind: EventKind { get }
     /// The id that the client chose, if any.
     var id: UUID? { get }
-    /// The event's destination and its claimed sender, for the access check. Names are canonical text.
-    func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8])
+    /// Calls `body` with the event's address and its claimed sender, as canonical text.
+    func withNames<Result, Failure: Error>(
+        _ bytes: RawSpan, _ body: (_ address: RawSpan, _ agent: RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result
     /// For a reward that specifies no alpha: the reward factor that is configured on its signal.
     func ownAlpha(_ bytes: RawSpan, _ signals: SignalMap, atMs: UInt64) -> Double?
     /// The scope in whose ranking the event counts as an outcome, if any.
@@ -25,11 +27,29 @@ extension EventDraft {
     package func acceptsTraceparent(_ bytes: RawSpan) -> Bool { false }
 }
 
+extension JSONText {
+    /// Calls `body` with the canonical texts of two scanned strings.
+    @inline(__always) package static func withCanonical<Result, Failure: Error>(
+        _ first: JSONScanner.Value, _ second: JSONScanner.Value, _ bytes: RawSpan,
+        _ body: (RawSpan, RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        guard first.isLoose || second.isLoose else {
+            return try body(bytes.extracting(first.inner), bytes.extracting(second.inner))
+        }
+        let (a, b) = (canonical(first, bytes), canonical(second, bytes))
+        return try body(a.span.bytes, b.span.bytes)
+    }
+}
+
 extension [(key: JSONScanner.Value, value: JSONScanner.Value)] {
+    @inline(__always) func contains(key word: StaticString, _ bytes: RawSpan) -> Bool {
+        contains { JSONText.matches($0.key, word, bytes) }
+    }
+
     /// Whether these unknown fields of an event leave space for a `traceparent`. Every release reads that as one more unknown
     /// field, so it must neither repeat a name nor exceed their limit.
     func acceptsTraceparent(_ bytes: RawSpan) -> Bool {
-        count < JSONText.maximumExtras && !contains { JSONText.matches($0.key, "traceparent", bytes) }
+        count < JSONText.maximumExtras && !contains(key: "traceparent", bytes)
     }
 }
 
@@ -77,13 +97,15 @@ package struct Acceptance {
         package init(_ stamp: HybridTimestamp, wallMs: UInt64, origin: [UInt8]) {
             (milliseconds, replica) = (stamp.milliseconds, stamp.replica)
             var text: [UInt8] = []
-            text.append(constant: ",\"timestamp\":\"")
-            ISOTime.write(milliseconds: wallMs, into: &text)
-            text.append(constant: "\",\"origin\":\"")
-            text += origin
-            text.append(constant: "\",\"replica\":\"")
-            text.append(hex: replica.rawValue, digits: 16)
-            text.append(constant: "\",\"seq\":")
+            text.append(atMost: origin.count + 96) { out in
+                out.append(constant: ",\"timestamp\":\"")
+                ISOTime.write(milliseconds: wallMs, into: &out)
+                out.append(constant: "\",\"origin\":\"")
+                out.append(copying: origin.span.bytes)
+                out.append(constant: "\",\"replica\":\"")
+                out.append(hex: stamp.replica.rawValue)
+                out.append(constant: "\",\"seq\":")
+            }
             self.text = text
         }
     }
@@ -107,21 +129,21 @@ package struct Acceptance {
         out.append(copying: opening.text.span.bytes)
         out.append(json: sequence)
         out.append(constant: ",\"stamp\":\"")
-        out.append(exactly: 34) { room in
-            JSONText.write(hex: stamp.time, digits: 16, to: room)
-            room.storeBytes(of: UInt8(ascii: "-"), toByteOffset: 16, as: UInt8.self)
-            JSONText.write(hex: stamp.replica.rawValue, digits: 16, to: room + 17)
-            room.storeBytes(of: UInt8(ascii: "\""), toByteOffset: 33, as: UInt8.self)
+        out.append(hex: stamp.time)
+        out.append(UInt8(ascii: "-"))
+        out.append(hex: stamp.replica.rawValue)
+        out.append(UInt8(ascii: "\""))
+        let signals = kind == .semp ? appendSignals(to: &out) : 0..<0
+        if let traceparent {
+            out.append(constant: ",\"traceparent\":\"")
+            out.append(copying: traceparent.span.bytes)
+            out.append(UInt8(ascii: "\""))
         }
-        defer {
-            if let traceparent {
-                out.append(constant: ",\"traceparent\":\"")
-                out.append(copying: traceparent.span.bytes)
-                out.append(UInt8(ascii: "\""))
-            }
-            out.append(UInt8(ascii: "}"))
-        }
-        guard kind == .semp else { return 0..<0 }
+        out.append(UInt8(ascii: "}"))
+        return signals
+    }
+
+    private func appendSignals(to out: inout ByteAppender) -> Range<Int> {
         out.append(constant: ",\"signals\":[")
         let start = out.count - 1
         for i in signals.indices {

@@ -196,8 +196,7 @@ package struct EventIndex: Sendable {
     private mutating func copies(
         of event: EventView, _ json: RawSpan, besides stamp: HybridTimestamp, log: ReplicatedLog
     ) -> [Int] {
-        link()
-        guard !positions(withID: event.id).isEmpty else { return [] }
+        guard mayHave(event.id) else { return [] }
         var others: [Int] = []
         for position in positions(of: EventKey(event, json)) {
             if log.stamp(at: position) == stamp {
@@ -466,6 +465,18 @@ package struct EventIndex: Sendable {
         (records.start..<records.end).filter { records[$0].json != 0 && !records[$0].isCanonical }
     }
 
+    /// A fast test that is false for most new ids.
+    mutating func mayHave(_ id: UUID) -> Bool {
+        link()
+        let (hash, first) = (Self.hash(id), records.start)
+        var position = chains.last(.id, hash)
+        while position >= first {
+            if records[position].idLow == id.low, records[position].idHigh == id.high { return true }
+            position = chains.previous(.id, position)
+        }
+        return !kept.isEmpty && keptChains[ChainKey(chain: .id, hash: hash)] != nil
+    }
+
     /// Every copy of an event, the newest in the log first.
     package func positions(of key: EventKey) -> [Int] {
         positions(withID: key.id).filter { self[$0].addressHash == key.addressHash }
@@ -553,9 +564,11 @@ package struct EventIndex: Sendable {
 
     // MARK: - Hashes
 
-    private static func hash(_ text: RawSpan) -> UInt32 { UInt32(truncatingIfNeeded: XXH64.hash(text)) }
+    private static func hash(_ text: RawSpan) -> UInt32 {
+        text.isEmpty ? 0 : UInt32(truncatingIfNeeded: XXH64.hash(text))
+    }
     private static func hash(_ id: UUID) -> UInt32 {
-        UInt32(truncatingIfNeeded: XXH64.avalanche(id.high ^ XXH64.avalanche(id.low)))
+        UInt32(truncatingIfNeeded: XXH64.avalanche(id.high &+ id.low &* 0x9e37_79b9_7f4a_7c15))
     }
 
     // MARK: - Linking
@@ -574,6 +587,7 @@ package struct EventIndex: Sendable {
     }
 
     private mutating func link() {
+        guard chains.end < records.end else { return }
         chains.link(upTo: records.end) { records[$0].hashes }
     }
 

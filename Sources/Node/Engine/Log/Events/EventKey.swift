@@ -48,8 +48,7 @@ extension EventDraft {
     /// Nil if the client has chosen no id.
     package func key(_ bytes: RawSpan) -> EventKey? {
         guard let id else { return nil }
-        let address = addressee(bytes).name
-        return EventKey(id, addressHash: EventKey.hash(Self.kind, address.span.bytes))
+        return EventKey(id, addressHash: withNames(bytes) { address, _ in EventKey.hash(Self.kind, address) })
     }
 }
 

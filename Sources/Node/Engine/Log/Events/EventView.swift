@@ -170,9 +170,7 @@ private enum MessageField: Int, FieldName {
     static let subject: StaticString = "a message"
     static let keepsExtras = false
 
-    static let words = allCases.map(\.word)
-
-    var word: StaticString {
+    @inline(__always) var word: StaticString {
         switch self {
         case .id: "id"
         case .sender: "sender"

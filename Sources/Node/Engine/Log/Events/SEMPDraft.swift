@@ -1,7 +1,7 @@
 import CRDT
 import JSON
 
-/// A SEMP event as a client sent it. Holds no arrays, so a copy needs no reference counting.
+/// A SEMP event as a client sent it. It is validated, and not yet accepted.
 struct SEMPDraft: EventDraft {
     static let kind = EventKind.semp
     /// The maximum length of `parent_ids`.
@@ -9,8 +9,8 @@ struct SEMPDraft: EventDraft {
 
     /// The list `parent_ids`, unless it is empty.
     let parents: JSONScanner.Value?
-    /// Whether the event has fields that SEMP does not define.
-    let hasExtras: Bool
+    /// The fields that SEMP does not define.
+    let extras: [(key: JSONScanner.Value, value: JSONScanner.Value)]
     let details: SEMPFields.Payload
     let id: UUID?
     let type: SEMPType
@@ -55,7 +55,7 @@ struct SEMPDraft: EventDraft {
                 field: "payload",
                 "a signal's alpha must be from 0.001 to 1000, and its lambda from 0.001 to \(Signal.maximumLambda)")
         }
-        (parents, hasExtras, self.details) = (fields.parents, !fields.extras.isEmpty, details)
+        (parents, extras, self.details) = (fields.parents, fields.extras, details)
     }
 
     private static func type(_ value: JSONScanner.Value?, _ bytes: RawSpan) throws(NodeError) -> SEMPType {
@@ -101,13 +101,12 @@ struct SEMPDraft: EventDraft {
     /// strongest signals of its scope says nothing about any of them.
     var rankedScope: JSONScanner.Value? { type.adjustsSignals && (pattern != nil || parents != nil) ? scope : nil }
 
-    func acceptsTraceparent(_ bytes: RawSpan) -> Bool {
-        guard hasExtras, let fields = try? SEMPFields(bytes) else { return !hasExtras }
-        return fields.extras.acceptsTraceparent(bytes)
-    }
+    func acceptsTraceparent(_ bytes: RawSpan) -> Bool { extras.acceptsTraceparent(bytes) }
 
-    func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
-        (.scope, JSONText.canonical(scope, bytes), JSONText.canonical(agent, bytes))
+    func withNames<Result, Failure: Error>(
+        _ bytes: RawSpan, _ body: (RawSpan, RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        try JSONText.withCanonical(scope, agent, bytes, body)
     }
 
     func render(
@@ -130,7 +129,7 @@ struct SEMPDraft: EventDraft {
             if let parents { Self.append(parents: parents, bytes, to: &out) }
             out.append(constant: "],\"payload\":")
             out.append(compact: payload, bytes)
-            if hasExtras { Self.appendExtras(bytes, to: &out) }
+            if !extras.isEmpty { out.append(extras: extras[...], bytes) }
         }
         return view
     }
@@ -143,11 +142,5 @@ struct SEMPDraft: EventDraft {
             out.append(canonical: parent, bytes)
             out.append(UInt8(ascii: "\""))
         }
-    }
-
-    /// Appends the event's unknown fields, which it finds by scanning the request again. Few events have any, and
-    /// storing them in the draft would slow down all others.
-    @inline(never) private static func appendExtras(_ bytes: RawSpan, to out: inout ByteAppender) {
-        if let fields = try? SEMPFields(bytes) { out.append(extras: fields.extras, bytes) }
     }
 }

@@ -178,7 +178,7 @@ struct SEMPFields: ~Copyable {
         }
         while let key = try scanner.nextKey(bytes) {
             guard let name = Self.name(key, bytes) else {
-                try extra(key, &scanner, bytes)
+                try extras.append(key, try scanner.value(bytes))
                 continue
             }
             guard case .none = known[name.rawValue] else { throw JSONError.twice(key) }
@@ -204,15 +204,6 @@ struct SEMPFields: ~Copyable {
             if case .timestamp = name { timestampKey = keyStart }
             known[name.rawValue] = try scanner.value(bytes)
         }
-    }
-
-    private mutating func extra(_ key: JSONScanner.Value, _ scanner: inout JSONScanner, _ bytes: RawSpan)
-        throws(JSONError)
-    {
-        guard extras.count < JSONText.maximumExtras else {
-            throw JSONError(offset: key.range.lowerBound, reason: "more than 256 unknown fields")
-        }
-        extras.append((key, try scanner.value(bytes)))
     }
 
     private mutating func readParents(_ scanner: inout JSONScanner, _ bytes: RawSpan) throws(JSONError)

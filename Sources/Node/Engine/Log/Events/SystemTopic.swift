@@ -19,7 +19,6 @@ package enum SystemTopic {
     package static func deadLetters(of group: String) -> String { deadLettersPrefix + group }
 
     private static let repliesPrefix = "hypha.replies.", deadLettersPrefix = "hypha.dead_letters."
-    private static let prefix = Array("hypha.".utf8)
     private static let openPrefixes = [repliesPrefix, deadLettersPrefix].map { Array($0.utf8) }
 
     /// Whether a topic is reserved for nodes, so that clients may not publish on it. Use it only for topics that no
@@ -28,6 +27,7 @@ package enum SystemTopic {
         func has(_ prefix: [UInt8]) -> Bool {
             topic.byteCount > prefix.count && topic.extracting(0..<prefix.count).isEqual(to: prefix)
         }
-        return has(prefix) && !openPrefixes.contains { has($0) }
+        return TopicPattern.isSystem(topic) && topic.byteCount > "hypha.".utf8.count
+            && !openPrefixes.contains { has($0) }
     }
 }

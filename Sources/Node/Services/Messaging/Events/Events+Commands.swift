@@ -6,9 +6,13 @@ import ServiceKit
 extension Events {
     package static let commands: [Command<Self>] = [
         Command("publish", audit: .exempt(.content)) { (_, message, tx) throws(NodeError) in
-            let (command, session) = (try EventCommand(message, option: "ack"), try tx.call.requireSession())
+            var event = EventFields()
+            let command = try EventCommand(message, option: "ack") { (scanner) throws(JSONError) in
+                try event.read(&scanner, message)
+            }
+            let session = try tx.call.requireSession()
             let level = try ackLevel(command.option, message)
-            try tx.posting.post(message.extracting(command.event), ack: level, confirmingTo: session, ref: command.ref)
+            try tx.posting.post(event, in: message, ack: level, confirmingTo: session, ref: command.ref)
         },
         Command("ping", reply: .silent, needs: [], audit: .exempt(.connection)) {
             (_, _: NoInput, tx) -> Response<NoContent> in
@@ -70,7 +74,10 @@ package struct EventCommand {
     package let option: JSONScanner.Value?
     let ref: [UInt8]?
 
-    package init(_ message: RawSpan, option name: StaticString) throws(NodeError) {
+    /// `scanEvent` must scan the event, which is an object.
+    @inline(__always) package init(
+        _ message: RawSpan, option name: StaticString, scanEvent: (inout JSONScanner) throws(JSONError) -> Void
+    ) throws(NodeError) {
         var (event, option, ref, unknown):
             (
                 JSONScanner.Value?, JSONScanner.Value?, JSONScanner.Value?, JSONScanner.Value?
@@ -79,14 +86,19 @@ package struct EventCommand {
             var scanner = JSONScanner(message)
             _ = try scanner.peek(message)
             _ = try scanner.object(message) { (scanner, key) throws(JSONError) in
-                let value = try scanner.value(message)
                 if JSONText.matches(key, "event", message) {
-                    event = value
-                } else if JSONText.matches(key, "ref", message) {
+                    let (kind, start) = (try scanner.peek(message), scanner.at)
+                    if kind == .object { try scanEvent(&scanner) } else { _ = try scanner.value(message) }
+                    event = JSONScanner.Value(kind: kind, range: start..<scanner.at, isLoose: true)
+                    return
+                }
+                let value = try scanner.value(message)
+                if JSONText.matches(key, "type", message) { return }
+                if JSONText.matches(key, "ref", message) {
                     ref = value
                 } else if JSONText.matches(key, name, message) {
                     option = value.kind == .null ? nil : value
-                } else if !JSONText.matches(key, "type", message) {
+                } else {
                     unknown = unknown ?? key
                 }
             }
@@ -100,6 +112,9 @@ package struct EventCommand {
         guard let event else { throw .invalid(field: "event", "required, the event to publish") }
         guard event.kind != .null else { throw .invalid(field: "event", "expected an object, found null") }
         (self.event, self.option, self.ref) = (event.range, option, try CommandEnvelope.ref(ref, in: message))
+        guard event.kind == .object else {
+            throw .invalid("an event must be one JSON object, not \(event.kind.phrase)")
+        }
     }
 }
 

@@ -56,8 +56,10 @@ struct MessageDraft: EventDraft {
         return UInt8(number)
     }
 
-    func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
-        (.agent, JSONText.canonical(receiver, bytes), JSONText.canonical(sender, bytes))
+    func withNames<Result, Failure: Error>(
+        _ bytes: RawSpan, _ body: (RawSpan, RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        try JSONText.withCanonical(receiver, sender, bytes, body)
     }
 
     /// Writes the accepted message into an empty buffer, and returns the same view that parsing it would give. The

@@ -20,9 +20,8 @@ enum MessageField: Int, FieldName {
     case timestamp, origin, replica, seq, stamp
 
     static let subject: StaticString = "a message"
-    static let words = allCases.map(\.word)
 
-    var word: StaticString {
+    @inline(__always) var word: StaticString {
         switch self {
         case .id: "id"
         case .sender: "sender"

@@ -86,7 +86,10 @@ package struct Replies: Service {
         Command(
             "request", reply: .data("reply"), needs: [], audit: .exempt(.content),
             raw: { replies, message, tx in
-                var (command, options) = (try EventCommand(message, option: "timeout_ms"), Options())
+                let command = try EventCommand(message, option: "timeout_ms") { (scanner) throws(JSONError) in
+                    _ = try scanner.value(message)
+                }
+                var options = Options()
                 if let value = command.option {
                     options = try Options(json: ["timeout_ms": JSONValue(request: message.extracting(value.range))])
                 }
@@ -126,7 +129,7 @@ package struct Replies: Service {
         defer { tx.posting.keep(nil) }
         // Publish the request. Status 200 means that an event with this id already existed, so the client is retrying
         // and the reply may have arrived already. Look for it before waiting.
-        if try tx.posting.post(event.encoded().span.bytes).status == 200 {
+        if try tx.posting.accept(event.encoded().span.bytes).status == 200 {
             if let answer = try Self.archivedAnswer(request, tx) { return answer }
             let candidates = tx.events.index.candidates(trace: request.correlation.canonical.span.bytes)
             let replies = try Self.replies(to: request, among: candidates, tx)

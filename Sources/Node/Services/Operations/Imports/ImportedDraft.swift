@@ -17,15 +17,10 @@ private struct ImportedDraft<Kind: KindOfEvent>: EventDraft {
     let id: UUID?, wallMs: UInt64, signals: [[UInt8]]
     let address: Range<Int>, agent: Range<Int>, contentEnd: Int
 
-    func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
-        let kind: Grant.Kind =
-            switch Kind.kind {
-            case .semp: .scope
-            case .bus: .topic
-            case .message: .agent
-            case .chat: .chat
-            }
-        return (kind, bytes.extracting(address).array, bytes.extracting(agent).array)
+    func withNames<Result, Failure: Error>(
+        _ bytes: RawSpan, _ body: (RawSpan, RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        try body(bytes.extracting(address), bytes.extracting(agent))
     }
 
     func rendered(_ bytes: RawSpan, _ stamp: HybridTimestamp, _ sequence: UInt64) -> [UInt8] {

@@ -11,9 +11,7 @@ enum ChatField: Int, FieldName {
 
     static let subject: StaticString = "a message"
 
-    static let words = allCases.map(\.word)
-
-    var word: StaticString {
+    @inline(__always) var word: StaticString {
         switch self {
         case .id: "id"
         case .chatID: "chat_id"
@@ -141,8 +139,11 @@ struct ChatDraft: EventDraft {
         }
     }
 
-    func addressee(_ bytes: RawSpan) -> (kind: Grant.Kind, name: [UInt8], agent: [UInt8]) {
-        (.chat, chat, sender.canonical)
+    func withNames<Result, Failure: Error>(
+        _ bytes: RawSpan, _ body: (RawSpan, RawSpan) throws(Failure) -> Result
+    ) throws(Failure) -> Result {
+        let (address, agent) = (chat, sender.canonical)
+        return try body(address.span.bytes, agent.span.bytes)
     }
 
     func render(_ bytes: RawSpan, id: UUID, accepted: Acceptance, into out: inout [UInt8]) -> EventView {

@@ -336,7 +336,7 @@ struct StepSource: WorkSource {
         // Adapters keep the step from other tenants by this field, which no input can set.
         let text = event.overwritten(by: .members(["addressed_to": target])).encoded()
         try tx.chargingBlobs(to: execution.terms.owner) { tx in
-            try tx.acting(as: author) { _ = try $0.posting.post(text.span.bytes) }
+            try tx.acting(as: author) { _ = try $0.posting.accept(text.span.bytes) }
         }
     }
 }
