@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 import Transport
 
@@ -108,6 +109,19 @@ enum Parsers {
         _ = value["time"]?.string.flatMap { ISOTime.milliseconds($0) }
         _ = value["id"]?.string.flatMap { UUID($0) }
         _ = try? PayloadSchema(value["schema"] ?? value).problem(in: value["value"] ?? value, within: Meter())
+        if let draft = try? BusDraft(input.span.bytes) { checkStoredForm(of: draft, input.span.bytes, value) }
+    }
+
+    /// An event must fit into the space that is reserved for it, and be read as it was written.
+    private static func checkStoredForm(of draft: BusDraft, _ request: RawSpan, _ given: JSONValue) {
+        let stamp = HybridTimestamp(time: .max >> 2, replica: ReplicaID(.max))
+        let opening = Acceptance.Opening(stamp, wallMs: 0, origin: [])
+        var stored: [UInt8] = []
+        let view = draft.render(
+            request, id: draft.id ?? UUID(high: 1, low: 2),
+            accepted: Acceptance(stamp: stamp, sequence: .max, opening: opening, signals: []), into: &stored)
+        precondition(EventView(stored.span.bytes) == view, "a stored event is read differently")
+        precondition((try? JSONValue(stored))?["data"] == given["data"], "the data changes when it is stored")
     }
 
     // MARK: - Seeds
@@ -133,6 +147,7 @@ enum Parsers {
     ])
 
     static let jsonSeeds: [[UInt8]] = [
+        #"{"data": {"a": [1]}, "trace_id":"t\u0031","topic":"a.b","type":"t","source" :"s","response_topic":"r","x":1}"#,
         #"[1,-2.5e3,true,null,"a\u00e9\ud83d\ude00\n",{"a":{}}]"#,
         #"{"time":"2026-01-31T12:00:00.5+01:00","id":"123e4567-e89b-42d3-a456-426614174000","patch":{"time":null}}"#,
         ##"{"value":{"a":[1],"b":"x"},"schema":{"type":"object","required":["a"],"additionalProperties":false,"properties":{"a":{"type":"array","items":{"minimum":0},"minItems":1},"b":{"anyOf":[{"enum":["x"]},{"$ref":"#/$defs/c"}]}},"$defs":{"c":{"maxLength":2}}}}"##,

@@ -40,6 +40,15 @@ private func randomVector(_ random: inout SeededGenerator, logs: ClosedRange<Int
 
 @Suite("A compact vector")
 struct CompactVectorTests {
+    @Test("has the same text if it is encoded directly from a version vector", arguments: [0, 1, 2, 3, 320, 2_000])
+    func direct(logs: Int) {
+        // Neighbours share seven bytes, and the sequence numbers are long, so the entries have their maximum size.
+        let long = vector((0..<UInt64(logs)).map { (($0 / 2 + 1) << 40 | $0 % 2, 1 << 62 - $0) })
+        var out: [UInt8] = []
+        CompactVector.encode(long, into: &out)
+        #expect(String(decoding: out, as: UTF8.self) == text(CompactVector(long)))
+    }
+
     @Test("is encoded and decoded, and covers exactly the same entries as its vector")
     func roundTrip() throws {
         var random = SeededGenerator(11)

@@ -92,6 +92,19 @@ func frame(_ first: UInt8, _ text: String, isMasked: Bool = true) -> [UInt8] {
 
 @Suite("WebSocket frames")
 struct WebSocketFrameTests {
+    @Test("Unmasking notices a byte that is not ASCII at every offset")
+    func validatesWhileUnmasking() {
+        for count in 1...75 {
+            let text = String(repeating: "a", count: count)
+            #expect(receive([frame(0x81, text)]) == [.text(text)])
+            for at in 0..<count {
+                var bytes = Array(text.utf8)
+                bytes[at] = 0x80
+                #expect(receive([frame(0x81, bytes)]) == [.failed(1007)], "byte \(at) of \(count)")
+            }
+        }
+    }
+
     @Test("The examples of RFC 6455, section 5.7 are decoded")
     func samples() {
         let hello: [UInt8] = [0x48, 0x65, 0x6c, 0x6c, 0x6f]

@@ -245,13 +245,18 @@ package struct Grants: Sendable {
         Grants(all.filter { $0.isDenial || $0.kind != .context || !Self.agentNamespaces.covers($0.pattern) })
     }
 
-    static func place(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Int {
-        verb.index * Grant.Kind.allCases.count + kind.index
+    private static let kindCount = Grant.Kind.allCases.count
+
+    @inline(__always) static func place(_ verb: Grant.Verb, _ kind: Grant.Kind) -> Int {
+        verb.index * kindCount + kind.index
     }
 
     /// Whether a name, given as canonical JSON text, is granted. The tag of a `ChatKey` is ignored.
     package func allows(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: RawSpan) -> Bool {
-        rules[Self.place(verb, kind)].allows(kind == .chat ? name.extracting(ChatKey.split(name).id) : name)
+        let at = Self.place(verb, kind)
+        // Most checks end here, without a copy of the rule.
+        guard !rules[at].isOpen, !rules[at].granted.isEmpty else { return rules[at].isOpen }
+        return rules[at].allows(kind == .chat ? name.extracting(ChatKey.split(name).id) : name)
     }
 
     /// Whether all names that match a pattern are granted.
@@ -272,9 +277,14 @@ package struct Grants: Sendable {
     }
 }
 
-extension CaseIterable where Self: Equatable, AllCases == [Self] {
-    /// The position in `allCases`.
-    fileprivate var index: Int { Self.allCases.prefix { $0 != self }.count }
+// The position in `allCases` is the tag that an enum without payloads stores. Every check of a grant needs two, and a
+// search would cost more than the check.
+extension Grant.Verb {
+    fileprivate var index: Int { Int(unsafeBitCast(self, to: UInt8.self)) }
+}
+
+extension Grant.Kind {
+    fileprivate var index: Int { Int(unsafeBitCast(self, to: UInt8.self)) }
 }
 
 extension Grant {

@@ -10,8 +10,9 @@ package struct EventWriter: ~Copyable, EngineView {
     /// The maximum number of events in one request.
     package static let maximumEvents = Engine.maximumListedEvents
 
-    /// Stores a trace context with the events that are accepted from now on. Call it with nil before the handler returns.
-    package func keep(_ trace: TraceContext?) { engine.currentRequest.traceparent = trace.map { Array($0.text.utf8) } }
+    /// Stores a `traceparent` header, if it is valid, with the events that are accepted from now on. Call it with nil before
+    /// the handler returns.
+    package func keep(_ header: String?) { engine.currentRequest.traceparent = header.flatMap(TraceContext.normalized) }
 
     /// Accepts one SEMP or bus event.
     @discardableResult package mutating func accept(_ json: RawSpan) throws(NodeError) -> AcceptedEvent {

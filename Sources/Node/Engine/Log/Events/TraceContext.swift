@@ -11,17 +11,38 @@ package struct TraceContext: Equatable, JSONRepresentable {
         (self.trace, self.span, self.isSampled) = (trace, span, isSampled)
     }
 
-    private init?(_ text: String) {
-        let words = text.utf8.split(separator: UInt8(ascii: "-"), omittingEmptySubsequences: false).map {
-            String(decoding: $0, as: UTF8.self)
+    private init?(_ header: String) {
+        guard let text = Self.normalized(header) else { return nil }
+        self.init(
+            trace: String(decoding: text[Self.traceRange], as: UTF8.self),
+            span: String(decoding: text[Self.spanRange], as: UTF8.self), isSampled: text.last == UInt8(ascii: "1"))
+    }
+
+    private static var traceRange: Range<Int> { 3..<35 }
+    private static var spanRange: Range<Int> { 36..<52 }
+    private static var textBytes: Int { 55 }
+
+    /// The bytes of `text` for a header; nil if it is invalid. Each event that has the header passes here.
+    static func normalized(_ header: String) -> [UInt8]? {
+        var text = Array(header.utf8)
+        guard text.count >= textBytes else { return nil }
+        let (dash, zero) = (UInt8(ascii: "-"), UInt8(ascii: "0"))
+        func isNumber(_ range: Range<Int>) -> Bool {
+            range.allSatisfy { text[$0] &- zero < 10 || text[$0] &- UInt8(ascii: "a") < 6 }
         }
-        // A later version may add fields.
-        guard words.prefix(4).map(\.utf8.count) == [2, 32, 16, 2], words[0] != "ff",
-            words[0] != "00" || words.count == 4,
-            words.prefix(4).joined().utf8.allSatisfy("0123456789abcdef".utf8.contains),
-            words[1...2].allSatisfy({ $0.contains { $0 != "0" } }), let flags = UInt8(words[3], radix: 16)
+        func isAll(_ digit: UInt8, _ range: Range<Int>) -> Bool { range.allSatisfy { text[$0] == digit } }
+        guard text[2] == dash, text[traceRange.upperBound] == dash, text[spanRange.upperBound] == dash,
+            isNumber(0..<2), isNumber(traceRange), isNumber(spanRange), isNumber(textBytes - 2..<textBytes),
+            !isAll(UInt8(ascii: "f"), 0..<2), !isAll(zero, traceRange), !isAll(zero, spanRange),
+            let flags = JSONScanner.digit(text[textBytes - 1])
         else { return nil }
-        self.init(trace: words[1], span: words[2], isSampled: flags & 1 == 1)
+        if text.count > textBytes {
+            // A later version may add fields.
+            guard !isAll(zero, 0..<2), text[textBytes] == dash else { return nil }
+            text.removeLast(text.count - textBytes)
+        }
+        (text[0], text[1], text[textBytes - 2], text[textBytes - 1]) = (zero, zero, zero, zero + UInt8(flags & 1))
+        return text
     }
 
     package var text: String { "00-\(trace)-\(span)-\(isSampled ? "01" : "00")" }

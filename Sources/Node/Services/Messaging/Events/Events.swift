@@ -15,7 +15,7 @@ package struct Events: Service {
         // Most requests have neither of the route's two headers here, and a loop costs less than lookups by name.
         for (name, value) in parameters.headers.entries {
             if name == "traceparent" {
-                tx.posting.keep(try? TraceContext(json: .string(value)))
+                tx.posting.keep(value)
                 isTraced = true
             } else {
                 hasLines = isLines(value)

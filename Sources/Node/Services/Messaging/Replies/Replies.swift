@@ -125,7 +125,7 @@ package struct Replies: Service {
                 if try Self.isTopicUsed(request, by: event, tx) { throw error }
             }
         }
-        tx.posting.keep(try? TraceContext(json: .string(options.traceparent)))
+        tx.posting.keep(options.traceparent)
         defer { tx.posting.keep(nil) }
         // Publish the request. Status 200 means that an event with this id already existed, so the client is retrying
         // and the reply may have arrived already. Look for it before waiting.
