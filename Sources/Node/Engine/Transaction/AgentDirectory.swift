@@ -93,15 +93,23 @@ package struct AgentDirectory: ~Copyable, EngineView {
         return engine.documents.exists(DocumentKind.capability.name(skill)) && includedSkills(of: agent).contains(skill)
     }
 
+    /// The skills for which `hasSkill` may be true.
+    package func skills(of agent: Name) -> Set<Name> { includedSkills(of: agent).union(ownSkills(of: agent)) }
+
+    private func ownSkills(of agent: Name) -> [Name] {
+        var found: [Name] = []
+        for prefix in ["\(SkillField.capability)", "\(SkillField.resource)"] {
+            let fields = engine.documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
+            found += fields.map { Name($0.name.dropping(bytes: prefix.utf8.count)) }
+        }
+        return found
+    }
+
     /// The capabilities that an agent's own skills include, directly or transitively.
     private func includedSkills(of agent: Name) -> Set<Name> {
         if let known = engine.skills.byAgent[agent] { return known }
         let graph = capabilityGraph
-        var open: [Name] = []
-        for prefix in ["\(SkillField.capability)", "\(SkillField.resource)"] {
-            let fields = engine.documents.fields(of: DocumentKind.agent.name(agent), prefix: prefix)
-            open += fields.map { Name($0.name.dropping(bytes: prefix.utf8.count)) }
-        }
+        var open = ownSkills(of: agent)
         var found: Set<Name> = []
         while let skill = open.popLast() {
             let included = graph[skill] ?? []

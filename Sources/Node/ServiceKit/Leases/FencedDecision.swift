@@ -222,7 +222,7 @@ extension Array where Element: FencedDecision {
 
     /// Decisions whose grant is still valid but has lost to a concurrent decision from the other side of a partition.
     package func superseded(at nowMs: UInt64) -> [Element] {
-        guard let highest else { return [] }
+        guard count > 1, let highest else { return [] }
         return filter { decision in
             guard decision.node != highest.node, !decision.isProposal, decision.holds(at: nowMs) else { return false }
             guard let seen = highest.seen[decision.node], seen >= decision.token else { return true }
@@ -236,6 +236,7 @@ extension Array where Element: FencedDecision {
     /// concurrent decision but is still valid is not recorded, so that `superseded` keeps reporting it until it is
     /// revoked.
     package func seen(by me: ReplicaID, at nowMs: UInt64) -> SeenTokens {
+        guard contains(where: { $0.node != me }) else { return SeenTokens() }
         let open = Set(superseded(at: nowMs).map(\.node))
         let before = highest?.seen
         var seen = SeenTokens()

@@ -2,39 +2,44 @@ import CRDT
 import JSON
 
 /// The summary of a document that list requests need.
-package protocol DocumentEntry: Sendable {
+@usableFromInline package protocol DocumentEntry: Sendable {
     associatedtype Status: Hashable, Sendable
     var created: HybridTimestamp { get }
     var status: Status { get }
 }
 
 /// An index of one kind of document by age, for list requests, with a count for each status.
-package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
-    private var entries = ShardedDictionary<Entry>()
-    /// The documents by creation stamp. Elements before `start` are deleted, which makes the common removal of the
-    /// oldest document cheap. Each has its entry, so that a filtered list needs no lookup for the documents that it skips.
-    private var order: [(created: HybridTimestamp, key: Name, entry: Entry?)] = []
-    private var start = 0
-    private var byStatus: [Entry.Status: Int] = [:]
+@usableFromInline package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
+    @usableFromInline var entries = ShardedDictionary<Entry>()
+    /// The documents by creation stamp. Each has its entry, so that a filtered list needs no lookup for the documents
+    /// that it skips. A removal leaves nil, because moving the later documents would take time in proportion to them.
+    @usableFromInline var order: [(created: HybridTimestamp, key: Name, entry: Entry?)] = []
+    @usableFromInline var byStatus: [Entry.Status: Int] = [:]
 
     package init() {}
 
     package var count: Int { entries.count }
-    package subscript(key: Name) -> Entry? { entries[key] }
+    @inlinable package subscript(key: Name) -> Entry? { entries[key] }
     package func count(of status: Entry.Status) -> Int { byStatus[status] ?? 0 }
 
     /// Updates a document's entry, or removes it for nil. Returns the previous entry.
-    package mutating func note(_ key: Name, _ entry: Entry?) -> Entry? {
+    @inlinable package mutating func note(_ key: Name, _ entry: Entry?) -> Entry? {
         let before = entries[key]
         if let before { byStatus[before.status, default: 0] -= 1 }
         if let entry { byStatus[entry.status, default: 0] += 1 }
-        if before?.created != entry?.created {
-            if let before { remove(at: position(of: before.created)) }
-            if let entry { order.insert((entry.created, key, entry), at: position(of: entry.created)) }
-        } else if let entry, let at = order[position(of: entry.created)...].firstIndex(where: { $0.key == key }) {
-            order[at].entry = entry
+        if let before, let at = order[position(of: before.created)...].firstIndex(where: { $0.key == key }) {
+            order[at].entry = before.created == entry?.created ? entry : nil
+        }
+        if let entry, before?.created != entry.created {
+            let at = position(of: entry.created)
+            if at < order.count, order[at].created == entry.created, order[at].key == key {
+                order[at].entry = entry
+            } else {
+                order.insert((entry.created, key, entry), at: at)
+            }
         }
         entries[key] = entry
+        if order.count > 2 * entries.count + 64 { order.removeAll { $0.entry == nil } }
         return before
     }
 
@@ -47,7 +52,7 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
     package func newest(_ most: Int, before: HybridTimestamp?, where isWanted: (Name, Entry) -> Bool) -> [Name] {
         var found: [Name] = []
         var at = before.map { position(of: $0) } ?? order.count
-        while at > start, found.count < most {
+        while at > 0, found.count < most {
             at -= 1
             if case (_, let key, let entry?) = order[at], isWanted(key, entry) { found.append(key) }
         }
@@ -67,20 +72,8 @@ package struct DocumentsByAge<Entry: DocumentEntry>: Sendable {
         return found.sorted { $0.created > $1.created }.prefix(most).map(\.key)
     }
 
-    private mutating func remove(at position: Int) {
-        guard position == start else {
-            order.remove(at: position)
-            return
-        }
-        order[start] = (order[start].created, "", nil)
-        start += 1
-        guard start > 64, start > order.count / 2 else { return }
-        order.removeFirst(start)
-        start = 0
-    }
-
     /// The index or insertion point of a document created at `stamp`.
-    private func position(of stamp: HybridTimestamp) -> Int {
-        order[start...].partitionPoint { $0.created >= stamp }
+    @inlinable func position(of stamp: HybridTimestamp) -> Int {
+        order.partitionPoint { $0.created >= stamp }
     }
 }

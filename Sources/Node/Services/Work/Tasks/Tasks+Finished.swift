@@ -41,7 +41,7 @@ extension Tasks {
     /// in memory, or have just been read for the sake of late writes.
     mutating func loadSummary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Summarized? {
         // A cached task needs no summary, and the search for one would take longer with each commit of its journal.
-        guard !task.isOfferedTask, (try? cache.updated(task, tx)) == nil, case let name = DocumentKind.task.name(task),
+        guard !task.isOfferedTask, !cache.contains(task, tx), case let name = DocumentKind.task.name(task),
             let moved = try MovedDetails(of: name, tx), let created = tx.documents.created(name)
         else { return nil }
         let summary = try moved.summary(TaskSummary.jsonType)

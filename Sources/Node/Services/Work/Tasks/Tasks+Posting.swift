@@ -89,7 +89,7 @@ extension Tasks {
             try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
         }
         let state = TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp), incarnation: incarnation)
-        try publish("TaskPosted", about: state, source: terms.createdBy, Posted(terms: terms), &tx)
+        try publish("TaskPosted", about: state, source: terms.createdBy, Posted(state), &tx)
         return .done(.created(TaskView(state, tx), stamp: stamp))
     }
 }

@@ -46,7 +46,7 @@ extension Tasks {
         }
         try Self.checkIsPoster(tx.caller.participant, of: terms, to: "retry")
         // A repeated request.
-        if state.record.round > 0, state.record.failure == nil { return .done(.ok(view(of: state, tx))) }
+        if state.record.round > 0, !state.record.hasFailed { return .done(.ok(view(of: state, tx))) }
         try Self.checkIsRetryable(state, tx)
         if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
         try source?.checkDescendants(toRetry: state, tx)

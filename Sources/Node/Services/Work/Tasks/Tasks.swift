@@ -150,7 +150,8 @@ package struct Tasks: Service {
     }
 
     mutating func view(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskView {
-        view(of: try state(of: task, tx), tx)
+        let state = try state(of: task, tx)
+        return view(of: state, tx)
     }
 
     func view(of state: TaskState, _ tx: borrowing Transaction) -> TaskView {
@@ -339,7 +340,7 @@ package struct Tasks: Service {
             case .publish(var event):
                 let by = event.by.flatMap { $0.isEmpty ? nil : $0 } ?? Name(tx.settings.name)
                 event.by = by
-                try publish(event.kind.rawValue, about: state, source: by, event, &tx)
+                try publish(event.kind.rawValue, about: state, source: by, Decided(state, event), &tx)
                 countAttempt(endedBy: event, of: state, tx)
                 guard state.offer != nil else { break }
                 do throws(NodeError) { try source?.announce(event, of: state.id, &tx) } catch { refusal = error }
@@ -386,12 +387,11 @@ package struct Tasks: Service {
     }
 
     mutating func publish(
-        _ type: String, about state: TaskState, source: Name, _ details: some JSONView,
+        _ type: String, about state: TaskState, source: Name, _ data: some JSONView,
         _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.publish(
-            topic: Self.topic, type, source: source, correlation: state.id, subject: state.subject,
-            EventData(terms: state.terms, incarnation: state.incarnation, details: details))
+            topic: Self.topic, type, source: source, correlation: state.id, subject: state.subject, data)
         published[type, default: 0] += 1
     }
 
@@ -409,12 +409,12 @@ package struct Tasks: Service {
         if let key = Attachments.key(affectedBy: change, tx) { attachments.recheck(key) }
         switch change {
         case .document(.agent, let agent):
-            for task in index.claimed(by: agent) { documents.recheck(task) }
-            if tx.agents.clusterConcurrency(of: agent) != nil {
-                for task in workers.tasks(of: agent) { documents.recheck(task) }
-            }
+            // Only a retirement and a limit concern the tasks that an agent has.
+            let hasLimit = tx.agents.clusterConcurrency(of: agent) != nil
+            if hasLimit || !tx.agents.exists(agent) { for task in index.claimed(by: agent) { documents.recheck(task) } }
+            if hasLimit { for task in workers.tasks(of: agent) { documents.recheck(task) } }
             workers.noteChange(of: agent, tx)
-        case .document(.capability, _): for agent in workers.agents { workers.noteCapacity(of: agent) }
+        case .document(.capability, _): for agent in workers.agents { workers.noteChange(of: agent, tx) }
         case .document(.task, let key):
             let name = DocumentKind.task.name(key)
             if !tx.documents.exists(name) { cache.remove(key) }
@@ -522,12 +522,15 @@ package struct Tasks: Service {
         }
         tx.meter.charge(steps: Self.stepsPerLoad)
         undelivered.insert(task)
-        let found = Result { () throws(NodeError) in try find(task, tx) }
-        let state = (try? found.get()) ?? nil
+        let state: TaskState?
+        do throws(NodeError) { state = try find(task, tx) } catch {
+            note(task, nil, tx)
+            queue(task, nil, isHere: false, tx)
+            throw error
+        }
         note(task, state, tx)
         guard let state else {
             queue(task, nil, isHere: false, tx)
-            _ = try found.get()
             outputs[task] = nil
             return .settled(.onChange)
         }
@@ -570,7 +573,7 @@ package struct Tasks: Service {
         // The timer is set again when the majority is back.
         let due = timerMs != nil && decider.lacksMajority ? nil : new.dueMs
         let owedMs = status.isFinal ? try settle(new, &tx) : nil
-        workers.note(task, heldBy: new.active == nil ? nil : new.worker)
+        workers.note(task, heldBy: new.active?.worker)
         queue(task, new, isHere: decides && mayStart(new, tx) && !decider.lacksMajority, tx)
         undelivered.remove(task)
         deliver(task, new, &tx)
@@ -583,7 +586,7 @@ package struct Tasks: Service {
         let next = [superviseMs, waitMs, reportMs, decides ? due : nil, keptUntilMs].compactMap { $0 }.min()
         return NextCheck(
             atMs: owedMs ?? next,
-            isLive: !status.isFinal || new.claimed != nil || decider.awaitsRevocation || owedMs != nil
+            isLive: !status.isFinal || new.isClaimed || decider.awaitsRevocation || owedMs != nil
                 || !unreported.isEmpty || new.missedCancellation != nil)
     }
 
@@ -615,7 +618,7 @@ package struct Tasks: Service {
     /// Updates the indexes. `state` is nil for a task that no longer exists.
     private mutating func note(_ task: Name, _ state: TaskState?, _ tx: borrowing Transaction) {
         if task.isOfferedTask {
-            let owner = state.flatMap { !$0.status.isFinal || $0.claimed != nil ? $0.address.key : nil }
+            let owner = state.flatMap { !$0.status.isFinal || $0.isClaimed ? $0.address.key : nil }
             if let old = owners[task], owner == nil {
                 offered[old]?.remove(task)
                 if offered[old]?.isEmpty == true { offered[old] = nil }
@@ -625,8 +628,12 @@ package struct Tasks: Service {
             claimedSteps.note(task, claimedBy: state?.active?.agent)
             if state?.claimed?.isProposal == true { proposals.insert(task) } else { proposals.remove(task) }
         } else {
-            if state == nil { dueReports[task] = nil }
-            index.note(task, state.map { TaskIndex.Entry(TaskSummary($0), created: $0.created) })
+            if let state {
+                index.note(task, TaskSummary(state), created: state.created)
+            } else {
+                dueReports[task] = nil
+                index.note(task, nil)
+            }
             if state?.endedMs == nil { mover.note(task, isMovable: false, tx) }
         }
         noteWorker(of: task, state, tx)
@@ -634,11 +641,11 @@ package struct Tasks: Service {
 
     /// Records the agent that works on a task, and wakes the requests that wait for its end. Nil means that it is over.
     private mutating func noteWorker(of task: Name, _ state: TaskState?, _ tx: borrowing Transaction) {
-        if state?.active == nil {
+        if state?.isActive != true {
             absent[task] = nil
             unaffirmed.remove(task)
         }
-        workers.note(task, heldBy: state?.active == nil ? nil : state?.worker)
+        workers.note(task, heldBy: state?.active?.worker)
         index.asking[task] = state.flatMap { AskingTask($0, at: tx.nowMs) }
         if state?.needsAttention(at: tx.nowMs) ?? true { tx.wake(Self.attention(task)) }
     }
@@ -646,7 +653,7 @@ package struct Tasks: Service {
     /// Records where an available task waits for an agent: in this node's queue, or in that of another coordinator.
     private mutating func queue(_ task: Name, _ state: TaskState?, isHere: Bool, _ tx: borrowing Transaction) {
         if !isHere { workers.dequeue(task) }
-        let rival = state.flatMap { mayStart($0, tx) && !isHere && $0.offer?.isDispatched != true ? $0 : nil }
+        let rival = state.flatMap { !isHere && mayStart($0, tx) && $0.offer?.isDispatched != true ? $0 : nil }
         workers.note(
             task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
     }

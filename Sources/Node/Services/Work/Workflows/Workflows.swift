@@ -429,7 +429,11 @@ package struct Workflows: Service {
             throw NodeError(.forbidden, "this needs the grant `read task \(workflow.shown)`")
         }
         let version = tx.documents.version(of: name)
-        if cache.version(of: id) != version, var entry = cache.remove(id), let version,
+        if let known = cache.entry(of: id), known.value.version == version {
+            try checkReader(known.value.execution.terms.workflow)
+            return known.value.execution
+        }
+        if var entry = cache.remove(id), let version,
             let fields = tx.documents.fields(of: name, after: &entry.position),
             !fields.contains(where: { entry.execution.mayChangeStart($0) }),
             case let details = fields.filter({ !MovedDetails.isBookkeeping($0.name) }),
@@ -440,10 +444,8 @@ package struct Workflows: Service {
             entry.version = version
             lastUpdate = (id, tx.now)
             cache.insert(entry)
-        }
-        if let known = cache[id] {
-            try checkReader(known.terms.workflow)
-            return known
+            try checkReader(entry.execution.terms.workflow)
+            return entry.execution
         }
         var position = DocumentMap.ReadPosition()
         var fields = tx.documents.fields(of: name, after: &position) ?? []

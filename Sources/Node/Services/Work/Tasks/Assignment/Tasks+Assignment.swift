@@ -93,7 +93,7 @@ extension Tasks {
         try Self.occupySlot(for: state, &tx)
         if let reason = state.offer?.refusal, !state.isDraining {
             try apply(.reject(reason), to: &decider, &tx)
-        } else if let resumption = state.record.pendingResumption, state.claimed == nil, !decider.lacksMajority {
+        } else if let resumption = state.record.pendingResumption, !state.isClaimed, !decider.lacksMajority {
             // The write causes another check.
             try carryOut(resumption, of: state, &tx)
         } else if awaitsStop(state, tx) {

@@ -53,9 +53,23 @@ package struct Workers: Sendable {
             let abilities = skills.map { "\"\($0.shown)\"" }.joined(separator: " and ")
             return "agent" + (names.isEmpty ? "" : " \(names)") + (abilities.isEmpty ? "" : " that can \(abilities)")
         }
+    }
 
-        /// The keys of `Workers.needsByAgent`.
-        fileprivate var keys: [Name?] { agents + (agents.isEmpty || !prompts.isEmpty ? [nil] : []) }
+    /// A property of agents under which queues are listed, so that an agent with capacity finds only those that it may
+    /// fit.
+    private enum Trait: Hashable {
+        case name(Name)
+        case skill(Name)
+        case any
+    }
+
+    /// The tasks with one `Need`.
+    private struct Queue {
+        /// Every agent that fits has one of these.
+        let traits: [Trait]
+        var count = 0
+        /// It may also have tickets that have left `waiting`, but never at the top.
+        var tickets = Heap<Ticket>()
     }
 
     /// A task's place in its queue: by priority, and then the oldest first.
@@ -74,6 +88,8 @@ package struct Workers: Sendable {
 
     /// The number of tasks that each connection of each agent takes at a time.
     private var limits: [Name: [Worker: Int]] = [:]
+    /// For the keys of `limits`.
+    private var skills: [Name: Set<Name>] = [:]
     /// The keys of `limits` that are model gateways.
     private var gateways: Set<Name> = []
     /// By agent and version: the latest `WorkerVersion.startedMs` of its connections.
@@ -87,14 +103,13 @@ package struct Workers: Sendable {
     private static let maximumUnusedScopes = 256
     package private(set) var count = 0
     private var holders: [Name: Worker] = [:]
-    private var load: [Worker: Int] = [:]
+    private var tasksByWorker: [Worker: Set<Name>] = [:]
     private var tasksByAgent: [Name: Set<Name>] = [:]
 
     private var waiting = ShardedDictionary<(need: Need, ticket: Ticket, sinceMs: UInt64)>()
-    /// The heaps may also have tickets that have left `waiting`, but never at the top.
-    private var queues: [Need: (count: Int, tickets: Heap<Ticket>)] = [:]
-    /// The keys of `queues` by each agent that they name. Those that other agents may fit are under nil.
-    private var needsByAgent: [Name?: Set<Need>] = [:]
+    private var queues: [Need: Queue] = [:]
+    /// The keys of `queues`, by their `Queue.traits`.
+    private var needsByTrait: [Trait: Set<Need>] = [:]
     /// The keys of `queues` for which an agent may have capacity.
     private var promising: Set<Need> = []
     private var rivals = RivalTasks()
@@ -186,12 +201,8 @@ package struct Workers: Sendable {
         var concerned: [Name] = []
         for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
             noteChange(of: agent, tx)
-            for task in tasksByAgent[agent] ?? [] {
-                guard let holder = holders[task], !holder.connection.session.isPoll,
-                    before[agent]?[holder] == nil || limits[agent]?[holder] == nil
-                else { continue }
-                concerned.append(task)
-            }
+            let changed = Set((before[agent] ?? [:]).keys).symmetricDifference((limits[agent] ?? [:]).keys)
+            for worker in changed where !worker.connection.session.isPoll { concerned += tasksByWorker[worker] ?? [] }
         }
         return concerned
     }
@@ -230,26 +241,30 @@ package struct Workers: Sendable {
         guard old != worker else { return }
         holders[task] = worker
         if let old {
-            load[old] = load[old].flatMap { $0 > 1 ? $0 - 1 : nil }
+            tasksByWorker[old]?.remove(task)
+            if tasksByWorker[old]?.isEmpty == true { tasksByWorker[old] = nil }
             tasksByAgent[old.agent]?.remove(task)
             if tasksByAgent[old.agent]?.isEmpty == true { tasksByAgent[old.agent] = nil }
             noteCapacity(of: old.agent)
         }
         guard let worker else { return }
-        load[worker, default: 0] += 1
+        tasksByWorker[worker, default: []].insert(task)
         tasksByAgent[worker.agent, default: []].insert(task)
     }
 
-    /// Notes that an agent's manifest or its connections have changed.
+    /// Notes that an agent's skills, its manifest or its connections have changed.
     mutating func noteChange(of agent: Name, _ tx: borrowing Transaction) {
         if isConnected(agent), tx.agents.isGateway(agent) { gateways.insert(agent) } else { gateways.remove(agent) }
+        skills[agent] = isConnected(agent) ? tx.agents.skills(of: agent) : nil
         noteCapacity(of: agent)
     }
 
     /// Notes that an agent may be able to take more tasks, or other ones.
-    mutating func noteCapacity(of agent: Name) {
-        promising.formUnion(needsByAgent[agent] ?? [])
-        if limits[agent] != nil { promising.formUnion(needsByAgent[nil] ?? []) }
+    private mutating func noteCapacity(of agent: Name) {
+        promising.formUnion(needsByTrait[.name(agent)] ?? [])
+        guard let skills = skills[agent] else { return }
+        promising.formUnion(needsByTrait[.any] ?? [])
+        for skill in skills { promising.formUnion(needsByTrait[.skill(skill)] ?? []) }
     }
 
     mutating func noteSlotsChanged() { promising.formUnion(exchange(&awaitingSlots, with: [])) }
@@ -269,7 +284,7 @@ package struct Workers: Sendable {
             if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
             let ranked = connections(of: agent, for: need, tx).compactMap {
                 worker, limit -> (worker: Worker, rank: Rank)? in
-                let capacity = limit - load[worker, default: 0]
+                let capacity = limit - (tasksByWorker[worker]?.count ?? 0)
                 guard capacity > 0, !need.excludedVersions.contains(worker.version) else { return nil }
                 let hasSuspended = worker.instance != nil && worker.instance == ticket.suspendedBy
                 let distance = worker.connection.node == me ? 0 : 1
@@ -320,11 +335,24 @@ package struct Workers: Sendable {
         if let known = waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
         dequeue(ticket.task)
         let isFirst = queues[need] == nil
-        if isFirst { for key in need.keys { needsByAgent[key, default: []].insert(need) } }
+        if isFirst {
+            let traits = traits(of: need)
+            for trait in traits { needsByTrait[trait, default: []].insert(need) }
+            queues[need] = Queue(traits: traits)
+        }
         waiting[ticket.task] = (need, ticket, nowMs)
-        queues[need, default: (0, Heap())].count += 1
+        queues[need]?.count += 1
         queues[need]?.tickets.insert(ticket)
         return isFirst
+    }
+
+    /// Of several skills, the one with the fewest queues is chosen, because the others may be those of many agents.
+    private func traits(of need: Need) -> [Trait] {
+        guard need.agents.isEmpty else {
+            return need.agents.map { .name($0) } + (need.prompts.isEmpty ? [] : [.skill(AgentDirectory.gatewaySkill)])
+        }
+        let all = need.skills.map { Trait.skill($0) }
+        return [all.min { needsByTrait[$0]?.count ?? 0 < needsByTrait[$1]?.count ?? 0 } ?? .any]
     }
 
     mutating func dequeue(_ task: Name) {
@@ -335,9 +363,9 @@ package struct Workers: Sendable {
         guard queue.count > 0 else {
             awaitingSlots.remove(need)
             promising.remove(need)
-            for key in need.keys {
-                needsByAgent[key]?.remove(need)
-                if needsByAgent[key]?.isEmpty == true { needsByAgent[key] = nil }
+            for trait in queue.traits {
+                needsByTrait[trait]?.remove(need)
+                if needsByTrait[trait]?.isEmpty == true { needsByTrait[trait] = nil }
             }
             return
         }

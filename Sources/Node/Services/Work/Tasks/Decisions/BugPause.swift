@@ -72,7 +72,7 @@ extension TaskRecord {
 
     /// Set while the task waits for other code or for a client.
     package func pause(after cancellation: Cancellation?) -> BugPause? {
-        guard let standingPause, result == nil, decision?.state == .open, pendingResumption == nil else { return nil }
+        guard let standingPause, !isCompleted, decisionState == .open, pendingResumption == nil else { return nil }
         return standingPause.applies(after: cancellation) ? standingPause : nil
     }
 

@@ -74,14 +74,14 @@ package struct Cleanup: Equatable, JSONRecord {
 
 extension TaskRecord {
     /// The time for cleanup that the latest attempt has asked for; nil if a cancellation ends the task at once.
-    package var cleanupLimitMs: UInt64? { journal.leadingLine.attempt?.timeoutMs }
+    package var cleanupLimitMs: UInt64? { journal.lines.isEmpty ? nil : journal.lines[0].attempt?.timeoutMs }
 
     /// Whether the task is unfinished, and has to clean up if it is cancelled.
-    package var needsCleanup: Bool { (cancellation != nil || cleanupLimitMs != nil) && result == nil && failure == nil }
+    package var needsCleanup: Bool { !isCompleted && !hasFailed && (cleanupLimitMs != nil || cancellation != nil) }
 
     /// Whether a function that has asked for cleanup has failed by itself, and has undone nothing.
     package var hasFailedWithoutCleanup: Bool {
-        guard cleanupLimitMs != nil, let ending = failure, ending.state == .failed, ending.isReported else {
+        guard hasFailed, cleanupLimitMs != nil, let ending = failure, ending.state == .failed, ending.isReported else {
             return false
         }
         return ending.cleanup == nil && ending.report?.cleanedUp != true && ending.failure.code != .mismatch
@@ -107,7 +107,7 @@ extension TaskRecord {
     package func cleanup(under current: Cancellation?, isWithdrawn: Bool) -> Cleanup? {
         if let current { return Cleanup(current.expiresMs == nil ? .pending : .running) }
         if let ended = failure?.cleanup { return ended }
-        guard cleanupLimitMs != nil, result == nil else { return nil }
+        guard cleanupLimitMs != nil, !isCompleted else { return nil }
         guard let ending = failure else { return isWithdrawn ? Cleanup(.skipped) : nil }
         // A function that fails by itself has run its handlers, but it cannot handle a mismatch.
         let hasUnwound = ending.state == .failed && ending.isReported && ending.failure.code != .mismatch
@@ -140,7 +140,8 @@ extension TaskState {
             if let offer { return offer.cancellation }
             return record.cancellation.flatMap { $0.by == nil ? nil : $0.notice }
         }
-        guard offer == nil, record.cleanupLimitMs != nil, let ending = record.failure, ending.state != .failed,
+        guard record.hasFailed, offer == nil, record.cleanupLimitMs != nil, let ending = record.failure,
+            ending.state != .failed,
             !claims.contains(where: { $0.round == ending.round && ($0.cleanup != nil || $0.forcedBy != nil) })
         else { return nil }
         return Cancellation(ending.state == .expired ? .deadline : .cancelled, ending.failure.message)

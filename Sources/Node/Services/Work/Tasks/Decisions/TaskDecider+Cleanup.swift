@@ -75,7 +75,7 @@ extension TaskDecider {
         if var stored = state.record.cancellation, !stored.isExtended {
             (stored.isExtended, stored.notice.expiresMs) = (true, nil)
             write(stored, into: &effects)
-            guard state.claimed != nil else { return }
+            guard state.isClaimed else { return }
             return reopen("it has not stopped in time after its cancellation", into: &effects) { $0.attempt -= 1 }
         }
         let message = "it did not end within its time limit of \(state.record.cleanupLimitMs ?? 0) ms"

@@ -22,7 +22,7 @@ extension TaskDecider {
     /// side would otherwise build on operations that were undone.
     private mutating func restoreFailureWithCleanup(into effects: inout [Effect]) {
         guard let lost = state.claims.first(where: { $0.report?.cleanedUp == true && $0.cleanup == nil }),
-            cluster.decides, !lacksMajority, !state.status.isFinal, state.record.failure == nil,
+            cluster.decides, !lacksMajority, !state.status.isFinal, !state.record.hasFailed,
             state.cancellation == nil
         else { return }
         endPause(into: &effects)
@@ -45,7 +45,7 @@ extension TaskDecider {
         func mayRevoke(_ node: ReplicaID) -> Bool {
             if node == cluster.me { true } else { cluster.decides && !cluster.present.contains(node) }
         }
-        guard let kept else { return }
+        guard awaitsRevocation, let kept else { return }
         for var claim in superseded where mayRevoke(claim.node) {
             claim.state = .superseded
             claim.reason = "\(kept.how) by \(kept.agent.shown) on the other side of a partition"
@@ -76,7 +76,7 @@ extension TaskDecider {
     /// result counts, or is superseded itself.
     private var superseded: [TaskClaim] {
         var found = state.claims.superseded(at: cluster.nowMs)
-        if state.result != nil, let claim = state.highest, claim.holds(at: cluster.nowMs) { found.append(claim) }
+        if state.record.isCompleted, let claim = state.highest, claim.holds(at: cluster.nowMs) { found.append(claim) }
         return found.filter { claim in
             !state.results.contains { $0.token == claim.firstToken && $0.agent == claim.agent }
         }

@@ -201,7 +201,7 @@ struct TaskDecider: Sendable {
     }
 
     private mutating func reaffirm(into effects: inout [Effect]) {
-        guard state.claimed != nil, !state.terms.strict else { return }
+        guard state.isClaimed, !state.terms.strict else { return }
         write(decision(.claimed), into: &effects)
     }
 
@@ -272,9 +272,9 @@ struct TaskDecider: Sendable {
     private func arrival(ofResultFor attempt: TaskAttempt, isLate: Bool) -> ResultArrival {
         let own = state.results.filter { $0.agent == attempt.agent && $0.token == attempt.token }
         // A report that can complete the task now is no repetition of an earlier late result.
-        let isOver = isLate || state.result != nil
+        let isOver = isLate || state.record.isCompleted
         if own.contains(where: { !$0.isSuperseded && (isOver || !$0.isLate) }) { return .repeated }
-        if state.result != nil { return .afterAnotherResult }
+        if state.record.isCompleted { return .afterAnotherResult }
         if state.offer?.acceptsResult == false { return .unwanted }
         guard isLate else { return .inTime }
         if state.record.lateResult != nil { return .afterAnotherResult }
@@ -287,7 +287,7 @@ struct TaskDecider: Sendable {
         into effects: inout [Effect]
     ) throws(NodeError) {
         guard let attempt = state.record.attempt(of: agent, token) else { throw refusal(of: agent, token) }
-        let isLate = state.record.failure != nil
+        let isLate = state.record.hasFailed
         switch arrival(ofResultFor: attempt, isLate: isLate) {
         case .repeated: return
         case .inTime, .lateButRecorded: break
@@ -342,7 +342,7 @@ struct TaskDecider: Sendable {
 
     /// Whether the latest attempt is this one and is over, so that a report of its failure is a repetition or has no effect.
     private func hasEndedWithoutResult(_ agent: Name, _ token: FencingToken) -> Bool {
-        guard state.result == nil, let highest = state.highest, highest.covers(agent, token) else { return false }
+        guard !state.record.isCompleted, let highest = state.highest, highest.covers(agent, token) else { return false }
         switch highest.state {
         case .waiting, .failed, .open: return true
         case .expired, .cancelled: return highest.cleanup.map { $0.status != .timedOut } ?? false

@@ -35,7 +35,7 @@ extension TaskClaim {
 }
 
 extension TaskRecord {
-    var retry: TaskRetry? { claims.lazy.compactMap(\.retry).max() }
+    var retry: TaskRetry? { claims.indices.compactMap { claims[$0].retry }.max() }
     /// 0 before the first retry.
     package var round: Int { retry?.round ?? 0 }
     /// Nil again after a retry, unless that yields to it.
@@ -97,7 +97,7 @@ extension TaskState {
     /// Whether its execution was retried, and the coordinator has yet to begin the task's new round.
     var awaitsRetry: Bool {
         guard let offer, offer.round > 0, offer.round > record.round else { return false }
-        return highest != nil && result == nil && !isCancelledBySource && !isDraining
+        return record.decisionState != nil && !record.isCompleted && !isCancelledBySource && !isDraining
     }
 
     /// The number of an attempt within its round, which counts toward `max_attempts`.

@@ -50,7 +50,8 @@ extension JournalEntry {
 extension TaskRecord {
     /// The questions that a person can answer, the oldest first.
     package func pendingQuestions(at nowMs: UInt64) -> [JournalLine.Operation] {
-        line.openQuestions.filter {
+        guard journal.hasOpenWaits || isCompleted || hasFailed else { return [] }
+        return line.openQuestions.filter {
             answer(to: $0.entry.name) == nil && nowMs < $0.dueMs ?? .max && !isOrphaned($0.entry)
         }
     }

@@ -48,7 +48,8 @@ extension Tasks {
 
     /// Ends a reported question if it was answered, or its attempt is over. Runs at the coordinator.
     static func settleReportedQuestion(of state: TaskState, _ tx: inout Transaction) {
-        guard !state.status.isFinal, let question = state.record.line.reportedQuestion,
+        guard state.record.journal.hasOpenWaits, !state.status.isFinal,
+            let question = state.record.line.reportedQuestion,
             state.record.answer(to: question.name) != nil || state.record.isOrphaned(question)
         else { return }
         do throws(NodeError) { try closeReportedQuestion(of: state, &tx) } catch {

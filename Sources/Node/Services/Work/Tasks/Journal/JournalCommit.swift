@@ -75,10 +75,10 @@ package struct JournalCommit: Equatable, JSONRecord {
 
 extension JournalCommit.ID {
     package init?(text: String) {
-        let parts = text.split(separator: ".")
-        guard parts.count == 2, let number = UInt32(parts[0]), let hash = UInt64(parts[1], radix: 36) else {
-            return nil
-        }
+        let parts = text.utf8.split(separator: UInt8(ascii: "."))
+        guard parts.count == 2, let number = UInt32(Substring(parts[0])),
+            let hash = UInt64(Substring(parts[1]), radix: 36)
+        else { return nil }
         self.init(number: Int(number), hash: hash)
     }
 }

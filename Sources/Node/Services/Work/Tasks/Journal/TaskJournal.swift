@@ -17,6 +17,9 @@ package struct TaskJournal: Equatable, Sendable {
     /// The line that an unfinished task continues.
     package var leadingLine: JournalLine { lines.first ?? JournalLine() }
 
+    /// Whether any line has one. It copies no line.
+    var hasOpenWaits: Bool { lines.indices.contains { !lines[$0].openWaitNames.isEmpty } }
+
     package var hasBranches: Bool { lines.count > 1 || !orphans.isEmpty }
 
     /// The names of the fields of all commits, in order and without the `TaskAddress.prefix`.

@@ -36,14 +36,19 @@ extension Tasks {
     }
 
     mutating func commit(_ request: JournalAppend, _ tx: inout Transaction) throws(NodeError) -> Response<JournalPage> {
-        guard let claim = try ownClaim(for: request, &tx) else { return .proposed(Self.awaitsMajority) }
-        // No state may be alive until it is read again, or the cached journal would be copied as it grows.
-        let commit = try record(request, under: claim, &tx)
+        let commit: JournalCommit?
+        // No state may be alive when it is read again, or the cached journal would be copied as it grows.
+        if let (state, claim) = try ownClaim(for: request, &tx) {
+            commit = try record(request, under: claim, in: state, &tx)
+        } else {
+            return .proposed(Self.awaitsMajority)
+        }
         guard commit?.proposedRoot == nil else { return try self.commit(request, &tx) }
         let state = try state(of: request.task, tx)
-        let (address, last) = (state.address, state.record.line.commits.last)
+        let line = state.record.line
+        let (address, last) = (state.address, line.commits.last)
         var page = JournalPage(head: last?.id, cancellation: state.cancellation)
-        page.isNearlyFull = JournalDraft.isNearlyFull(state.record.line)
+        page.isNearlyFull = JournalDraft.isNearlyFull(line)
         guard let commit, let last else { return .ok(page) }
         // An error that has lost a secret is returned too, so that the function sees the same as its replay.
         for (at, entry) in commit.entries.enumerated()
@@ -68,7 +73,8 @@ extension Tasks {
     /// The request's claim, once this node has granted or renewed it, so that its commits outrank those of earlier
     /// coordinators. Nil until a majority has stored a strict claim, within this node's present `MajorityLease`, and any
     /// proposed restart.
-    private mutating func ownClaim(for request: JournalAppend, _ tx: inout Transaction) throws(NodeError) -> TaskClaim?
+    private mutating func ownClaim(for request: JournalAppend, _ tx: inout Transaction) throws(NodeError)
+        -> (state: TaskState, claim: TaskClaim)?
     {
         let (task, token, agent) = (request.task, request.body.token, try tx.agent(or: request.body.agent))
         let lost = {
@@ -80,22 +86,24 @@ extension Tasks {
         if state.offer?.voidAttempts.contains(where: { $0.covers(agent, token) }) == true { throw lost() }
         guard claim.isProposal || claim.holds(at: tx.nowMs) else { throw lost() }
         try tx.agents.checkMayWork(for: state.terms.skills)
-        guard state.terms.strict || claim.node != tx.cluster.me else { return claim }
+        guard state.terms.strict || claim.node != tx.cluster.me else { return (state, claim) }
         var decider = Self.decider(of: state, decides: true, &tx)
         try decider.checkMajority()
         guard !claim.isProposal else { return nil }
         if state.terms.strict, decider.cluster.mayConfirm(claim) {
-            return try Self.finishRestart(of: state, under: claim, &tx) ? claim : nil
+            return try Self.finishRestart(of: state, under: claim, &tx) ? (self.state(of: task, tx), claim) : nil
         }
         try apply(.adopt, to: &decider, &tx)
-        return state.terms.strict ? nil : decider.state.active
+        guard !state.terms.strict, let adopted = decider.state.active else { return nil }
+        return (try self.state(of: task, tx), adopted)
     }
 
     /// Writes the commit of a request, or finds it if the request is repeated. Nil if there is nothing to write.
-    private mutating func record(_ request: JournalAppend, under claim: TaskClaim, _ tx: inout Transaction)
+    private mutating func record(
+        _ request: JournalAppend, under claim: TaskClaim, in state: TaskState, _ tx: inout Transaction
+    )
         throws(NodeError) -> JournalCommit?
     {
-        let state = try state(of: request.task, tx)
         let (line, digest) = (state.record.line, request.digest(under: claim))
         if let known = line.commit(repeatedBy: digest, after: request.body.after) {
             // A commit from an earlier term is safe only below one from this term (Raft, section 5.4.2).

@@ -101,8 +101,10 @@ extension Tasks {
     /// - Parameter timerMs: The deadline whose timer has fired, if any. It can be slightly ahead of the clock.
     /// - Returns: The time of the next check, in milliseconds since the Unix epoch.
     mutating func watchWaits(of state: TaskState, timerMs: UInt64?, _ tx: inout Transaction) -> UInt64? {
-        guard !state.status.isFinal, case let line = state.record.line, !line.openWaitNames.isEmpty else { return nil }
-        if state.active != nil { tx.wake(Self.outcomeKey(state.id)) }
+        guard state.record.journal.hasOpenWaits, !state.status.isFinal, case let line = state.record.line,
+            !line.openWaitNames.isEmpty
+        else { return nil }
+        if state.isActive { tx.wake(Self.outcomeKey(state.id)) }
         let nowMs = max(tx.nowMs, timerMs ?? 0)
         guard let sent = deliveries[state.id], tx.clients.sessions[sent.session] != nil, hasOutcome(state, tx) else {
             return line.nextDueMs(after: tx.nowMs).map { max($0, nowMs + 1) }
@@ -142,13 +144,13 @@ extension TaskState {
 extension TaskRecord {
     /// Whether its agent has returned it until one of its waits ends, which may have happened since.
     package var isSuspended: Bool {
-        guard !journal.lines.isEmpty, result == nil, let decision, decision.isSuspension else { return false }
+        guard journal.hasOpenWaits, !isCompleted, let decision, decision.isSuspension else { return false }
         let line = line
         return decision.journal == line.head && !line.openWaitNames.isEmpty
     }
 
     /// Whether it is open and not suspended. After a bug, it waits for an agent with other code.
-    package var awaitsAgent: Bool { result == nil && decision?.state ?? .open == .open && !isSuspended }
+    package var awaitsAgent: Bool { !isCompleted && decisionState ?? .open == .open && !isSuspended }
 
     /// Its first open waits, for people.
     var waitsDescription: String {

@@ -35,6 +35,12 @@ struct TaskIndex: Sendable {
         precondition(done == finished, "agents have completed \(done) tasks, but \(finished) are completed")
     }
 
+    /// Most writes, such as heartbeats and the commits of a journal, leave a task's entry as it is.
+    mutating func note(_ key: Name, _ summary: TaskSummary, created: HybridTimestamp) {
+        if let known = all[key], known.created == created, known.summary == summary { return }
+        note(key, Entry(summary, created: created))
+    }
+
     /// Updates a task's entry; nil removes it.
     mutating func note(_ key: Name, _ entry: Entry?) {
         let (before, entry) = (all.note(key, entry)?.summary, entry?.summary)

@@ -9,6 +9,8 @@ package struct TaskRecord: Equatable, Sendable {
     /// The latest decision of each node, in the order of the nodes.
     package private(set) var claims: [TaskClaim] = []
     package private(set) var results: [TaskResult] = []
+    /// The indices of `decision` and `result`. Most questions about them need no copy of either.
+    private var decisionIndex: Int?, resultIndex: Int?
     package internal(set) var journal = TaskJournal()
     /// By the keys of their fields.
     private var endedAttempts: [String: TaskAttempt] = [:]
@@ -110,12 +112,9 @@ package struct TaskRecord: Equatable, Sendable {
         }
     }
 
-    /// The decision that counts. The end of a cleanup outranks a failure on another side of a partition.
-    package var decision: TaskClaim? {
-        guard claims.count != 1 else { return claims[0] }
-        let highest = claims.highest
-        return highest?.state == .failed ? cleanupEnding ?? highest : highest
-    }
+    /// The decision that counts.
+    package var decision: TaskClaim? { decisionIndex.map { claims[$0] } }
+    package var decisionState: TaskClaim.State? { decisionIndex.map { claims[$0].state } }
 
     /// The decision that has ended the cleanup after a cancellation or the deadline, even if it does not count.
     package var cleanupEnding: TaskClaim? {
@@ -123,12 +122,20 @@ package struct TaskRecord: Equatable, Sendable {
     }
 
     /// The result that counts: the first one. It completes the task, whatever else was decided.
-    package var result: TaskResult? { first { !$0.isLate } }
-    package var lateResult: TaskResult? { first { $0.isLate } }
+    package var result: TaskResult? { resultIndex.map { results[$0] } }
+    package var lateResult: TaskResult? { first { $0.isLate }.map { results[$0] } }
+
+    /// Whether it has a `result`, is `claimed`, or has a `failure`. At most one of these is true.
+    package var isCompleted: Bool { resultIndex != nil }
+    package var isClaimed: Bool { !isCompleted && decisionState == .claimed }
+    package var hasFailed: Bool {
+        !isCompleted && (decisionState == .failed || decisionState == .expired || decisionState == .cancelled)
+    }
 
     /// The line of the journal that counts. A task that has ended keeps the line that has led to its end. Only a
     /// result keeps a partial one, because the retry of a failure needs a line that it can replay.
     package var line: JournalLine {
+        guard isCompleted || hasFailed else { return journal.leadingLine }
         let whole = (result?.journal ?? failure?.journal).flatMap(journal.line(endingAt:))
         return whole ?? result?.journal.flatMap(journal.partialLine(endingAt:)) ?? journal.leadingLine
     }
@@ -141,21 +148,23 @@ package struct TaskRecord: Equatable, Sendable {
         }
     }
 
-    private func first(where isWanted: (TaskResult) -> Bool) -> TaskResult? {
-        results.filter(isWanted).min { ($0.atMs, $1.token, $0.writer) < ($1.atMs, $0.token, $1.writer) }
+    /// The index of the earliest such result.
+    private func first(where isWanted: (TaskResult) -> Bool) -> Int? {
+        results.indices.filter { isWanted(results[$0]) }.min {
+            let (a, b) = (results[$0], results[$1])
+            return (a.atMs, b.token, a.writer) < (b.atMs, a.token, b.writer)
+        }
     }
 
     /// The claim under which an agent does the task. Its lease may be over, but only the coordinator ends it.
-    package var claimed: TaskClaim? { result == nil ? decision.flatMap { $0.state == .claimed ? $0 : nil } : nil }
+    package var claimed: TaskClaim? { isClaimed ? decision : nil }
 
     package func isHeld(by agent: Name, _ token: FencingToken) -> Bool {
         claimed.map { $0.isGranted && $0.covers(agent, token) } ?? false
     }
 
     /// The decision that has ended the task without a result.
-    package var failure: TaskClaim? {
-        result == nil ? decision.flatMap { [.failed, .expired, .cancelled].contains($0.state) ? $0 : nil } : nil
-    }
+    package var failure: TaskClaim? { hasFailed ? decision : nil }
 
     /// Whether a claim did not reach its agent. It stays in its field if another coordinator has reopened the task.
     func wasReturned(_ claim: TaskClaim) -> Bool {
@@ -193,30 +202,31 @@ package struct TaskRecord: Equatable, Sendable {
 
     /// All attempts, in the order in which they began.
     package var attempts: [TaskAttempt] {
-        var all: [Name: TaskAttempt] = [:]
-        func key(_ token: FencingToken, _ agent: Name) -> Name { "\(token.rawValue)/\(agent)" }
         // Later entries replace earlier ones: a record outranks a losing claim, and a running claim or a result
         // outranks the record of a timeout on the other side of a partition.
-        func add(_ attempt: TaskAttempt) {
-            var attempt = attempt
-            attempt.lastToken = max(attempt.lastToken, all[key(attempt.token, attempt.agent)]?.lastToken ?? .lowest)
-            all[key(attempt.token, attempt.agent)] = attempt
-        }
+        var all: [TaskAttempt] = []
         for claim in claims where claim.isGranted && !wasReturned(claim) {
             var attempt = TaskAttempt(claim)
             (attempt.endedMs, attempt.error) = (claim.atMs, "another decision has superseded its claim")
-            add(attempt)
+            all.append(attempt)
         }
-        for (_, attempt) in endedAttempts.sorted(by: { $0.key < $1.key }) { add(attempt) }
-        if let claimed, claimed.isGranted { add(TaskAttempt(claimed)) }
+        for (_, attempt) in endedAttempts.sorted(by: { $0.key < $1.key }) { all.append(attempt) }
+        if let claimed, claimed.isGranted { all.append(TaskAttempt(claimed)) }
         for result in results {
             var attempt = TaskAttempt()
             (attempt.number, attempt.agent, attempt.token) = (result.attempt, result.agent, result.token)
             (attempt.lastToken, attempt.startedMs, attempt.endedMs) = (result.token, result.startedMs, result.atMs)
             attempt.gateway = result.gateway
-            add(attempt)
+            all.append(attempt)
         }
-        var sorted = all.values.sorted { ($0.token, $0.agent) < ($1.token, $1.agent) }
+        all.sort { ($0.token, $0.agent) < ($1.token, $1.agent) }
+        var sorted: [TaskAttempt] = []
+        for var attempt in all {
+            if sorted.last?.isSame(as: attempt) == true {
+                attempt.lastToken = max(attempt.lastToken, sorted.removeLast().lastToken)
+            }
+            sorted.append(attempt)
+        }
         for (key, calls) in usage.sorted(by: { $0.key < $1.key }) where !sorted.isEmpty {
             let token = Int(key.prefix { $0 != "/" }) ?? 0
             sorted[sorted.lastIndex { $0.token.rawValue <= token } ?? 0].usage += calls
@@ -238,15 +248,30 @@ package struct TaskRecord: Equatable, Sendable {
     mutating func set(_ claim: TaskClaim) {
         claims.removeAll { $0.node == claim.node }
         claims.insert(claim, at: claims.partitionPoint { $0.node > claim.node })
-        guard claims.count > 1, let retry else { return }
-        for at in claims.indices where claims[at].round < retry.round {
-            if claims[at].state != .cancelled || !retry.yieldsToCancellation { claims[at].outdate() }
+        if claims.count > 1, let retry {
+            for at in claims.indices where claims[at].round < retry.round {
+                if claims[at].state != .cancelled || !retry.yieldsToCancellation { claims[at].outdate() }
+            }
         }
+        rank()
     }
 
     mutating func set(_ result: TaskResult) {
         results.removeAll { $0.writer == result.writer }
         results.insert(result, at: results.partitionPoint { $0.writer > result.writer })
+        rank()
+    }
+
+    /// Finds the decision and the result that count. The end of a cleanup outranks a failure on another side of a
+    /// partition.
+    private mutating func rank() {
+        decisionIndex = claims.indices.first
+        if claims.count > 1 {
+            let highest = claims.highest
+            let node = (highest?.state == .failed ? cleanupEnding ?? highest : highest)?.node
+            decisionIndex = claims.firstIndex { $0.node == node }
+        }
+        resultIndex = first { !$0.isLate }
     }
 
     mutating func set(_ attempt: TaskAttempt, key: String) { endedAttempts[key] = attempt }
@@ -256,7 +281,7 @@ extension TaskRecord {
     /// Whether an agent has had the task, and may therefore see it without the grant `read task`.
     package func wasGiven(to agent: Name?) -> Bool {
         guard let agent else { return false }
-        return attempts.contains { $0.agent == agent || $0.gateway == agent }
-            || claims.contains { $0.agent == agent || $0.gateway == agent }
+        return claims.contains { $0.agent == agent || $0.gateway == agent }
+            || attempts.contains { $0.agent == agent || $0.gateway == agent }
     }
 }

@@ -75,9 +75,11 @@ package struct TaskState: Equatable, Sendable {
     var highest: TaskClaim? { record.decision }
     var result: TaskResult? { record.result }
     /// The claim that the coordinator has to follow.
-    var claimed: TaskClaim? { demand == .withdrawn ? nil : record.claimed }
+    var claimed: TaskClaim? { isClaimed ? record.decision : nil }
+    var isClaimed: Bool { record.isClaimed && demand != .withdrawn }
     /// The claim whose agent should be working.
-    var active: TaskClaim? { isCancelledBySource || awaitsRetry ? nil : record.claimed }
+    var active: TaskClaim? { isActive ? record.decision : nil }
+    var isActive: Bool { record.isClaimed && !isCancelledBySource && !awaitsRetry }
 
     /// Whether the claim's lease or the task's deadline has passed, so that another node may have ended the claim.
     func hasLapsed(_ claim: TaskClaim, at nowMs: UInt64) -> Bool {
@@ -87,7 +89,7 @@ package struct TaskState: Equatable, Sendable {
 
     /// Whether only a node with a majority may accept the report that ends the latest attempt.
     func needsMajorityToEnd(at nowMs: UInt64) -> Bool {
-        guard terms.strict, result == nil, let highest else { return false }
+        guard terms.strict, !record.isCompleted, let highest else { return false }
         return hasLapsed(highest, at: nowMs)
     }
 
@@ -96,7 +98,9 @@ package struct TaskState: Equatable, Sendable {
     var isDraining: Bool { if case .cancelled = demand { true } else { demand == .draining } }
 
     /// The end of bidding, in milliseconds since the Unix epoch; nil unless the task takes bids now.
-    var bidsUntilMs: UInt64? { highest == nil && result == nil ? terms.bidMs.map { createdMs + $0 } : nil }
+    var bidsUntilMs: UInt64? {
+        record.decisionState == nil && !record.isCompleted ? terms.bidMs.map { createdMs + $0 } : nil
+    }
 
     /// The time at which an attempt times out, in milliseconds since the Unix epoch; nil while it waits or cleans up.
     func timeoutMs(of claim: TaskClaim) -> UInt64? {
@@ -113,7 +117,7 @@ package struct TaskState: Equatable, Sendable {
     /// The agent that held it last.
     package var last: Name? { highest?.namedAgent }
     /// The claim did not reach its agent.
-    var isReturned: Bool { claimed.map(record.wasReturned) ?? false }
+    var isReturned: Bool { !record.returned.isEmpty && claimed.map { record.wasReturned($0) } == true }
     /// Whether deleted or void work has had its id.
     var sharesID: Bool { incarnation != nil || offer?.voidAttempts.isEmpty == false }
     /// A report about the claim could also be about void work (`VoidClaim`).
@@ -127,9 +131,9 @@ package struct TaskState: Equatable, Sendable {
     var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil && !isSuspended }
 
     package var status: Status {
-        guard result == nil else { return .completed }
-        if awaitsRetry, record.failure != nil { return .open }
-        switch highest?.state {
+        guard !record.isCompleted else { return .completed }
+        if record.hasFailed, awaitsRetry { return .open }
+        switch record.decisionState {
         case .failed: return .failed
         case .expired: return .expired
         case .cancelled: return .cancelled

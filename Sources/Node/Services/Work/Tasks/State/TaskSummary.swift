@@ -2,7 +2,7 @@ import JSON
 
 /// The facts about a posted task that lists, filters and deletion need. They stay in memory when the details of a
 /// finished task move to the disk, so the stored names are short.
-struct TaskSummary: JSONRecord {
+struct TaskSummary: Equatable, JSONRecord {
     var status = TaskState.Status.open
     var createdBy: Name = ""
     /// Its current or last agent; empty for none.

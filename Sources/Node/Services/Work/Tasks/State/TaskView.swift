@@ -8,11 +8,11 @@ package struct TaskView: JSONView {
     private let state: TaskState
     /// The terms, with the agent that does the task as `assigned_to`.
     private var terms: TaskTerms
-    private let claimed: TaskClaim?, result: TaskResult?
-    /// The decision that counts, unless the task is claimed or completed.
-    private let ending: TaskClaim?
+    private let attempt: Int, output: TaskOutput
+    private let token: FencingToken?, leaseMs: UInt64?, retryMs: UInt64?
+    private let reason: String?, failure: WorkFailure?, cleanup: Cleanup?
     private let decidedBy: String
-    private let question: JournalEntry?
+    private let question: (step: Name, input: JSONValue?)?
     var waitingFor: String?
     private var keyHolder: Name?
     private let attempts: [Attempt]
@@ -59,14 +59,14 @@ package struct TaskView: JSONView {
         .computed("attempts", \.attempts, .list(of: .record)), .inline(computed: \.totals),
         .computed("retries", \.state.record.round, .count, "How often it was retried on request.").omitting(json: "0"),
         .computed(
-            "attempt", { $0.result?.attempt ?? $0.state.attempts }, .integer, "The last attempt; 0 before the first."),
+            "attempt", \.attempt, .integer, "The last attempt; 0 before the first."),
         .computed(
-            "token", { $0.claimed?.proposal == .claim ? nil : $0.claimed?.token }, .optional(.record),
+            "token", \.token, .optional(.record),
             "The fencing token of the claim, while it lasts."),
-        .computed("lease_expires_at", \.claimed?.lease.untilMs, .optional(.time)),
-        .computed("retry_at", { $0.ending?.state == .waiting ? $0.ending?.lease.untilMs : nil }, .optional(.time)),
+        .computed("lease_expires_at", \.leaseMs, .optional(.time)),
+        .computed("retry_at", \.retryMs, .optional(.time)),
         .computed("reason", \.reason, .optional(.text), "The reason why the last attempt did not complete the task."),
-        .computed("failure", \.state.failure, .optional(.record), "Why it has ended, is paused or will be retried.")
+        .computed("failure", \.failure, .optional(.record), "Why it has ended, is paused or will be retried.")
             .omittingNull,
         .computed(
             "waiting_for", \.waitingFor, .optional(.text),
@@ -74,11 +74,11 @@ package struct TaskView: JSONView {
         ).omittingNull,
         .computed("key_holder_id", \.keyHolder, .optional(.anyName), "The work that holds the key for which it waits.")
             .omittingNull,
-        .computed("cleanup", \.state.cleanup, .optional(.record), "The cleanup after a cancellation or the deadline.")
+        .computed("cleanup", \.cleanup, .optional(.record), "The cleanup after a cancellation or the deadline.")
             .omittingNull,
-        .computed("result", { $0.result?.output.value ?? .null }, .json),
-        .computed("result_parts", { $0.result?.output.parts ?? [] }, TaskPart.list).omitting(json: "[]"),
-        .computed("result_metadata", \.result?.output.metadata, .optional(.object)).omittingNull,
+        .computed("result", \.output.value, .json),
+        .computed("result_parts", \.output.parts, TaskPart.list).omitting(json: "[]"),
+        .computed("result_metadata", \.output.metadata, .optional(.object)).omittingNull,
         .computed("checkpoint", \.state.record.checkpoint, .json).omittingNull,
         .computed("rating", \.state.record.rating?.rating, .optional(.integer(-1...1))),
         .computed(
@@ -87,7 +87,8 @@ package struct TaskView: JSONView {
         .computed("paid", \.state.record.paid, .optional(.record), "The agent that got the reward."),
         .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
         .computed("question", { $0.question?.input ?? .null }, .json, "The oldest pending question, or null."),
-        .computed("question_step", \.question?.name, .optional(.anyName), "The name of that question.").omittingNull,
+        .computed("question_step", { $0.question?.step }, .optional(.anyName), "The name of that question.")
+            .omittingNull,
         .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
         .computed(
@@ -95,10 +96,6 @@ package struct TaskView: JSONView {
             "In a list: why the details of a finished task cannot be read. Its input, attempts and result are missing."
         ).omittingNull,
     ]
-
-    private var reason: String? {
-        state.status == .cancelled && state.record.failure == nil ? "its execution no longer needs it" : ending?.reason
-    }
 
     /// Only reads have totals, because a worker's reports would get slower with each of its calls.
     func withTotals(_ source: (any WorkSource)?, _ tx: borrowing Transaction) -> TaskView {
@@ -120,10 +117,15 @@ package struct TaskView: JSONView {
     }
 
     init(_ state: TaskState, input: TaskInput? = nil, _ tx: borrowing Transaction) {
-        (self.state, terms, claimed, result) = (state, state.terms, state.active, state.result)
-        status = state.status
-        question = state.pendingQuestions(at: tx.nowMs).first?.entry
-        ending = claimed == nil && result == nil ? state.highest : nil
+        (self.state, terms, status) = (state, state.terms, state.status)
+        let (claimed, result) = (state.active, state.result)
+        (attempt, output) = (result?.attempt ?? state.attempts, result?.output ?? TaskOutput())
+        (token, leaseMs) = (claimed?.proposal == .claim ? nil : claimed?.token, claimed?.lease.untilMs)
+        let ending = state.isActive || state.record.isCompleted ? nil : state.highest
+        retryMs = ending?.state == .waiting ? ending?.lease.untilMs : nil
+        reason = status == .cancelled && !state.record.hasFailed ? "its execution no longer needs it" : ending?.reason
+        (failure, cleanup) = (state.failure, state.cleanup)
+        question = state.pendingQuestions(at: tx.nowMs).first.map { ($0.entry.name, $0.entry.input) }
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
         waitingFor =
             status == .open && state.isSuspended
@@ -134,7 +136,7 @@ package struct TaskView: JSONView {
 
         attempts = state.record.attempts.map { attempt in
             var attempt = attempt
-            if attempt.endedMs == nil, state.claimed == nil {
+            if attempt.endedMs == nil, !state.isClaimed {
                 (attempt.endedMs, attempt.error) = (state.record.updatedMs, "its execution no longer needs it")
             }
             let costs = attempt.usage.compactMap(\.cost)
@@ -143,7 +145,7 @@ package struct TaskView: JSONView {
         let values = [
             result?.output.value, question?.input, terms.input.value, terms.input.metadata, state.record.checkpoint,
         ]
-        let parts = terms.input.parts + (result?.output.parts ?? [])
+        let parts = terms.input.parts + output.parts
         let listed =
             terms.skills.count + terms.reservedFor.count + 4 * state.bids.count
             + attempts.reduce(0) { $0 + 8 + 8 * $1.attempt.usage.count }
@@ -165,29 +167,40 @@ extension Tasks {
         ]
     }
 
-    /// The `data` of an event on `Tasks.topic`.
-    struct EventData<Details: JSONView>: JSONView {
-        let terms: TaskTerms, incarnation: WorkIncarnation?, details: Details
-
-        static var fields: [JSONField<Self>] {
-            [
-                .computed("task_id", { $0.terms.id }, .anyName), .incarnation { $0.incarnation },
-                .computed("created_by", { $0.terms.createdBy }, .anyName),
-                .inline(computed: { $0.details }),
-            ]
-        }
-    }
-
-    /// The details of `TaskPosted`.
-    struct Posted: JSONView {
-        let terms: TaskTerms
+    /// The first fields in the `data` of an event on `Tasks.topic`.
+    private struct EventSubject: JSONView {
+        let task: Name, incarnation: WorkIncarnation?, createdBy: Name
 
         static let fields: [JSONField<Self>] = [
+            .computed("task_id", \.task, .anyName), .incarnation { $0.incarnation },
+            .computed("created_by", \.createdBy, .anyName),
+        ]
+
+        init(_ state: TaskState) { (task, incarnation, createdBy) = (state.id, state.incarnation, state.poster) }
+    }
+
+    /// The `data` of a `TaskEvent`.
+    struct Decided: JSONView {
+        private let subject: EventSubject, event: TaskEvent
+
+        static let fields: [JSONField<Self>] = [.inline(computed: \.subject), .inline(computed: \.event)]
+
+        init(_ state: TaskState, _ event: TaskEvent) { (subject, self.event) = (EventSubject(state), event) }
+    }
+
+    /// The `data` of `TaskPosted`.
+    struct Posted: JSONView {
+        private let subject: EventSubject, terms: TaskTerms
+
+        static let fields: [JSONField<Self>] = [
+            .inline(computed: \.subject),
             .computed("description", \.terms.description, .text), .computed("skills_required", \.terms.skills, .record),
             .computed("assigned_to", \.terms.reservedFor, .record).omitting(json: "[]"),
             .computed("deadline_at", \.terms.deadlineMs, .optional(.time)).omittingNull,
             .computed("reward", \.terms.reward, .count).omitting(json: "0"),
         ]
+
+        init(_ state: TaskState) { (subject, terms) = (EventSubject(state), state.terms) }
     }
 
     struct ReputationView: JSONView {

@@ -45,7 +45,7 @@ extension Execution {
     var hasBegunCleanup: Bool {
         tasks.contains { part, all in
             all.records.values.contains {
-                $0.isCancelledByExecution && $0.result == nil && ($0.round >= round(ofPart: part) || $0.hasCleanedUp)
+                $0.isCancelledByExecution && !$0.isCompleted && ($0.round >= round(ofPart: part) || $0.hasCleanedUp)
             }
         }
     }
@@ -71,7 +71,7 @@ extension Execution {
                 under: part.flatMap { cancellation(of: $0) }, isWithdrawn: part?.isDraining ?? isEnding)
             if let cleanup { found.append((name, cleanup)) }
             // No agent can claim work that a merge has made void.
-            let unfinished = all.records.filter { $0.value.needsCleanup && $0.value.decision != nil }
+            let unfinished = all.records.filter { $0.value.needsCleanup && $0.value.decisionState != nil }
             if unfinished.keys.contains(where: { $0 != basis(ofPart: name) }) {
                 found.append((name, Cleanup(.skipped)))
             }

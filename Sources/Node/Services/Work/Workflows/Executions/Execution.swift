@@ -101,12 +101,13 @@ struct Execution: Sendable {
     static let maximumParts = 10_000
 
     let id: Name
-    let terms: ExecutionTerms
+    private let boxedTerms: Box<ExecutionTerms>, boxedWorkflow: Box<Workflow>
+    var terms: ExecutionTerms { boxedTerms.value }
     let parent: ExecutionIndex.ParentLink?
     let created: HybridTimestamp
     /// The wall time of `created`.
     let createdMs: UInt64
-    let workflow: Workflow
+    var workflow: Workflow { boxedWorkflow.value }
     /// `ExecutionTerms.requestDigest`, combined with the incarnation.
     let requestDigest: Basis
     let incarnation: WorkIncarnation?
@@ -167,12 +168,12 @@ struct Execution: Sendable {
         _ id: Name, _ terms: ExecutionTerms, _ workflow: Workflow, created: HybridTimestamp,
         _ fields: [DocumentMap.Field], _ meter: Meter
     ) throws(NodeError) {
-        (self.id, self.workflow, self.created) = (id, workflow, created)
+        (self.id, boxedWorkflow, self.created) = (id, Box(workflow), created)
         (createdMs, parent) = (fields.wallMs(of: created), ExecutionIndex.ParentLink(terms))
         let request = terms.requestDigest
         incarnation = try ExecutionField.incarnation.value(in: fields)
         rounds = try Rounds(in: fields, of: incarnation)
-        self.terms = terms.applying(rounds.replacements)
+        boxedTerms = Box(terms.applying(rounds.replacements))
         requestDigest = request.adding(incarnation: incarnation)
         startKey = terms.startKey(withRequest: request)
         for field in fields { _ = try read(field, meter) }

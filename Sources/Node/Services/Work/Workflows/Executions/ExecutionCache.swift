@@ -1,5 +1,6 @@
 import CRDT
 import JSON
+import ServiceKit
 
 /// Recently read executions, so that an update parses only the changed fields.
 ///
@@ -13,25 +14,19 @@ struct ExecutionCache: Sendable {
         var version: UInt64, position: DocumentMap.ReadPosition
     }
 
-    /// `Cache` copies a value several times for one lookup, and an execution has dozens of references to retain.
-    private final class Box: Sendable {
-        let entry: Entry
-
-        init(_ entry: Entry) { self.entry = entry }
-    }
-
     /// The costs are bytes of documents. Ended executions are seldom read again, and must not evict running ones.
-    private var running = Cache<Name, Box>(maximumCount: 16_384, maximumCost: 32 << 20)
-    private var ended = Cache<Name, Box>(maximumCount: 2_048, maximumCost: 8 << 20)
+    private var running = Cache<Name, Box<Entry>>(maximumCount: 16_384, maximumCost: 32 << 20)
+    private var ended = Cache<Name, Box<Entry>>(maximumCount: 2_048, maximumCost: 8 << 20)
     private var reportedVersions: [Name: UInt64] = [:]
 
-    subscript(id: Name) -> Execution? { (running[id] ?? ended[id])?.entry.execution }
+    subscript(id: Name) -> Execution? { entry(of: id)?.value.execution }
 
-    func version(of id: Name) -> UInt64? { (running[id] ?? ended[id])?.entry.version }
+    func entry(of id: Name) -> Box<Entry>? { running[id] ?? ended[id] }
+    func version(of id: Name) -> UInt64? { entry(of: id)?.value.version }
 
     /// Removes an entry, which the caller can then change without a copy.
     @discardableResult
-    mutating func remove(_ id: Name) -> Entry? { (running.remove(id) ?? ended.remove(id))?.entry }
+    mutating func remove(_ id: Name) -> Entry? { (running.remove(id) ?? ended.remove(id))?.value }
 
     /// Adds an execution that is not cached.
     mutating func insert(_ entry: Entry) {
@@ -45,8 +40,8 @@ struct ExecutionCache: Sendable {
 
     /// The changes of a cached execution since the last call.
     mutating func takeChanges(of id: Name) -> Execution.Changes {
-        func take(_ box: inout Box) -> (UInt64, Execution.Changes) {
-            var entry = box.entry
+        func take(_ box: inout Box<Entry>) -> (UInt64, Execution.Changes) {
+            var entry = box.value
             let changes = entry.execution.takeChanges()
             box = Box(entry)
             return (entry.version, changes)

@@ -31,20 +31,13 @@ struct ExecutionIndex: Sendable {
             guard let parent = terms.parent else { return nil }
             (id, basis, call) = (Name(parent), terms.basis, terms.call)
             guard call?.postedTask == nil else { return }
-            guard case let names = parent.split(separator: "/"), names.count == 2 else { return nil }
-            (id, part) = (Name(String(names[0])), String(names[1]))
+            guard case let names = parent.utf8.split(separator: UInt8(ascii: "/")), names.count == 2 else { return nil }
+            (id, part) = (Name(bytes: names[0]), String(decoding: names[1], as: UTF8.self))
         }
     }
 
     /// The id of a step's execution, or for a posted task `task/ID`, which no execution can have.
     static func parentKey(ofCaller task: Name) -> Name { task.executionAndPart?.execution ?? "task/\(task)" }
-
-    /// A value that takes only a pointer's room in each entry.
-    fileprivate final class Box<Value: Sendable>: Sendable {
-        let value: Value
-
-        init(_ value: Value) { self.value = value }
-    }
 
     /// The state of an execution that is in use.
     struct Activity: Sendable {

@@ -203,7 +203,8 @@ extension Workflows {
     package mutating func view(of id: Name, for reader: Caller, _ tx: borrowing Transaction) throws(NodeError)
         -> ExecutionView
     {
-        view(of: try execution(id, for: reader, tx), tx)
+        let execution = try execution(id, for: reader, tx)
+        return view(of: execution, tx)
     }
 
     /// With `isShort`, as in lists.
