@@ -1,13 +1,13 @@
 /// A binary min-heap (Williams, "Algorithm 232: Heapsort", CACM 7(6), 1964).
-package struct Heap<Element: Comparable & Sendable>: Sendable {
-    private var elements: [Element]
+@usableFromInline package struct Heap<Element: Comparable & Sendable>: Sendable {
+    @usableFromInline var elements: [Element]
 
     package init(_ elements: [Element] = []) { self.elements = elements.sorted() }
 
-    package var count: Int { elements.count }
-    package var min: Element? { elements.first }
+    @inlinable package var count: Int { elements.count }
+    @inlinable package var min: Element? { elements.first }
 
-    package mutating func insert(_ element: Element) {
+    @inlinable package mutating func insert(_ element: Element) {
         elements.append(element)
         var at = elements.count - 1
         while at > 0, elements[at] < elements[(at - 1) / 2] {
@@ -17,7 +17,7 @@ package struct Heap<Element: Comparable & Sendable>: Sendable {
     }
 
     /// The heap must not be empty.
-    package mutating func removeMin() {
+    @inlinable package mutating func removeMin() {
         elements.swapAt(0, elements.count - 1)
         elements.removeLast()
         var at = 0

@@ -410,6 +410,13 @@ package struct Membership: Sendable {
 }
 
 extension Membership {
+    /// The ids of this node and of the members that are present.
+    package var presentNodes: Set<ReplicaID> {
+        var nodes: Set = [me.replica]
+        for at in records.indices where records[at].member.isPresent { nodes.insert(records[at].member.replica) }
+        return nodes
+    }
+
     /// All known members but the removed ones, ordered by replica, this node included.
     package var members: [Member] {
         var all = records.map(\.member)

@@ -68,7 +68,7 @@ package struct ClusterState: ~Copyable, EngineView {
     package func isRemoved(_ node: ReplicaID) -> Bool { engine.cluster.removed.contains(node) }
 
     /// This node and the members that are present.
-    package var presentNodes: Set<ReplicaID> { Set(members.filter(\.isPresent).map(\.replica)).union([me]) }
+    package var presentNodes: Set<ReplicaID> { engine.cluster.membership.presentNodes }
 
     /// The peers to which this node has a link, in order.
     package var linkedPeers: [ReplicaID] { engine.cluster.mesh.linkedPeers }
