@@ -236,7 +236,7 @@ struct OverrunTests {
             quick.peer.read()
         }
         #expect(world.server.counters.slowSubscribers == 1)
-        let channel = try #require(world.server.channels[0])
+        let channel = try #require(world.server.channels[BroadcastChannel(0)])
         #expect(channel.count == 1)
         #expect(channel.ring.capacity <= 512 << 10)
         #expect(world.chunks(quick.peer, count: sent).texts.count == sent)

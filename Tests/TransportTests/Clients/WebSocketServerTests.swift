@@ -194,7 +194,7 @@ struct FanoutTests {
         let expected = (0..<100).map { FrameEvent.text(text + "\($0)") }
         #expect(world.frames(members[0].peer, count: 101) == [.text("own")] + expected)
         #expect(world.frames(members[1].peer, count: 100) == expected)
-        #expect(world.server.channels[0]?.ring.capacity == 64 << 10)
+        #expect(world.server.channels[BroadcastChannel(0)]?.ring.capacity == 64 << 10)
     }
 
     @Test("A member that overran gets nothing that follows the dropped messages, until the handler is notified")
@@ -237,7 +237,7 @@ struct FanoutTests {
         let all = world.frames(quick.peer, count: sent)
         #expect(all.count == sent)
         #expect(all.last == .text(text + "\(sent - 1)"))
-        let ring = try #require(world.server.channels[0])
+        let ring = try #require(world.server.channels[BroadcastChannel(0)])
         #expect(ring.count == 1)
 
         // When the slow member finally reads, it gets whole frames in order and then the close frame.
@@ -284,7 +284,7 @@ struct FanoutTests {
         let pongs = frames.compactMap { if case .pong(let text) = $0 { text } else { nil } }
         #expect(pongs == (0..<20).map { "\($0)" })
         #expect(!connection.isFull)
-        let channel = try #require(world.server.channels[0])
+        let channel = try #require(world.server.channels[BroadcastChannel(0)])
         channel.releaseUnused()
         #expect(channel.ring.growth == 0)
     }
