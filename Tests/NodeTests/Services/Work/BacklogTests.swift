@@ -118,6 +118,23 @@ struct BacklogTests {
         #expect(many < few + 100, "\(many) steps beside 42 tasks, and \(few) beside 2")
     }
 
+    @Test("A worker that is behind takes the next task without looking at the others")
+    func behind() {
+        func steps(queues count: Int) -> Int {
+            var world = Self.newWorld()
+            for number in 0..<count {
+                world.registerAgent("other\(number)", at: 0)
+                let terms = #""assigned_to":["ada","other\#(number)"],"priority":\#(number % 2)"#
+                #expect(world.postTask(0, id: "t\(number + 10)", terms).status == 201)
+            }
+            let before = world.nodes[0].engine.meter.total
+            for _ in 0..<2 { world.completePushed() }
+            #expect(world.pushed.map(\.id) == ["t10", "t11", "t13"])
+            return world.nodes[0].engine.meter.total - before
+        }
+        #expect(steps(queues: 45) < steps(queues: 5) + 100)
+    }
+
     @Test("A busy worker gets the tasks for a skill that it has gained", arguments: ["resource", "inclusion"])
     func gainedSkill(through: String) {
         var world = Self.newWorld()

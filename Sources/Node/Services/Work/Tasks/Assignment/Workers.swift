@@ -55,23 +55,6 @@ package struct Workers: Sendable {
         }
     }
 
-    /// A property of agents under which queues are listed, so that an agent with capacity finds only those that it may
-    /// fit.
-    private enum Trait: Hashable {
-        case name(Name)
-        case skill(Name)
-        case any
-    }
-
-    /// The tasks with one `Need`.
-    private struct Queue {
-        /// Every agent that fits has one of these.
-        let traits: [Trait]
-        var count = 0
-        /// It may also have tickets that have left `waiting`, but never at the top.
-        var tickets = Heap<Ticket>()
-    }
-
     /// A task's place in its queue: by priority, and then the oldest first.
     struct Ticket: Comparable, Sendable {
         let priority: Int, createdMs: UInt64, index: Int, task: Name
@@ -106,17 +89,14 @@ package struct Workers: Sendable {
     private var tasksByWorker: [Worker: Set<Name>] = [:]
     private var tasksByAgent: [Name: Set<Name>] = [:]
 
-    private var waiting = ShardedDictionary<(need: Need, ticket: Ticket, sinceMs: UInt64)>()
-    private var queues: [Need: Queue] = [:]
-    /// The keys of `queues`, by their `Queue.traits`.
-    private var needsByTrait: [Trait: Set<Need>] = [:]
-    /// The keys of `queues` for which an agent may have capacity.
-    private var promising: Set<Need> = []
+    private var queues = TaskQueues()
+    /// The queues for which an agent may have capacity, and the agents that may have capacity for any queue.
+    private var promising: Set<Need> = [], freed: Set<Name> = []
     private var rivals = RivalTasks()
-    /// The keys of `queues` that have yielded to `rivals`, and when to look at them again at the latest.
+    /// The queues that have yielded to `rivals`, and when to look at them again at the latest.
     private var yielding: Set<Need> = [], yieldingUntil: Instant?
 
-    /// The keys of `queues` that may be waiting for a slot of an agent (`Permits`).
+    /// The queues that may be waiting for a slot of an agent (`Permits`).
     private var awaitingSlots: Set<Need> = []
 
     /// Whether presence may have changed since `refresh`, and when that may read it again.
@@ -126,12 +106,12 @@ package struct Workers: Sendable {
     /// When `refresh` has to be called.
     var refreshDue: Instant? { isStale ? nextRefresh : nil }
     /// When `next` may return a task.
-    var assignmentDue: Instant? { promising.isEmpty ? yieldingUntil : Instant(microseconds: 0) }
-    var waitingCount: Int { waiting.count }
+    var assignmentDue: Instant? { promising.isEmpty && freed.isEmpty ? yieldingUntil : Instant(microseconds: 0) }
+    var waitingCount: Int { queues.waiting.count }
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     /// Nor do paused steps.
     var stepWaitingSinceMs: UInt64? {
-        waiting.values.lazy.filter { $0.ticket.task.isOfferedTask && $0.need.excludedVersions.names.isEmpty }
+        queues.waiting.values.lazy.filter { $0.ticket.task.isOfferedTask && $0.need.excludedVersions.names.isEmpty }
             .map(\.sinceMs).min()
     }
     var heldTasks: some Collection<Name> { holders.keys }
@@ -213,8 +193,8 @@ package struct Workers: Sendable {
         let new = current.subtracting(knownScopes)
         guard !new.isEmpty else { return }
         knownScopes = knownScopes.count < current.count + Self.maximumUnusedScopes ? knownScopes.union(new) : current
-        meter.charge(steps: 4 * new.count * waiting.count)
-        let moved = waiting.values.filter { task in new.contains { $0.includes(task.ticket.subject) } }
+        meter.charge(steps: 4 * new.count * queues.waiting.count)
+        let moved = queues.waiting.values.filter { task in new.contains { $0.includes(task.ticket.subject) } }
         for (need, ticket, sinceMs) in moved { _ = enqueue(ticket, for: need, nowMs: sinceMs) }
     }
 
@@ -257,14 +237,14 @@ package struct Workers: Sendable {
         if isConnected(agent), tx.agents.isGateway(agent) { gateways.insert(agent) } else { gateways.remove(agent) }
         skills[agent] = isConnected(agent) ? tx.agents.skills(of: agent) : nil
         noteCapacity(of: agent)
+        if hasGateway, Prompt.exists(agent, tx) { for gateway in gateways { noteCapacity(of: gateway) } }
     }
 
     /// Notes that an agent may be able to take more tasks, or other ones.
-    private mutating func noteCapacity(of agent: Name) {
-        promising.formUnion(needsByTrait[.name(agent)] ?? [])
-        guard let skills = skills[agent] else { return }
-        promising.formUnion(needsByTrait[.any] ?? [])
-        for skill in skills { promising.formUnion(needsByTrait[.skill(skill)] ?? []) }
+    private mutating func noteCapacity(of agent: Name) { if !queues.isEmpty { freed.insert(agent) } }
+
+    private func hasCapacity(_ agent: Name) -> Bool {
+        limits[agent]?.contains { worker, limit in limit > tasksByWorker[worker]?.count ?? 0 } ?? false
     }
 
     mutating func noteSlotsChanged() { promising.formUnion(exchange(&awaitingSlots, with: [])) }
@@ -332,58 +312,38 @@ package struct Workers: Sendable {
     mutating func enqueue(_ ticket: Ticket, for need: Need, nowMs: UInt64) -> Bool {
         let need = narrow(need, to: ticket.subject)
         defer { promising.insert(need) }
-        if let known = waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
+        if let known = queues.waiting[ticket.task], known.need == need, known.ticket == ticket { return false }
         dequeue(ticket.task)
-        let isFirst = queues[need] == nil
-        if isFirst {
-            let traits = traits(of: need)
-            for trait in traits { needsByTrait[trait, default: []].insert(need) }
-            queues[need] = Queue(traits: traits)
-        }
-        waiting[ticket.task] = (need, ticket, nowMs)
-        queues[need]?.count += 1
-        queues[need]?.tickets.insert(ticket)
-        return isFirst
-    }
-
-    /// Of several skills, the one with the fewest queues is chosen, because the others may be those of many agents.
-    private func traits(of need: Need) -> [Trait] {
-        guard need.agents.isEmpty else {
-            return need.agents.map { .name($0) } + (need.prompts.isEmpty ? [] : [.skill(AgentDirectory.gatewaySkill)])
-        }
-        let all = need.skills.map { Trait.skill($0) }
-        return [all.min { needsByTrait[$0]?.count ?? 0 < needsByTrait[$1]?.count ?? 0 } ?? .any]
+        return queues.insert(ticket, for: need, nowMs: nowMs)
     }
 
     mutating func dequeue(_ task: Name) {
-        guard let (need, _, _) = waiting.removeValue(forKey: task), var queue = queues.removeValue(forKey: need) else {
-            return
-        }
-        queue.count -= 1
-        guard queue.count > 0 else {
-            awaitingSlots.remove(need)
-            promising.remove(need)
-            for trait in queue.traits {
-                needsByTrait[trait]?.remove(need)
-                if needsByTrait[trait]?.isEmpty == true { needsByTrait[trait] = nil }
-            }
-            return
-        }
-        func isGone(_ ticket: Ticket) -> Bool {
-            waiting[ticket.task].map { $0.ticket != ticket || $0.need != need } ?? true
-        }
-        if queue.tickets.count > 2 * queue.count + 64 { queue.tickets.removeAll(where: isGone) }
-        while let top = queue.tickets.min, isGone(top) { queue.tickets.removeMin() }
-        queues[need] = queue
+        guard let emptied = queues.remove(task) else { return }
+        awaitingSlots.remove(emptied)
+        promising.remove(emptied)
     }
 
     /// Removes and returns the first task for which an agent has capacity.
     mutating func next(_ tx: borrowing Transaction) -> Name? {
-        tx.meter.charge(steps: 4 * promising.count)
-        let heads = promising.compactMap { need in queues[need]?.tickets.min.map { (need: need, ticket: $0) } }
-        for (need, ticket) in heads.sorted(by: { $0.ticket < $1.ticket }) {
+        freed = freed.filter { hasCapacity($0) }
+        var traits: Set<TaskQueues.Trait> = freed.isEmpty ? [] : [.any]
+        for agent in freed {
+            traits.insert(.name(agent))
+            for skill in skills[agent] ?? [] { traits.insert(.skill(skill)) }
+        }
+        tx.meter.charge(steps: 4 * (promising.count + traits.count))
+        var cursors = Heap(
+            promising.compactMap { queues.first(for: $0) } + traits.compactMap { queues.first(under: $0) })
+        var previous: Name?
+        while let cursor = cursors.min {
+            cursors.removeMin()
+            if let next = queues.next(after: cursor) { cursors.insert(next) }
+            let (need, ticket) = (cursor.need, cursor.ticket)
+            // Several cursors may pass one queue.
+            guard exchange(&previous, with: ticket.task) != ticket.task else { continue }
             let agents = free(need, for: ticket, tx).map(\.agent)
             if agents.contains(where: { !rivals.comeFirst(at: $0, before: ticket.priority, tx) }) {
+                promising.insert(need)
                 dequeue(ticket.task)
                 return ticket.task
             }
@@ -394,7 +354,7 @@ package struct Workers: Sendable {
             if awaitsSlot(need, ticket, tx) { awaitingSlots.insert(need) }
             promising.remove(need)
         }
-        promising.removeAll()
+        (promising, freed) = ([], [])
         return nil
     }
 
@@ -409,7 +369,7 @@ package struct Workers: Sendable {
     /// Whether `next` may return a task.
     mutating func hasAssignments(at now: Instant) -> Bool {
         if let until = yieldingUntil, until <= now { stopYielding() }
-        return !promising.isEmpty
+        return !promising.isEmpty || !freed.isEmpty
     }
 
     /// Records that a task waits at another coordinator, or with nil that it does not.

@@ -7,7 +7,7 @@ import Spending
 /// Finds executions for lists, and counts them.
 struct ExecutionIndex: Sendable {
     /// The part of another execution, or the posted task, for which a child was started.
-    struct ParentLink: JSONRecord {
+    struct ParentLink: Equatable, JSONRecord {
         /// See `parentKey(ofCaller:)`.
         private(set) var id: Name = ""
         private(set) var part = ""
@@ -224,7 +224,9 @@ struct ExecutionIndex: Sendable {
     private mutating func replace(_ key: Name, with entry: Entry?, _ activity: Activity) {
         let before = all.note(key, entry)
         if entry?.parent == nil { isUnneeded[key] = nil }
-        if let link = entry?.parent ?? before?.parent {
+        if let link = entry?.parent ?? before?.parent,
+            entry?.parent != before?.parent || entry?.isInUse != before?.isInUse
+        {
             func update(_ links: inout [Name: [Name: ParentLink]]) {
                 links[link.id, default: [:]][key] = entry?.parent
                 if links[link.id]?.isEmpty == true { links[link.id] = nil }
@@ -238,8 +240,12 @@ struct ExecutionIndex: Sendable {
             }
         }
         bytes += (entry?.bytes ?? 0) - (before?.bytes ?? 0)
-        if let before { charge(before, sign: -1) }
-        if let entry { charge(entry, sign: 1) }
+        if let before, let entry, before.isInUse, entry.isInUse, before.profile === entry.profile {
+            runningBytes.add(entry.bytes - before.bytes, to: entry.account)
+        } else {
+            if let before { charge(before, sign: -1) }
+            if let entry { charge(entry, sign: 1) }
+        }
         if let account = before?.account, entry?.isInUse != true || entry?.account != account {
             endWait(of: nil, in: key, of: account)
             if finishing[account]?.root == key || running[account] == 0 { finishing[account] = nil }
