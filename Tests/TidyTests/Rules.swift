@@ -263,6 +263,9 @@ enum Rules {
             if line.text.hasWord("backgroundLevel") || line.text.contains("allows(.decide)") {
                 refuse(line.number, "tests the mode", "declare the work with `BackgroundWork.decide` or a `Reconciler`")
             }
+            if line.text.hasWord("struct"), line.text.hasWord("Service"), !line.text.contains("~Copyable") {
+                refuse(line.number, "declares a service that can be copied", "add `~Copyable`")
+            }
             if line.text.hasWord("Schema") {
                 refuse(line.number, "writes a schema", "declare a `JSONRecord`, from which the schema follows")
             }

@@ -65,6 +65,8 @@ struct Sample: Sendable, CustomTestStringConvertible {
         .refused("Sources/Node/Services/Work/Tasks/A.swift", "import Soorma"),
         .refused("Sources/Node/Services/Work/Tasks/A.swift", "func f(_ engine: inout Engine) {}"),
         .fine("Sources/Node/Services/Work/Tasks/A.swift", "import Engine"),
+        .refused("Sources/Node/Services/Work/Tasks/A.swift", "package struct Tasks: Service {"),
+        .fine("Sources/Node/Services/Work/Tasks/A.swift", "package struct Tasks: Service, ~Copyable {"),
         .refused("Sources/Node/NodeCore/A.swift", "extension Engine {"),
         .fine("Sources/Node/Engine/A.swift", "extension Engine {"),
         .refused("Sources/Node/Services/Work/Tasks/A.swift", "let shape = Schema.boolean"),

@@ -24,7 +24,7 @@ enum Departure: Sendable {
 
     /// Sets the time until which a service needs the node, so that its clients can finish their work. A past time ends
     /// the postponement of this service only.
-    mutating func postpone(to due: Instant, for service: Any.Type) {
+    mutating func postpone(to due: Instant, for service: any ~Copyable.Type) {
         guard case .requested(let at, var postponements) = self else { return }
         postponements[ObjectIdentifier(service)] = due
         self = .requested(at: at, postponements: postponements)

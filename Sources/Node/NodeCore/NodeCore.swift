@@ -80,8 +80,13 @@ package struct NodeCore: ~Copyable, Sendable {
         services.checkInvariants(&engine, &reaction)
     }
 
-    /// A copy of a service, for tests and the simulator to inspect.
-    package func service<Owner: Service>(_ type: Owner.Type) -> Owner { services.directory[type].service }
+    /// Reads a service.
+    package subscript<Owner: Service & ~Copyable>(type: Owner.Type) -> Owner {
+        _read {
+            let entry = services.directory[type]
+            yield entry.service
+        }
+    }
 
     /// Calls `work` with a transaction, as if it were a service. For tests and the simulator.
     package mutating func withTransaction<Result>(
@@ -98,7 +103,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let own = engine.settings.pubSubAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
         // Omit other nodes' loopback addresses, unless this node listens on loopback too.
-        let others = service(Subjects.self).addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
+        let others = self[Subjects.self].addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
         return [own] + others.sorted()
     }
 
@@ -220,7 +225,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .request(_, _, let credential, _, _), .burst(_, let credential, _, _), .sessionOpened(_, let credential):
             owner(of: credential.identity, now: now)
         case .subjects(.opened(_, _, let identity)): owner(of: identity, now: now)
-        case .subjects(let input): service(Subjects.self).caller(of: input.session)?.owner
+        case .subjects(let input): self[Subjects.self].caller(of: input.session)?.owner
         case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
         default: nil
         }

@@ -22,20 +22,14 @@ protocol ServiceHost: AnyObject, Sendable {
 
 /// A reconciler that is bound to its service.
 private struct BoundReconciler: Sendable {
-    let follow: @Sendable (Change) -> Void
-    let notice: @Sendable (Occurrence) -> Void
+    let withQueue: @Sendable ((inout ReconcileQueue) -> Void) -> Void
     let run: @Sendable (inout Transaction) -> Void
-    let wake: @Sendable (BackgroundLevel) -> Instant?
     let backlog: @Sendable () -> Int?
-    let hasWork: @Sendable () -> Bool
 
-    init<Owner>(_ reconciler: Reconciler<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
-        follow = { reconciler.follow($0, &entry.unobserved) }
-        notice = { reconciler.follow($0, &entry.unobserved) }
+    init<Owner: ~Copyable>(_ reconciler: Reconciler<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
+        withQueue = { reconciler.withQueue(of: &entry.unobserved, $0) }
         run = { reconciler.run(&entry.unobserved, &$0) }
-        wake = { reconciler.wake(&entry.unobserved, at: $0) }
         backlog = { reconciler.backlog(&entry.unobserved) }
-        hasWork = { reconciler.hasWork(&entry.unobserved) }
     }
 }
 
@@ -45,7 +39,7 @@ private struct BoundWork: Sendable {
     let run: @Sendable (inout Transaction) -> Void
     let wake: @Sendable () -> Instant?
 
-    init<Owner>(_ work: BackgroundWork<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
+    init<Owner: ~Copyable>(_ work: BackgroundWork<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
         level = work.level
         run = { work.run(&entry.unobserved, &$0) }
         wake = { work.wake?(&entry.unobserved) }
@@ -54,7 +48,7 @@ private struct BoundWork: Sendable {
 
 /// The arrays are not generic, because each loop over a generic array looks up metadata, which costs more than the work
 /// of an idle service.
-final class Host<Owner: Service>: ServiceHost {
+final class Host<Owner: Service & ~Copyable>: ServiceHost {
     private let entry: ServiceDirectory.Entry<Owner>
     private let reconcilers: [BoundReconciler]
     private let background: [BoundWork]
@@ -68,21 +62,20 @@ final class Host<Owner: Service>: ServiceHost {
     var name: String { "\(Owner.self)" }
 
     var interests: Interests {
-        Owner.reconcilers.reduce(into: Owner.interests) { $0.formUnion($1.interests(&entry.unobserved)) }
+        var interests = Owner.interests
+        for reconciler in reconcilers { reconciler.withQueue { interests.formUnion($0.interests) } }
+        return interests
     }
 
     var backlog: Int? { reconcilers.compactMap { $0.backlog() }.first }
 
     func delaysHandover(_ tx: borrowing Transaction) -> Bool { entry.service.delaysHandover(tx) }
 
-    /// Accesses the service in place. Reading it through the class would copy it.
-    private func inPlace<Result>(_ work: (inout Owner) -> Result) -> Result { work(&entry.unobserved) }
-
     func follow(_ change: Change, _ tx: borrowing Transaction) {
         if case .event(let event) = change {
-            guard inPlace({ $0.followedEvents }).contains(EventKinds(event.kind)) else { return }
+            guard entry.unobserved.followedEvents.contains(EventKinds(event.kind)) else { return }
         } else {
-            for reconciler in reconcilers { reconciler.follow(change) }
+            for reconciler in reconcilers { reconciler.withQueue { $0.note(change) } }
         }
         entry.unobserved.apply(change, tx)
     }
@@ -90,7 +83,7 @@ final class Host<Owner: Service>: ServiceHost {
     func deliver(_ event: AppliedEvent, _ tx: inout Transaction) { entry.unobserved.deliver(event, &tx) }
 
     func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
-        for reconciler in reconcilers { reconciler.notice(occurrence) }
+        for reconciler in reconcilers { reconciler.withQueue { $0.note(occurrence) } }
         entry.unobserved.notice(occurrence, &tx)
     }
 
@@ -100,22 +93,27 @@ final class Host<Owner: Service>: ServiceHost {
             tx.meter.beginUnit()
             work.run(&tx)
         }
-        return tx.meter.isExhausted || reconcilers.contains { $0.hasWork() }
+        var hasWorkLeft = tx.meter.isExhausted
+        for reconciler in reconcilers { reconciler.withQueue { if $0.hasWork { hasWorkLeft = true } } }
+        return hasWorkLeft
     }
 
     func plan(at level: BackgroundLevel) -> ServicePlan {
-        var plan = inPlace { ServicePlan(events: $0.followedEvents, followsEverything: $0.followsEverything) }
-        for reconciler in reconcilers { plan.deadline = .earliest(plan.deadline, reconciler.wake(level)) }
+        var plan = ServicePlan(
+            events: entry.unobserved.followedEvents, followsEverything: entry.unobserved.followsEverything)
+        for reconciler in reconcilers {
+            reconciler.withQueue { plan.deadline = .earliest(plan.deadline, $0.wake(at: level)) }
+        }
         for work in background where work.level <= level { plan.deadline = .earliest(plan.deadline, work.wake()) }
         return plan
     }
 
-    func checkInvariants(_ tx: borrowing Transaction) { inPlace { $0.checkInvariants(tx) } }
+    func checkInvariants(_ tx: borrowing Transaction) { entry.unobserved.checkInvariants(tx) }
 
-    func levels(_ settings: NodeSettings) -> [Level] { inPlace { $0.levels(settings) } }
+    func levels(_ settings: NodeSettings) -> [Level] { entry.unobserved.levels(settings) }
 
     func measure(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
-        inPlace { $0.measure(into: &out) }
+        entry.unobserved.measure(into: &out)
         entry.service.measureAgents(into: &out, tx)
     }
 }

@@ -14,9 +14,9 @@ struct ServiceSet: Sendable {
     /// The `Access` service, cached because every request needs it.
     let accessEntry: ServiceDirectory.Entry<Access>
     /// In the order of `Router.services`, which numbers them.
-    private let hosts: [any ServiceHost]
+    let hosts: [any ServiceHost]
     private let followers: Followers
-    private var schedule: ServiceSchedule
+    private(set) var schedule: ServiceSchedule
     private var postponed: Instant?
     /// The level for which the plans in `schedule` were computed.
     private var level = BackgroundLevel.nothing
@@ -26,7 +26,7 @@ struct ServiceSet: Sendable {
     private var lastProbed = 0
 
     init(_ router: Router) {
-        func host<Owner: Service>(_ type: Owner.Type, _ directory: ServiceDirectory) -> any ServiceHost {
+        func host<Owner: Service & ~Copyable>(_ type: Owner.Type, _ directory: ServiceDirectory) -> any ServiceHost {
             Host(entry: directory.add(Owner()))
         }
         dispatcher = Dispatcher(directory, router)

@@ -5,7 +5,7 @@ import ServiceKit
 /// The list of all services. `Package.swift` imports their modules into this one.
 enum Services {
     /// Services follow the log and appear in the API reference in this order. Each must come after those that it uses.
-    static let all: [any Service.Type] = [
+    static let all: [ServiceType] = [
         Access.self,
         Quarantine.self,
         Imports.self,

@@ -89,7 +89,7 @@ extension NodeCore {
             let warnings = server?.warnings.visible(
                 to: core.engine.currentRequest.caller, in: core.engine.settings.tenant)
             let health = Health(
-                engine: engine, groups: core.service(Queues.self).count, server: server, warnings: warnings ?? [])
+                engine: engine, groups: core[Queues.self].count, server: server, warnings: warnings ?? [])
             return .with(Reply(status: engine.isHealthy ? 200 : 503), health)
         }
     }

@@ -68,7 +68,7 @@ extension Shell {
         if tenants.current.values.contains(where: { tenants.instances[$0.id] == nil }) { return .tenantFailed }
         if problems.contains(.copyingMissed) { return .copyingTenant }
         // The list is the core's, because a durable node starts the tenants only after its next commit.
-        let isIncomplete = own.core.service(Access.self).tenants.contains { identity in
+        let isIncomplete = own.core[Access.self].tenants.contains { identity in
             guard identity.createdMs <= startedMs else { return false }
             guard let tenant = tenants.instances[identity.id] else { return tenants.current[identity.name] == nil }
             return !tenant.core.engine.hasFullCopy

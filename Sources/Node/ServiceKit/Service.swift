@@ -7,10 +7,13 @@ import Gossip
 /// replicated state only by writing through its `Transaction`, so the same log gives the same responses at every node.
 /// All requirements except `init` have defaults. docs/internals/services.md shows how to build a service.
 ///
+/// Declare each service as `~Copyable`. A copy would share the service's indexes, so that the next change to one of them
+/// would copy it as a whole.
+///
 /// The rest of this module is the toolkit for services: routes and responses (`Routes`), background work
 /// (`Reconciling`), exclusive grants (`Leases`), replicated data structures (`Replicated`), protocol adapters
 /// (`Exchanges`) and the generated API reference (`Reference`).
-package protocol Service: Sendable {
+package protocol Service: ~Copyable, Sendable {
     init()
 
     static var routes: [Route<Self>] { get }
@@ -74,7 +77,13 @@ package protocol Service: Sendable {
     mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction)
 }
 
-extension Service {
+package typealias ServiceType = any (Service & ~Copyable).Type
+
+/// Lends a stored property of a service to a closure, as in `{ $1(&$0.documents) }`. It takes the place of a key path,
+/// which cannot start at a type that is not copyable.
+package typealias ServiceProperty<Owner: ~Copyable, Value> = @Sendable (inout Owner, (inout Value) -> Void) -> Void
+
+extension Service where Self: ~Copyable {
     package static var routes: [Route<Self>] { [] }
     package static var commands: [Command<Self>] { [] }
     package static var exchanges: [ExchangeRoute] { [] }

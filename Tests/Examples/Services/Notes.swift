@@ -3,7 +3,7 @@ import Engine
 import JSON
 import ServiceKit
 
-package struct Notes: Service {
+package struct Notes: Service, ~Copyable {
     static let kind = DocumentKind(rawValue: "note"), topic = "hypha.notes"
     static let text = Stored(kind, "text", .text)
     package static let declarations = Declarations(reports: [Report(topic, on: .memory, .fixed("notes"))])

@@ -3,7 +3,7 @@ import JSON
 import ServiceKit
 
 /// A poll is a document with one ballot for each agent.
-package struct Polls: Service {
+package struct Polls: Service, ~Copyable {
     private static let ballots = Table(DocumentKind(rawValue: "poll"), "ballot", .name)
     private static let tag = Tag("Polls")
 

@@ -237,8 +237,8 @@ struct SoormaRecallTests {
         for n in 0..<300 { _ = world.learn(0, "entry number\(n)") }
         for _ in 0..<10 { world.tick(0, afterMs: SearchableMemory.pauseMs) }
         #expect(
-            world.nodes[0].core.service(SoormaMemory.self).searchable.knowledge.behind < 256
-                && world.nodes[0].core.service(SoormaMemory.self).searchable.knowledge.count >= 256)
+            world.nodes[0].core[SoormaMemory.self].searchable.knowledge.behind < 256
+                && world.nodes[0].core[SoormaMemory.self].searchable.knowledge.count >= 256)
         #expect(world.metric(0, "recall_index_bytes") ?? 0 > 10_000)
     }
 

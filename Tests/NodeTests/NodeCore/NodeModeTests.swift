@@ -13,13 +13,13 @@ extension DocumentKind {
 }
 
 /// A service that notes which kinds of its background work have run. Its decisions are always due.
-private struct Probe: Service {
+private struct Probe: Service, ~Copyable {
     var ran: Set<String> = []
     var documents = ReconcileQueue(.probe)
 
     static let reconcilers = [
         Reconciler<Self>(
-            \.documents,
+            queue: { $1(&$0.documents) },
             index: { (probe, key, _) in
                 probe.ran.insert("index \(key)")
                 return .undecided(key)
@@ -125,13 +125,13 @@ struct NodeModeTests {
         world.tamper(0) { mode.set(true, &$0.engine) }
         world.put(DocumentKind.probe.name("a"), [.create], at: 0)
         world.tick(0, afterMs: 1)
-        #expect(world.nodes[0].core.service(Probe.self).ran.sorted() == allowed)
+        #expect(world.nodes[0].core[Probe.self].ran.sorted() == allowed)
         #expect(world.nodes[0].core.services.wake.map { $0 > world.now } ?? true, "forbidden work is never due")
         #expect(world.send(0, .get("/health")).object["mode"] as? String == mode.rawValue)
 
         world.tamper(0) { mode.set(false, &$0.engine) }
         world.tick(0, afterMs: 1)
         let all = ["decide", "decide a", "index", "index a", "record", "serve"]
-        #expect(world.nodes[0].core.service(Probe.self).ran.sorted() == all)
+        #expect(world.nodes[0].core[Probe.self].ran.sorted() == all)
     }
 }

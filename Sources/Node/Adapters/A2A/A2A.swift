@@ -7,7 +7,7 @@ import ServiceKit
 /// Each agent of the cluster has a card and an endpoint, and the cluster has one that routes by skill. A message becomes a
 /// task, so the agent need not know the protocol and can be connected to any node. The two versions share an endpoint,
 /// because their methods have different names.
-package struct A2A: Service {
+package struct A2A: Service, ~Copyable {
     package init() {}
 
     static let headers: [StaticString] = ["a2a-version", "idempotency-key"]

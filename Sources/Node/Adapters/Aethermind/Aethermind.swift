@@ -10,7 +10,7 @@ import Workflows
 ///
 /// Most routes are native routes mounted under a prefix, with response fields renamed to Aethermind's. A route has its
 /// own declaration here only if its request or response structure differs.
-package struct Aethermind: Service {
+package struct Aethermind: Service, ~Copyable {
     package static let prefix = "/compat/aethermind"
 
     package static let routes =
@@ -99,7 +99,7 @@ package struct Aethermind: Service {
 
     package init() {}
 
-    private static func respelled<Native>(_ route: Route<Native>) -> Route<Self> {
+    private static func respelled<Native: ~Copyable>(_ route: Route<Native>) -> Route<Self> {
         // A named schema is built each time that it is read, which the conversion would do for every item of a list.
         let route = route.with { operation in
             for (at, status) in operation.statuses.enumerated() {
@@ -112,7 +112,7 @@ package struct Aethermind: Service {
     }
 
     /// The native routes whose requests are the same as Aethermind's.
-    private static func native<Native>(_ routes: [Route<Native>]) -> [Route<Native>] {
+    private static func native<Native: ~Copyable>(_ routes: [Route<Native>]) -> [Route<Native>] {
         let wanted: Set = [
             "GET /api/workflows/{name}", "POST /api/workflows/{name}/execute", "GET /api/executions",
             "GET /api/executions/{id}", "GET /api/traces", "GET /api/traces/{trace_id...}", "GET /api/costs/summary",

@@ -3,7 +3,7 @@ import JSON
 import ServiceKit
 
 /// Publishes and reads bus events as CloudEvents over HTTP (docs/guides/cloudevents.md). `hypha forward` pushes them.
-package struct CloudEvents: Service {
+package struct CloudEvents: Service, ~Copyable {
     package init() {}
 
     private static let tag = Tag("CloudEvents", label: "cloudevents", readsAgent: false)

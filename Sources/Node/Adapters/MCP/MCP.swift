@@ -7,7 +7,7 @@ import ServiceKit
 /// Up to revision 2025-11-25 a client starts with a handshake. From 2026-07-28 on, called *modern* here, each request is
 /// self-contained. A response is plain JSON, or an event stream if progress is reported. Nodes keep no state between
 /// requests, so each request may go to another node.
-package struct MCP: Service {
+package struct MCP: Service, ~Copyable {
     package init() {}
 
     /// The first revision without a handshake.

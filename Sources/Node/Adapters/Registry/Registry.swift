@@ -6,7 +6,7 @@ import ServiceKit
 
 /// An agent registry for clients that expect agents as `AgentInfo` records. It has no state: a registration is another
 /// view of an agent's manifest (docs/reference/agents.md).
-package struct Registry: Service {
+package struct Registry: Service, ~Copyable {
     package init() {}
 
     private static let tag = Tag("Registry", label: "agents")

@@ -86,7 +86,7 @@ package struct Connections: ~Copyable, EngineView {
 
     /// After `Occurrence.leaving`, keeps the clients connected until a time, within the engine's own limit. The node
     /// leaves when the times of all services have passed.
-    package mutating func postponeLeaving(to due: Instant, for service: Any.Type) {
+    package mutating func postponeLeaving(to due: Instant, for service: any ~Copyable.Type) {
         engine.departure.postpone(to: due, for: service)
     }
 

@@ -179,14 +179,14 @@ package struct Transaction: ~Copyable {
 
     /// Calls `work` with another service. A service can name only those that its module imports, so calls cannot form a
     /// cycle.
-    package mutating func with<Other, Result>(
+    package mutating func with<Other: ~Copyable, Result>(
         _ type: Other.Type, _ work: (inout Other, inout Transaction) throws -> Result
     ) throws(NodeError) -> Result {
         do { return try work(&scope.services[type].service, &self) } catch { throw NodeError(error) }
     }
 
     /// Reads the state of another service.
-    package func reading<Other, Result>(_ type: Other.Type, _ work: (borrowing Other) -> Result) -> Result {
+    package func reading<Other: ~Copyable, Result>(_ type: Other.Type, _ work: (borrowing Other) -> Result) -> Result {
         work(scope.services[type].service)
     }
 

@@ -20,7 +20,7 @@ package final class Router: Sendable {
         var key: String { "\(signature.type) \(signature.selector.map { "\($0)" } ?? "")" }
     }
 
-    let services: [any Service.Type]
+    let services: [ServiceType]
     /// All routes, in the order of the reference.
     package let endpoints: [Endpoint]
     /// The values of the metrics label `route`. The first is for requests that reach no route.
@@ -41,12 +41,12 @@ package final class Router: Sendable {
     }
 
     /// Builds the table. `extra` adds routes that only some servers have.
-    package init(_ services: [any Service.Type], extra: [(Operation, Endpoint.Target)] = []) {
-        func routes<Owner: Service>(of type: Owner.Type) -> [(Operation, Endpoint.Target)] {
+    package init(_ services: [ServiceType], extra: [(Operation, Endpoint.Target)] = []) {
+        func routes<Owner: Service & ~Copyable>(of type: Owner.Type) -> [(Operation, Endpoint.Target)] {
             Owner.routes.map { ($0.operation, .service($0.handler, owner: ObjectIdentifier(type))) }
                 + Owner.exchanges.map { ($0.operation, .exchange($0)) }
         }
-        func commands<Owner: Service>(of type: Owner.Type) -> [CommandEntry] {
+        func commands<Owner: Service & ~Copyable>(of type: Owner.Type) -> [CommandEntry] {
             Owner.commands.map { CommandEntry(signature: $0.signature, handler: $0.handler) }
         }
         func rank(_ command: CommandEntry) -> Int {

@@ -169,7 +169,7 @@ extension Router {
     package static let withEcho = Router(Services.all, extra: [(ServerRoute.echoOperation, .server(.echo))])
 
     /// The standard services and one more, for trying it out.
-    package static func adding(_ service: any Service.Type) -> Router { Router(Services.all + [service]) }
+    package static func adding(_ service: ServiceType) -> Router { Router(Services.all + [service]) }
 
     /// The subjects on which publish-subscribe clients call the node.
     package static let subjectRoutes = NATSAdapter.routes

@@ -70,26 +70,29 @@ package struct DetailMover: Sendable {
 
     /// The background work of a service that stores a mover. `summarize` returns the summary of a document, or nil if
     /// that may not move after all.
-    package static func work<Host>(
-        _ mover: any WritableKeyPath<Host, DetailMover> & Sendable,
+    package static func work<Host: ~Copyable>(
+        mover: @escaping ServiceProperty<Host, DetailMover>,
         summarize: @escaping @Sendable (inout Host, Name, inout Transaction) throws -> JSONValue?
     ) -> BackgroundWork<Host> {
-        // Reading the mover through the key path would copy it.
-        @Sendable func wake(of mover: inout DetailMover) -> Instant? { mover.wake }
-        return .decide(wake: { wake(of: &$0[keyPath: mover]) }) { host, tx in
-            guard let due = wake(of: &host[keyPath: mover]), due <= tx.now else { return }
-            if host[keyPath: mover].advance(&tx) {
-                while let key = host[keyPath: mover].next(tx) {
-                    do {
-                        let summary = try summarize(&host, key, &tx)
-                        try host[keyPath: mover].begin(key, summary: summary, tx)
-                    } catch {
-                        host[keyPath: mover].fail(key, NodeError(error), tx)
+        @Sendable func withMover<Value>(of host: inout Host, _ work: (inout DetailMover) -> Value?) -> Value? {
+            var value: Value?
+            mover(&host) { value = work(&$0) }
+            return value
+        }
+        return .decide(wake: { withMover(of: &$0) { $0.wake } }) { host, tx in
+            guard let due = withMover(of: &host, { $0.wake }), due <= tx.now else { return }
+            if withMover(of: &host, { $0.advance(&tx) }) == true {
+                while let key = withMover(of: &host, { $0.next(tx) }) {
+                    let summary = Result { try summarize(&host, key, &tx) }
+                    mover(&host) { mover in
+                        do { try mover.begin(key, summary: summary.get(), tx) } catch {
+                            mover.fail(key, NodeError(error), tx)
+                        }
                     }
                     if tx.meter.isExhausted { break }
                 }
             }
-            host[keyPath: mover].schedule(tx)
+            mover(&host) { $0.schedule(tx) }
         }
     }
 

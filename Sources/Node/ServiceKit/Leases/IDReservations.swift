@@ -17,7 +17,7 @@ import JSON
 /// silent. Two starts may then merge as after a partition.
 ///
 /// A frame is the byte of a `Message`, followed by the name of the document.
-package struct IDReservations: Service {
+package struct IDReservations: Service, ~Copyable {
     private enum Message: UInt8 { case reserve, claim, reserved, yielded, taken }
 
     private struct Request: Sendable {

@@ -8,8 +8,8 @@ import Gossip
 ///
 /// It runs only in a `NodeMode` that allows its kind. In other modes the wake time is ignored, and the work runs as soon
 /// as the mode allows it again. So a service never tests the mode for background work.
-package struct BackgroundWork<Owner: Sendable>: Sendable {
-    /// When the work is due without any change; nil for never. The service is `inout` only to avoid a copy.
+package struct BackgroundWork<Owner: Sendable & ~Copyable>: Sendable {
+    /// When the work is due without any change; nil for never. It may depend only on the service's own state.
     package typealias Wake = @Sendable (inout Owner) -> Instant?
     package typealias Work = @Sendable (inout Owner, inout Transaction) -> Void
 

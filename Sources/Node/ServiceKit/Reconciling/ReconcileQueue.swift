@@ -63,7 +63,7 @@ package struct ReconcileQueue: Sendable {
     }
 
     /// When `next` will return a document even if nothing changes.
-    func wake(at level: BackgroundLevel) -> Instant? {
+    package func wake(at level: BackgroundLevel) -> Instant? {
         resumeAt ?? (level == .decide ? .earliest(timers.wake, releaseAt) : nil)
     }
     var backlog: Int? { resumeAt == nil ? nil : round }
@@ -80,12 +80,12 @@ package struct ReconcileQueue: Sendable {
     // MARK: - Changes
 
     /// The changes and occurrences that `note` needs.
-    var interests: Interests { Interests(documents: [kind, .quarantine], occurrences: [.blobs]) }
+    package var interests: Interests { Interests(documents: [kind, .quarantine], occurrences: [.blobs]) }
 
     /// Whether documents were queued after the reconciler's last run.
-    var hasWork: Bool { !isIdle || isLiveStale }
+    package var hasWork: Bool { !isIdle || isLiveStale }
 
-    mutating func note(_ change: Change) {
+    package mutating func note(_ change: Change) {
         switch change {
         case .document(kind, let key): stale.note(key)
         case .document(.quarantine, _): for key in exchange(&skipped, with: []) { stale.note(key) }
@@ -94,7 +94,7 @@ package struct ReconcileQueue: Sendable {
         }
     }
 
-    mutating func note(_ occurrence: Occurrence) {
+    package mutating func note(_ occurrence: Occurrence) {
         if case .membersChanged = occurrence { isLiveStale = true }
         if case .stored(kind, let key) = occurrence { stale.note(key) }
         if case .blobs(.ready(let digest)) = occurrence {

@@ -12,8 +12,8 @@ import JSON
 /// The core limits the work per event loop iteration and skips quarantined documents. If a part throws, the error is
 /// logged and the document is not retried until it changes. After `NodeError.blobIsSlow`, it is retried when the blob
 /// is ready.
-package struct Reconciler<Owner: Sendable>: Sendable {
-    package typealias Queue = any WritableKeyPath<Owner, ReconcileQueue> & Sendable
+package struct Reconciler<Owner: Sendable & ~Copyable>: Sendable {
+    package typealias Queue = ServiceProperty<Owner, ReconcileQueue>
 
     /// The result of `index`.
     package enum Finding<Work> {
@@ -31,7 +31,7 @@ package struct Reconciler<Owner: Sendable>: Sendable {
     /// `dueMs` is the document's deadline, if that is the reason for the call. Pass `feedsLists` if `index` maintains
     /// the index behind the service's lists. List requests then wait until it has processed all earlier writes.
     package init<Work>(
-        _ queue: Queue, feedsLists: Bool = false,
+        queue: @escaping Queue, feedsLists: Bool = false,
         index: @escaping @Sendable (inout Owner, _ key: Name, borrowing Transaction) throws -> Finding<Work>,
         decide: @escaping @Sendable (inout Owner, Work, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
     ) {
@@ -46,13 +46,14 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     /// A reconciler that keeps no index.
     package init(
-        _ queue: Queue,
+        queue: @escaping Queue,
         decide: @escaping @Sendable (inout Owner, _ key: Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
-    ) { self.init(queue, index: { _, key, _ in .undecided(key) }, decide: decide) }
+    ) { self.init(queue: queue, index: { _, key, _ in .undecided(key) }, decide: decide) }
 
     /// A reconciler that decides nothing.
     package init(
-        _ queue: Queue, index: @escaping @Sendable (inout Owner, _ key: Name, borrowing Transaction) throws -> Void
+        queue: @escaping Queue,
+        index: @escaping @Sendable (inout Owner, _ key: Name, borrowing Transaction) throws -> Void
     ) {
         (self.queue, feedsLists) = (queue, false)
         reconcile = { owner, key, _, tx in
@@ -63,44 +64,40 @@ package struct Reconciler<Owner: Sendable>: Sendable {
 
     // MARK: - For the core
 
-    package func interests(_ owner: inout Owner) -> Interests { withQueue(of: &owner) { $0.interests } }
-
-    package func hasWork(_ owner: inout Owner) -> Bool { withQueue(of: &owner) { $0.hasWork } }
-
-    package func follow(_ change: Change, _ owner: inout Owner) { owner[keyPath: queue].note(change) }
-
-    package func follow(_ occurrence: Occurrence, _ owner: inout Owner) { owner[keyPath: queue].note(occurrence) }
-
-    package func wake(_ owner: inout Owner, at level: BackgroundLevel) -> Instant? {
-        withQueue(of: &owner) { $0.wake(at: level) }
-    }
+    /// Calls `work` with the reconciler's queue.
+    package func withQueue(of owner: inout Owner, _ work: (inout ReconcileQueue) -> Void) { queue(&owner, work) }
 
     /// Nil if list requests may read this reconciler's index now. Otherwise the reconciler has a backlog, and this is
     /// the number of times that its work queue has been refilled. A list request waits until the number has risen by
     /// two: the next refill takes in all current changes, and the one after that shows that they were processed.
-    package func backlog(_ owner: inout Owner) -> Int? { feedsLists ? withQueue(of: &owner) { $0.backlog } : nil }
-
-    /// Accesses the queue in place. Reading it through the key path would copy it.
-    private func withQueue<Result>(of owner: inout Owner, _ work: (inout ReconcileQueue) -> Result) -> Result {
-        work(&owner[keyPath: queue])
+    package func backlog(_ owner: inout Owner) -> Int? {
+        var backlog: Int?
+        if feedsLists { queue(&owner) { backlog = $0.backlog } }
+        return backlog
     }
 
     package func run(_ owner: inout Owner, _ tx: inout Transaction) {
-        while let (key, dueMs) = owner[keyPath: queue].next(tx) {
-            var next: NextCheck? = .onChange
-            do { next = try reconcile(&owner, key, dueMs, &tx) } catch {
-                guard NodeError(error) != .blobIsSlow else {
-                    owner[keyPath: queue].awaitBlob(for: key, tx)
-                    continue
+        while let (key, dueMs) = next(&owner, tx) {
+            do {
+                let next = try reconcile(&owner, key, dueMs, &tx)
+                queue(&owner) { queue in
+                    guard let next else { return queue.postpone(key) }
+                    if !next.isUnchanged { queue.schedule(key, next, tx) }
                 }
-                tx.report(NodeError(error), while: "\(owner[keyPath: queue].kind.rawValue) \(key.shown)")
+            } catch {
+                queue(&owner) { queue in
+                    guard NodeError(error) != .blobIsSlow else { return queue.awaitBlob(for: key, tx) }
+                    tx.report(NodeError(error), while: "\(queue.kind.rawValue) \(key.shown)")
+                    queue.schedule(key, .onChange, tx)
+                }
             }
-            guard let next else {
-                owner[keyPath: queue].postpone(key)
-                continue
-            }
-            if !next.isUnchanged { owner[keyPath: queue].schedule(key, next, tx) }
         }
+    }
+
+    private func next(_ owner: inout Owner, _ tx: borrowing Transaction) -> (key: Name, dueMs: UInt64?)? {
+        var next: (key: Name, dueMs: UInt64?)?
+        queue(&owner) { next = $0.next(tx) }
+        return next
     }
 }
 

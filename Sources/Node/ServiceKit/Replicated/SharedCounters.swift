@@ -223,7 +223,7 @@ extension Coordinator {
     }
 }
 
-extension Coordination {
+extension Coordination where Owner: ~Copyable {
     /// Routes all attempts of a request with the same `id` to one node, so that a retry changes a shared counter only
     /// once.
     ///
@@ -256,15 +256,15 @@ package enum Spent<Body: JSONRepresentable> {
 
 extension Response {
     /// Runs `attempt`. If this node's share is too small, requests more from peers and retries for up to 1.5 s.
-    /// `refusals` is a counter for the requests that still fail.
-    package static func spending<Owner: Service>(
-        _ owner: inout Owner, _ tx: inout Transaction, refusals: (any WritableKeyPath<Owner, Int> & Sendable)? = nil,
+    /// `noteRefusal` is called for a request that still fails.
+    package static func spending<Owner: Service & ~Copyable>(
+        _ owner: inout Owner, _ tx: inout Transaction, noteRefusal: (@Sendable (inout Owner) -> Void)? = nil,
         _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>
-    ) throws -> Self { try spending(&owner, &tx, ShareSearch(), refusals, attempt) }
+    ) throws -> Self { try spending(&owner, &tx, ShareSearch(), noteRefusal, attempt) }
 
-    private static func spending<Owner: Service>(
+    private static func spending<Owner: Service & ~Copyable>(
         _ owner: inout Owner, _ tx: inout Transaction, _ search: ShareSearch,
-        _ refusals: (any WritableKeyPath<Owner, Int> & Sendable)?,
+        _ noteRefusal: (@Sendable (inout Owner) -> Void)?,
         _ attempt: @escaping @Sendable (inout Owner, inout Transaction) throws -> Spent<Body>
     ) throws -> Self {
         switch try attempt(&owner, &tx) {
@@ -274,7 +274,7 @@ extension Response {
             guard forwardedAgeMs ?? Int(tx.now.milliseconds(since: tx.call.startedAt)) < ShareSearch.longestMs,
                 let (kind, key) = DocumentKind.split(Array(wanted.document.utf8).span.bytes)
             else {
-                if let refusals { owner[keyPath: refusals] += 1 }
+                noteRefusal?(&owner)
                 throw refusal
             }
             var search = search
@@ -284,7 +284,7 @@ extension Response {
             return .wait(
                 for: .document(kind, key), ms: ShareSearch.longestMs, retryAt: search.nextRequestAt,
                 else: try .refused(refusal)
-            ) { [search] (owner: inout Owner, tx) in try spending(&owner, &tx, search, refusals, attempt) }
+            ) { [search] (owner: inout Owner, tx) in try spending(&owner, &tx, search, noteRefusal, attempt) }
         }
     }
 }

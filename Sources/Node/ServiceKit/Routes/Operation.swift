@@ -143,7 +143,7 @@ package struct Operation: Sendable {
 
     /// The service whose index this list route reads, if that is not the route's own service. A request waits until
     /// that service has indexed all earlier writes.
-    package var listSource: (any Service.Type)?
+    package var listSource: ServiceType?
     /// For a stream of an adapter: returns the exchange that runs for as long as the stream is open.
     package var companion: (@Sendable (RequestParameters) -> Exchange?)?
 

@@ -117,7 +117,7 @@ package struct Response<Body: JSONRepresentable> {
     /// A wait for a handler that must not run twice, because it has written something or keeps state between runs. The
     /// core calls `next` instead, when a key changes and at `retryAt`. Unless `isLongPoll`, the wait continues if the
     /// client closes its sending side.
-    package static func wait<Owner: Service>(
+    package static func wait<Owner: Service & ~Copyable>(
         for keys: WaitKey..., ms: Int, retryAt: Instant? = nil, isLongPoll: Bool = false,
         else timeout: @escaping @autoclosure () throws -> Self,
         then next: @escaping @Sendable (inout Owner, inout Transaction) throws -> Self

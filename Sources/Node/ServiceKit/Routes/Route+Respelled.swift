@@ -1,10 +1,10 @@
 import Engine
 import JSON
 
-extension Route {
+extension Route where Owner: ~Copyable {
     /// An adapter's copy of a route. It has the same input, grants and handler, but renames the fields of responses
     /// (`FieldMapping`).
-    package init<Native>(_ route: Route<Native>, under prefix: String, tag: Tag, spelling: FieldMapping) {
+    package init<Native: ~Copyable>(_ route: Route<Native>, under prefix: String, tag: Tag, spelling: FieldMapping) {
         guard case .parsed(let parse) = route.handler else { preconditionFailure("a direct handler responds itself") }
         let schema = route.operation.statuses.first { $0.code < 300 }?.schema ?? .any
         var operation = route.operation

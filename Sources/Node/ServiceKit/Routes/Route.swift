@@ -11,7 +11,7 @@ import JSON
 /// Before the handler runs, the core has authenticated the caller, checked `needs`, waited for the request's
 /// `Hypha-Clock`, refused a write that the node cannot take, and read `Input` from the path, query, headers and body.
 /// `Operation.init` describes the parameters.
-package struct Route<Owner: Service>: Sendable {
+package struct Route<Owner: Service & ~Copyable>: Sendable {
     package private(set) var operation: Operation
     package let handler: Handler
 
@@ -120,7 +120,7 @@ extension Operation {
 ///
 /// It can wait and be forwarded like a route, and often shares its handler with one. An error is sent as
 /// `{"type":"error","ref":…,"code":…,"message":…}`.
-package struct Command<Owner: Service>: Sendable {
+package struct Command<Owner: Service & ~Copyable>: Sendable {
     package let signature: CommandSignature
     package let handler: Handler
 
@@ -243,7 +243,7 @@ package struct Coordinator: Sendable {
 /// The receiving node forwards the request, and responds once it has applied the coordinator's writes. It retries until
 /// it gets a decision; the coordinator caches its decisions, so a retry does not run the handler again. If the
 /// coordinator dies before it responds, its successor does run the handler again, so the handler must be idempotent.
-package struct Coordination<Owner: Service, Input: JSONRecord, Output: JSONRepresentable>: Sendable {
+package struct Coordination<Owner: Service & ~Copyable, Input: JSONRecord, Output: JSONRepresentable>: Sendable {
     package typealias Locate = @Sendable (inout Owner, Input, inout Transaction) throws -> Coordinator?
     package typealias Confirm =
         @Sendable (inout Owner, Input, _ proposal: JSONValue, inout Transaction) throws -> Response<Output>?
@@ -278,7 +278,7 @@ package protocol Invocation: Sendable {
     func confirm(_ proposal: JSONValue, _ tx: inout Transaction) throws(NodeError) -> Outcome?
 }
 
-private struct BoundHandler<Owner: Service, Input: JSONRecord, Output: JSONRepresentable>: Invocation {
+private struct BoundHandler<Owner: Service & ~Copyable, Input: JSONRecord, Output: JSONRepresentable>: Invocation {
     let input: Input
     let coordination: Coordination<Owner, Input, Output>?
     let handler: @Sendable (inout Owner, Input, RawSpan, inout Transaction) throws -> Response<Output>

@@ -175,7 +175,7 @@ struct ChatFaultTests {
                 held.count == 1_000 && held.last == id(999), "the reserve keeps the messages that the log has evicted")
             #expect(world.unread(i, "o") == 99)
             #expect(
-                world.nodes[i].core.service(Chats.self).index.messageCount <= 2
+                world.nodes[i].core[Chats.self].index.messageCount <= 2
                     * world.nodes[i].engine.cluster.log.heldEntries
                     + 4_097)
         }

@@ -236,7 +236,7 @@ struct ChatTests {
         world.postMessage(0, "a", 1, in: "g4")
         world.group(0, "g2", ["a"])
         #expect(world.messageIDs(as: "a", in: "g2").isEmpty, "a re-created chat has no old messages")
-        #expect(world.nodes[0].core.service(Chats.self).index.count == 5 && world.metric(0, "chats") == 5)
+        #expect(world.nodes[0].core[Chats.self].index.count == 5 && world.metric(0, "chats") == 5)
     }
 
     @Test("have details that a patch can change")

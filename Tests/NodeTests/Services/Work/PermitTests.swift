@@ -102,7 +102,7 @@ struct PermitTests {
         world.run(milliseconds: 1_100)
         for task in ["a", "b"] { act("complete", task, try claim(task)) }
         world.run(milliseconds: 1_000)
-        for node in world.nodes { #expect(node.core.service(Permits.self).all.isEmpty) }
+        for node in world.nodes { #expect(node.core[Permits.self].all.isEmpty) }
     }
 
     @Test("A cancelled task keeps its key until its agent has stopped, or for ten seconds", arguments: [false, true])

@@ -12,7 +12,7 @@ import ServiceKit
 ///
 /// NATS clients close their connection permanently after an unknown `-ERR`, so every error here starts with a text that
 /// nats-server also sends.
-package struct Subjects: Service {
+package struct Subjects: Service, ~Copyable {
     static let maximumSubscriptions = 10_000
     /// The limit for all clients of this node together.
     private static let maximumNodeSubscriptions = 500_000

@@ -12,7 +12,7 @@ import Soorma
 /// A stream consumes one queue group for each of its topics. SDKs do not acknowledge events, so the service infers
 /// which events they have finished (`InFlightEvents`). `apply` and `notice` only collect changes; `background` does
 /// all the work.
-package struct SoormaEvents: Service {
+package struct SoormaEvents: Service, ~Copyable {
     static let groupPrefix = "soorma/"
     /// Delivery to a client pauses while it has this many unread bytes.
     static let maximumOwedBytes = 1 << 20

@@ -10,7 +10,7 @@ import Soorma
 ///
 /// A tenant's administrator delegates its own access: its key holds the grants that it hands out, and a new token
 /// inherits the issuer's denials and expiry. It is a child of the key, so it also ends with the key.
-package struct SoormaIdentity: Service {
+package struct SoormaIdentity: Service, ~Copyable {
     package static let declarations = Declarations(
         reportedFields: [.principal: .all],
         limits: [principals])

@@ -9,7 +9,7 @@ import SoormaEvents
 
 /// Soorma's memory service: documents addressed by tenant and id (docs/compatibility/soorma-memory.md), and searchable
 /// texts (docs/compatibility/soorma-recall.md).
-package struct SoormaMemory: Service {
+package struct SoormaMemory: Service, ~Copyable {
     package static let routes =
         taskContextRoutes + planContextRoutes + planRoutes + workingRoutes + knowledgeRoutes + interactionRoutes
         + procedureRoutes + [erasureRoute]

@@ -5,7 +5,7 @@ import Soorma
 import Workflows
 
 /// Runs a `Plan` of Soorma's SDK as a workflow (docs/compatibility/soorma.md).
-package struct SoormaPlans: Service {
+package struct SoormaPlans: Service, ~Copyable {
     package static let routes: [Route<Self>] = [
         Route(
             .post, "/v1/plans/execute", "Run a plan as a workflow",

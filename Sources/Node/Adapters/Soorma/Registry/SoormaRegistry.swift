@@ -8,7 +8,7 @@ import Soorma
 
 /// Soorma's registry (docs/compatibility/soorma-registry.md). Agents are shared with all other protocols; event types
 /// and schemas are stored in the registry's own documents.
-package struct SoormaRegistry: Service {
+package struct SoormaRegistry: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.eventType, .schema], reportedFields: [.eventType: .all, .schema: .all],
         limits: [

@@ -6,7 +6,7 @@ import SoormaMemory
 
 /// Soorma's tracker (docs/compatibility/soorma-tracker.md). It stores nothing: plan reports are computed from plan
 /// documents, task contexts and events.
-package struct SoormaTracker: Service {
+package struct SoormaTracker: Service, ~Copyable {
     /// Plans by parent plan.
     private var plans = DocumentIndex(.plan) { key, field, value, terms in
         guard field.isEqual(to: "parentPlanId") else { return }

@@ -5,7 +5,7 @@ import ServiceKit
 
 /// The API for posting, reading and subscribing to events, both those in a scope (the SEMP protocol) and those on a
 /// topic (the bus). The engine stores events for its own use, so this service has no state.
-package struct Events: Service {
+package struct Events: Service, ~Copyable {
     package init() {}
 
     static func post(_ parameters: RequestParameters, _ body: RawSpan, _ tx: inout Transaction) throws(NodeError) {

@@ -6,14 +6,16 @@ import ServiceKit
 
 /// Direct messages between agents (docs/reference/agents.md). Any node accepts a message, and every node pushes it to
 /// the receiver's local connections. It stays in the receiver's mailbox until a client takes it, at any node.
-package struct Mailboxes: Service {
+package struct Mailboxes: Service, ~Copyable {
     package static let declarations = Declarations(limits: [limit])
     static let limit = CountLimit(
         "mailboxes", MailboxIndex.maximum, ceiling: MailboxIndex.maximum, of: [.mailbox],
         remedy:
             "a message to a new name opens one, so close an unused one, as its only sender, its agent or an operator, with "
             + "DELETE /api/bus/mailbox/{agent_id}")
-    package static let reconcilers = [Reconciler<Self>(\.retired.queue, decide: { try $0.checkRetired($1, &$3) })]
+    package static let reconcilers = [
+        Reconciler<Self>(queue: { $1(&$0.retired.queue) }, decide: { try $0.checkRetired($1, &$3) })
+    ]
 
     typealias Messages = [Encoded<Message>]
 

@@ -169,7 +169,7 @@ extension Queues {
     /// Deletes temporary groups that had no consumer for an hour.
     mutating func deleteIdleGroups(_ tx: inout Transaction) {
         let idle = idleGroups(tx.now)
-        let areThereMore = groups.keys.contains(where: isTemporary)
+        let areThereMore = groups.keys.contains { isTemporary($0) }
         idleDue = areThereMore ? tx.now.advanced(milliseconds: Self.idleCheckMs) : nil
         for (since, name) in idle where since.advanced(milliseconds: Self.longestIdleMs) <= tx.now {
             guard tx.cluster.coordinator(of: Self.document(name), preferred: nil) == tx.cluster.me else { continue }

@@ -18,7 +18,7 @@ extension DocumentKind {
 /// the events that its own clients hold. They exchange `GroupMessage`s, within a node and between nodes.
 ///
 /// `apply` and `notice` only record changes; `background` does all the work.
-package struct Queues: Service {
+package struct Queues: Service, ~Copyable {
     package static let declarations = Declarations(
         reportedFields: [.group: .only(["options"])],
         limits: [limit])

@@ -10,7 +10,7 @@ import ServiceKit
 ///
 /// Thousands of requests can share a correlation id, and each is itself an event with that id. So a request waits on
 /// the combination of topic, correlation id and type, and receives the reply's position instead of searching the log.
-package struct Replies: Service {
+package struct Replies: Service, ~Copyable {
     private static let timeouts = JSONType<Int>.integer(1...600_000)
     private static let sweepMs: UInt64 = 1_000
 

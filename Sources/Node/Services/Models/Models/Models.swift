@@ -12,19 +12,20 @@ import Spending
 /// cluster's `Limits`, reserves the cost in `Spending`, and relays the response. If a provider fails before the first
 /// token, the call moves to the next route. The gateways hold the providers' keys, and do all parsing and translation;
 /// the node only copies bytes.
-package struct Models: Service {
+package struct Models: Service, ~Copyable {
     package static let declarations = Declarations(
         limits: [SettingKind.limits.limit],
         managementKinds: [.modelLimit, .lockedModelLimit, .modelCharge])
 
     package static let reconcilers = [
         Reconciler<Self>(
-            \.permits,
+            queue: { $1(&$0.permits) },
             index: { (models, id, tx) in
                 models.isDirty = true
                 return try models.limits.load(id, tx) ? .undecided(id) : .settled(.onChange)
             }, decide: { (models, id: Name, _, tx) in try models.limits.end(id, &tx) }),
-        Reconciler<Self>(\.charges, decide: { (models, id, _, tx) in try models.checkCharge(id, &tx) }),
+        Reconciler<Self>(
+            queue: { $1(&$0.charges) }, decide: { (models, id, _, tx) in try models.checkCharge(id, &tx) }),
     ]
 
     static let maximumCalls = 10_000

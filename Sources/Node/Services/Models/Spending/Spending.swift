@@ -10,7 +10,7 @@ import ServiceKit
 /// Before a provider is called, the most that the call can cost is reserved from this node's share of each budget that
 /// covers it (`Shares`). If that share is too small, the node requests more from its peers. The unused part is refunded
 /// when the call ends. After a crash, the reservation is settled from its `Hold`.
-package struct Spending: Service {
+package struct Spending: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.spend, .earlierSpend],
         limits: [SettingKind.budgets.limit, SettingKind.prices.limit],
@@ -20,15 +20,16 @@ package struct Spending: Service {
     package static let topic = "hypha.model_calls"
 
     package static let reconcilers = [
-        Reconciler<Self>(\.slotChecks, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
+        Reconciler<Self>(queue: { $1(&$0.slotChecks) }, decide: { (service, _, _, tx) in try service.checkSlots(&tx) }),
         Reconciler<Self>(
-            \.ledgers,
+            queue: { $1(&$0.ledgers) },
             decide: { (service, key, dueMs, tx) in
                 dueMs == nil && service.isChecked(key, tx) ? .unchanged : try service.checkLedger(key, &tx)
             }),
-        Reconciler<Self>(\.days, decide: { (service, day, _, tx) in try service.checkDay(day, &tx) }),
+        Reconciler<Self>(queue: { $1(&$0.days) }, decide: { (service, day, _, tx) in try service.checkDay(day, &tx) }),
         Reconciler<Self>(
-            \.prices, index: { (service, model, tx) in .settled(try service.clusterPrices.load(model, tx)) },
+            queue: { $1(&$0.prices) },
+            index: { (service, model, tx) in .settled(try service.clusterPrices.load(model, tx)) },
             decide: { (_, _: Void, _, _) in .onChange }),
     ]
 

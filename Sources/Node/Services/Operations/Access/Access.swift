@@ -8,7 +8,7 @@ import ServiceKit
 ///
 /// Tokens and roles are documents, so they are replicated and persisted like all other data. A change takes effect on
 /// each node as soon as the node applies it. Open streams and waiting requests are then checked again.
-package struct Access: Service {
+package struct Access: Service, ~Copyable {
     package static let declarations = Declarations(
         reportedFields: [.access: .all], revocations: revocations, limits: [TokenIndex.limit],
         managementKinds: [.access])

@@ -8,7 +8,7 @@ import ServiceKit
 ///
 /// The node that receives the request polls its peers over the peer links, so the client does not have to reach them.
 /// One poll is a *round*. It ends when all polled peers have responded, or after a timeout.
-package struct Console: Service {
+package struct Console: Service, ~Copyable {
     /// The timeout of a round, in milliseconds.
     private static let timeoutMs: UInt64 = 700
     private static let roundEnded = WaitKey.condition("views", "")

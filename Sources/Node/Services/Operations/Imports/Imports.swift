@@ -13,7 +13,7 @@ extension DocumentKind {
 ///
 /// Each line is compared with the current state, so an import has no session, and can be repeated from any point. The
 /// services decide about their own documents (`ExportRule`).
-package struct Imports: Service {
+package struct Imports: Service, ~Copyable {
     package static let declarations = Declarations(containerKinds: [.imported])
 
     /// The kinds that belong to no other service.

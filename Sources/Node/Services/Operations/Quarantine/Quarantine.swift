@@ -15,7 +15,7 @@ import ServiceKit
 /// |---|---|
 /// | `death/<id>` | the name of the node that died, or `null` once an operator has released the document |
 /// | `announced` | `true` once `document.quarantined` was published |
-package struct Quarantine: Service {
+package struct Quarantine: Service, ~Copyable {
     private static let fatalDeaths = 2
     private static let died = Table<String?>(.quarantine, "death", .nullable(.text))
     private static let announced = Stored(.quarantine, "announced", .bool)

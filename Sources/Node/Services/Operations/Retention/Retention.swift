@@ -12,7 +12,7 @@ import ServiceKit
 ///
 /// Each node decides for itself, from replicated policies and replicated progress. One node also records each
 /// deletion in the log, and counts and announces dropped events.
-package struct Retention: Service {
+package struct Retention: Service, ~Copyable {
     package static let declarations = Declarations(limits: limits.map(\.value), evictsBlocks: true)
 
     /// The number of events that one event loop iteration tracks, evicts or sweeps.

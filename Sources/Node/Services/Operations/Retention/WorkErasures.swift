@@ -8,7 +8,7 @@ import ServiceKit
 ///
 /// One node does this, in an `ErasureSearch` for all waiting records together. It searches at once, and again when it has
 /// all writes from before the deletion, because a partition may have hidden some. Only then does it remove the record.
-package struct WorkErasures: Service {
+package struct WorkErasures: Service, ~Copyable {
     package static let declarations = Declarations(containerKinds: [WorkErasure.kind])
     package static let exports: [ExportRule] = [.omitted(WorkErasure.kind, "it would delete the events of other work")]
     package static let background: [BackgroundWork<Self>] = [.decide(wake: { $0.wake }) { $0.advance(&$1) }]

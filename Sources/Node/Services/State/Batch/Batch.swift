@@ -8,7 +8,7 @@ import ServiceKit
 ///
 /// The engine groups the log entries of one request. A batch stages its writes, and commits them if none was refused.
 /// Each write goes through the same function as the equivalent standalone request.
-package struct Batch: Service {
+package struct Batch: Service, ~Copyable {
     static let maximumWrites = 1_000
     /// The same limit as for an event that is posted on its own.
     private static let maximumEventBytes = 1 << 20

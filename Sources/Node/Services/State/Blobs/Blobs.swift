@@ -12,7 +12,7 @@ import ServiceKit
 /// refused, so that a poster cannot fill a worker's share with those. Other callers' references do not end it, since they
 /// may be gone before the uploader writes its own. An expiry names the write that it ends, so it cannot end a concurrent
 /// upload of the same bytes.
-package struct Blobs: Service {
+package struct Blobs: Service, ~Copyable {
     private static let kind = DocumentKind(rawValue: "upload")
 
     private var uploads = ReconcileQueue(kind)
@@ -26,7 +26,7 @@ package struct Blobs: Service {
 
     package static let declarations = Declarations(containerKinds: [kind], limits: [.blobs])
     package static let reconcilers: [Reconciler<Self>] = [
-        Reconciler(\.uploads, decide: { _, key, _, tx in try expireUploads(key, &tx) })
+        Reconciler(queue: { $1(&$0.uploads) }, decide: { _, key, _, tx in try expireUploads(key, &tx) })
     ]
 
     package static let interests = Interests(occurrences: [.blobs])

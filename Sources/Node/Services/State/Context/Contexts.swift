@@ -8,10 +8,10 @@ import ServiceKit
 /// `{value, agent_id, at}`. Every change is published on the namespace's topic, and these events form its history.
 ///
 /// Conditional writes go to the key's coordinator. All other writes run on the node that received the request.
-package struct Contexts: Service {
+package struct Contexts: Service, ~Copyable {
     var expiries = ReconcileQueue(.contextExpiry)
 
-    package static let reconcilers = [Reconciler<Self>(\.expiries, decide: { try $0.expire($1, &$3) })]
+    package static let reconcilers = [Reconciler<Self>(queue: { $1(&$0.expiries) }, decide: { try $0.expire($1, &$3) })]
     package static let declarations = Declarations(
         containerKinds: [.context, .contextExpiry], erasableKinds: [.context],
         reportedFields: [.context: .all], reports: [Report(SystemTopic.contextPrefix, on: .context, .restOfTopic)],

@@ -8,7 +8,7 @@ import ServiceKit
 ///
 /// Each graph node is a document, with one field for its type, one for each field of its data, and one for each edge.
 /// Concurrent changes to different fields are both kept, even across a partition. Within a field, the last write wins.
-package struct Graph: Service {
+package struct Graph: Service, ~Copyable {
     /// The id of the written node, and the response's status and stamp.
     package typealias Written = (id: UUID, reply: Reply)
 

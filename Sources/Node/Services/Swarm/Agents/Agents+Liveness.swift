@@ -24,7 +24,8 @@ extension Agents {
 
     /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.
     package mutating func list<Item>(
-        _ filter: AgentFilter, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
+        _ filter: AgentFilter, _ tx: inout Transaction,
+        _ show: (borrowing Agents, AgentView, inout Transaction) throws -> Item
     ) throws(NodeError) -> Response<[Item]> {
         index.refresh(tx.documents)
         // An agent can become absent without a write, so liveness is not a search term and is checked for each agent.
@@ -81,7 +82,8 @@ extension Agents {
 
     /// Finds the least busy agent with a capability, and renders it with `show`.
     package mutating func leastBusy<Item>(
-        _ query: LeastBusyQuery, _ tx: inout Transaction, _ show: (Agents, AgentView, inout Transaction) throws -> Item
+        _ query: LeastBusyQuery, _ tx: inout Transaction,
+        _ show: (borrowing Agents, AgentView, inout Transaction) throws -> Item
     ) throws -> Response<Load<Item>> {
         index.refresh(tx.documents)
         let liveness = Liveness(index, tx)
@@ -101,7 +103,7 @@ extension Agents {
     /// Agents that are not busy rank first, then those with the fewest claimed tasks, waiting messages and total
     /// messages. Ties are broken by `key`, in the same way at every node.
     private mutating func leastBusy(
-        _ query: LeastBusyQuery, _ liveness: Liveness, _ tasks: Tasks, _ mailboxes: inout Mailboxes,
+        _ query: LeastBusyQuery, _ liveness: Liveness, _ tasks: borrowing Tasks, _ mailboxes: inout Mailboxes,
         _ tx: borrowing Transaction
     ) -> (id: Name, load: Rank)? {
         let (capability, busy) = (query.capability, index.term(.status, Name(AgentStatus.busy)))

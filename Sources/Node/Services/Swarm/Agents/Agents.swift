@@ -11,7 +11,7 @@ import Tasks
 /// Each registered agent is one replicated document, `agent/<id>`, from which its manifest and public profile are
 /// rendered. Every element of a set is a separate field, so concurrent updates merge (`Manifest.swift`).
 /// Searches use an `AgentIndex` that each node derives from the documents.
-package struct Agents: Service {
+package struct Agents: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.capability, .reputation],
         reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered", "connected"])],
@@ -31,7 +31,8 @@ package struct Agents: Service {
 
     package static let reconcilers = [
         Reconciler<Self>(
-            \.reputations, decide: { try RetiredMark.reconcile($1, in: &$0.reputations, &$3) { _ in true } })
+            queue: { $1(&$0.reputations) },
+            decide: { try RetiredMark.reconcile($1, in: &$0.reputations, &$3) { _ in true } })
     ]
 
     private var reputations = ReconcileQueue(.reputation)

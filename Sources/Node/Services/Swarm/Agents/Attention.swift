@@ -5,7 +5,7 @@ import JSON
 import ServiceKit
 
 /// Attention queues (docs/reference/agents.md): each agent has a queue of dialogues, most urgent first.
-package struct Attention: Service {
+package struct Attention: Service, ~Copyable {
     package static let declarations = Declarations(reportedFields: [.attention: .all])
 
     /// The size limit of an agent's queue. Each request reads all of it.

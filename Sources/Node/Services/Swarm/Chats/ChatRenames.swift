@@ -7,11 +7,11 @@ import ServiceKit
 ///
 /// Readers do not wait for the mark (`ChatIdentity`). It only keeps a renamed chat from getting its old id back when the
 /// holder is deleted.
-package struct ChatRenames: Service {
+package struct ChatRenames: Service, ~Copyable {
     package static let declarations = Declarations(containerKinds: [.chatID])
     package static let exports: [ExportRule] = [.omitted(.chatID, "the import of a chat lists it under its id again")]
     package static let reconcilers: [Reconciler<Self>] = [
-        Reconciler(\.ids) { _, id, _, tx in try settle(id, &tx) }
+        Reconciler(queue: { $1(&$0.ids) }) { _, id, _, tx in try settle(id, &tx) }
     ]
 
     private var ids = ReconcileQueue(.chatID)

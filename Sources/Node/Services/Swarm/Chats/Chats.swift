@@ -11,7 +11,7 @@ import ServiceKit
 /// side of a partition. Such messages are kept, but only admins see them. Requests are served from a `ChatIndex` that
 /// each node derives from the documents and the log. `ChatIdentity` tells chats with one id apart, and `Turns` decides
 /// who may speak.
-package struct Chats: Service {
+package struct Chats: Service, ~Copyable {
     /// A chat member: its participant number and its role.
     typealias Member = (participant: Int, role: ChatRole)
 

@@ -8,7 +8,7 @@ import ServiceKit
 ///
 /// Agents report outcomes as rewards and penalties through `Events`, and the engine counts them (`RankingTable`), so this
 /// service has no state.
-package struct Rankings: Service {
+package struct Rankings: Service, ~Copyable {
     private static let tag = Tag("Rankings", label: "signals", readsAgent: false)
     private static let notUpgraded = "The upgrade from release 0.3.0 is not finished."
     private static let maximumPatterns = 1_000

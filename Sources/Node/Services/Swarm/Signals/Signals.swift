@@ -9,7 +9,7 @@ import ServiceKit
 /// Signals cannot be written directly. Agents post SEMP events through `Events`, and the engine applies those to the
 /// signals (`SignalState`), so this service has no state. Watching signals is an option of the command `subscribe`, which
 /// `Events` also handles.
-package struct Signals: Service {
+package struct Signals: Service, ~Copyable {
     /// The size of a signal with short names, as JSON.
     private static let usualBytes = 256
 

@@ -10,14 +10,15 @@ import ServiceKit
 /// A vote is a document with one field per agent, so each agent has one ballot even if it votes on several sides of a
 /// partition. The coordinator closes the vote at the deadline. Ballots cast in time on another side of a partition
 /// count when they arrive.
-package struct Votes: Service {
+package struct Votes: Service, ~Copyable {
     package static let declarations = Declarations(
         reports: [Report(topic, on: .cluster, .fixed("votes"))],
         limits: [CountLimit("votes", maximum, of: [.vote], remedy: "votes are deleted a week after they end, so wait")],
         lifetimes: [.vote: "votes and ballots, which count until a week after the vote ends"])
     package static let reconcilers: [Reconciler<Self>] = [
         Reconciler(
-            \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) })
+            queue: { $1(&$0.documents) }, feedsLists: true, index: { try $0.load($1, $2) },
+            decide: { try $0.decide($1, $2, &$3) })
     ]
 
     private static let topic = "hypha.votes"

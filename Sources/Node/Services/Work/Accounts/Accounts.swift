@@ -14,12 +14,12 @@ extension DocumentKind {
 ///
 /// The debit and the credit of a transfer are written together, so credits are conserved. Only grants by operators
 /// create credits, and only the reversal of a duplicate grant destroys them.
-package struct Accounts: Service {
+package struct Accounts: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.account], reports: [Report(topic, on: .agent)])
     package static let reconcilers = [
         Reconciler<Self>(
-            \.documents,
+            queue: { $1(&$0.documents) },
             index: { (accounts, agent, tx) -> Reconciler<Self>.Finding<Name> in
                 try accounts.checkBalance(of: agent, tx)
                 return .undecided(agent)
@@ -27,7 +27,7 @@ package struct Accounts: Service {
             decide: { accounts, agent, _, tx in
                 try RetiredMark.reconcile(agent, in: &accounts.documents, &tx) { try isEmpty(agent, $0) }
             }),
-        Reconciler<Self>(\.payments, decide: { try $0.checkPayment($1, &$3) }),
+        Reconciler<Self>(queue: { $1(&$0.payments) }, decide: { try $0.checkPayment($1, &$3) }),
     ]
     /// The topic on which nodes publish credits and debits. The correlation id of each event is the agent's name.
     static let topic = "hypha.accounts"
@@ -257,7 +257,7 @@ package struct Accounts: Service {
         }
         guard to != from else { throw NodeError.invalid(field: "to", "must differ from the paying agent") }
         let (id, terms) = (transfer.payment.id, PaymentTerms(payer: from, payee: to, amount: amount, note: note))
-        return try .spending(&self, &tx, refusals: \Self.refused) { accounts, tx in
+        return try .spending(&self, &tx, noteRefusal: { $0.refused += 1 }) { accounts, tx in
             if try !Self.isKnown(id, terms, tx) {
                 for agent in [from, to] { try tx.agents.check(agent) }
                 try Self.checkMayEarn(amount, to, tx)

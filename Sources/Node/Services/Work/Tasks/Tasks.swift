@@ -10,7 +10,7 @@ import ServiceKit
 /// Clients post tasks, each as a document, and a `WorkSource` offers more inside its own documents. This service treats
 /// both alike. The document's coordinator matches a task with a worker (`Workers`) and decides about its claims
 /// (`TaskDecider`). The node to which the agent is connected sees the claim in the log, and sends the task.
-package struct Tasks: Service {
+package struct Tasks: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [Attachments.kind],
         reportedFields: [
@@ -34,10 +34,11 @@ package struct Tasks: Service {
         ], movingKinds: [.task])
     package static let reconcilers = [
         Reconciler<Self>(
-            \.documents, feedsLists: true, index: { try $0.load($1, $2) },
+            queue: { $1(&$0.documents) }, feedsLists: true, index: { try $0.load($1, $2) },
             decide: { try $0.decide(loaded: $1, $2, &$3) }),
         permitReconciler,
-        Reconciler<Self>(\.attachments, decide: { _, key, _, tx in try Attachments.reconcile(key, &tx) }),
+        Reconciler<Self>(
+            queue: { $1(&$0.attachments) }, decide: { _, key, _, tx in try Attachments.reconcile(key, &tx) }),
     ]
     /// The topic of `TaskEvent`s.
     package static let topic = "hypha.tasks"
@@ -466,7 +467,7 @@ package struct Tasks: Service {
         .serve(wake: { $0.hasInputs ? Instant(microseconds: 0) : nil }) { $0.serveWorkers(&$1) },
         .decide(wake: { $0.workers.assignmentDue }) { $0.assignWaiting(&$1) },
         .record(wake: { $0.outputs.values.map(\.due).min() }) { if !$0.outputs.isEmpty { $0.flushOutputs(&$1) } },
-        DetailMover.work(\Self.mover) { try $0.summaryToMove($1, &$2) },
+        DetailMover.work(mover: { $1(&$0.mover) }) { try $0.summaryToMove($1, &$2) },
     ]
 
     /// Queues the tasks that are affected by their source or by their agents.

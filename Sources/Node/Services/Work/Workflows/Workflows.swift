@@ -12,16 +12,19 @@ import Tasks
 /// An execution is a document, and its state is a function of the fields (`Execution`). Its coordinator starts
 /// children, times waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks`
 /// (`StepSource`). After its end, its fields move to a blob, and only an `ExecutionSummary` stays in memory.
-package struct Workflows: Service {
+package struct Workflows: Service, ~Copyable {
     package static let reconcilers = [
-        reconciler(ofOwned: .workflow, \.definitions) { (service, name, _, tx) in try service.collect(name, &tx) },
-        reconciler(ofOwned: .schedule, \.schedules) { try $0.checkSchedule($1, $2, &$3) },
-        Reconciler<Self>(\.histories, decide: { try $0.checkHistory($1, &$3) }),
+        reconciler(ofOwned: .workflow, queue: { $1(&$0.definitions) }) { (service, name, _, tx) in
+            try service.collect(name, &tx)
+        },
+        reconciler(ofOwned: .schedule, queue: { $1(&$0.schedules) }) { try $0.checkSchedule($1, $2, &$3) },
+        Reconciler<Self>(queue: { $1(&$0.histories) }, decide: { try $0.checkHistory($1, &$3) }),
         executionReconciler, callerReconciler,
     ]
 
     private static let executionReconciler = Reconciler<Self>(
-        \.documents, feedsLists: true, index: { try $0.load($1, $2) }, decide: { try $0.decide($1, $2, &$3) })
+        queue: { $1(&$0.documents) }, feedsLists: true, index: { try $0.load($1, $2) },
+        decide: { try $0.decide($1, $2, &$3) })
 
     package static let declarations = Declarations(
         reportedFields: [.execution: .only([ExecutionField.termsPrefix]), .workflow: .only(["current", "current/"])],
@@ -666,7 +669,7 @@ package struct Workflows: Service {
             if !service.documents.isIdle { executionReconciler.run(&service, &tx) }
             service.archivedWaits.advance(&tx)
         },
-        DetailMover.work(\Self.mover) { service, key, tx in try service.summary(toMove: key, tx)?.json },
+        DetailMover.work(mover: { $1(&$0.mover) }) { service, key, tx in try service.summary(toMove: key, tx)?.json },
         .index(wake: { $0.nextSweep }) { $0.sweep($1) },
     ]
 

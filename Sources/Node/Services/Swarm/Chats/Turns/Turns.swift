@@ -9,7 +9,7 @@ import ServiceKit
 ///
 /// The turns of a chat are stored in one document, whose coordinator decides which agent has the turn (`TurnDecider`).
 /// That document and the indexes of this service name a chat by its key (`ChatIdentity`).
-package struct Turns: Service {
+package struct Turns: Service, ~Copyable {
     private static let grantPrefix = TurnState.grantTable.prefix
 
     package static let declarations = Declarations(
@@ -17,7 +17,9 @@ package struct Turns: Service {
         interpretations: [.turn: { $0.withChatID }])
 
     package static let reconcilers: [Reconciler<Self>] = [
-        Reconciler(\.documents, index: { try $0.load($1, $2) }, decide: { try $0.decide($1.key, $1.state, $2, &$3) })
+        Reconciler(
+            queue: { $1(&$0.documents) }, index: { try $0.load($1, $2) },
+            decide: { try $0.decide($1.key, $1.state, $2, &$3) })
     ]
 
     private var documents = ReconcileQueue(.turn)

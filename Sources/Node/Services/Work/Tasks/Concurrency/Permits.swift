@@ -13,9 +13,11 @@ import ServiceKit
 ///
 /// The index follows each write at once, unlike that of a reconciler. A node that has taken over a queue (`Handover`)
 /// therefore knows every grant of its predecessor.
-package struct Permits: Service {
+package struct Permits: Service, ~Copyable {
     package static let declarations = Declarations(workKinds: [.permit])
-    package static let reconcilers = [Reconciler<Self>(\.changedQueues, decide: { $0.decide($1, &$3) })]
+    package static let reconcilers = [
+        Reconciler<Self>(queue: { $1(&$0.changedQueues) }, decide: { $0.decide($1, &$3) })
+    ]
     package static let background: [BackgroundWork<Self>] = [
         .serve { if $0.reload($1) { reconcilers[0].run(&$0, &$1) } }
     ]

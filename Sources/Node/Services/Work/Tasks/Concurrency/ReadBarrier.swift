@@ -13,7 +13,7 @@ import ServiceKit
 /// for a peer that takes too long, until that probe is complete.
 ///
 /// A probe is an empty frame. The response has the peer's log and the entry's sequence number, as varints.
-package struct ReadBarrier: Service {
+package struct ReadBarrier: Service, ~Copyable {
     private struct Peer: Sendable {
         /// This node has applied all that the peer had written at this time.
         var readUntil: Instant?

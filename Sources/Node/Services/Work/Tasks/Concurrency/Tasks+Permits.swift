@@ -11,7 +11,8 @@ extension Tasks {
     /// The pause between checks of work whose agents are stopping, in milliseconds.
     static let stoppingCheckMs: UInt64 = 250
 
-    static let permitReconciler = Reconciler<Self>(\.permitChecks, decide: { $0.review($1, timerMs: $2, &$3) })
+    static let permitReconciler = Reconciler<Self>(
+        queue: { $1(&$0.permitChecks) }, decide: { $0.review($1, timerMs: $2, &$3) })
 
     // MARK: - Starting
 

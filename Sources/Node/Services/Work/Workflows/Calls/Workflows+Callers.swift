@@ -14,7 +14,8 @@ extension Workflows {
     }
 
     static let callerReconciler = Reconciler<Self>(
-        \.callers, index: { try $0.review(caller: $1, $2) }, decide: { try $0.delete(obsolete: $1, &$3) })
+        queue: { $1(&$0.callers) }, index: { try $0.review(caller: $1, $2) },
+        decide: { try $0.delete(obsolete: $1, &$3) })
 
     /// Nil for a task that was deleted or cannot be read. For a posted task it uses `Tasks`, so `StepSource` must not
     /// call it.

@@ -8,10 +8,10 @@ extension Workflows {
     /// A reconciler for documents with an `Ownership`. Before `decide`, it notes the owners' tokens, and reports the
     /// callers who have lost the name in a merge.
     static func reconciler(
-        ofOwned kind: DocumentKind, _ queue: Reconciler<Self>.Queue,
+        ofOwned kind: DocumentKind, queue: @escaping Reconciler<Self>.Queue,
         decide: @escaping @Sendable (inout Self, Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
     ) -> Reconciler<Self> {
-        Reconciler<Self>(queue) { (service, name, tx) -> Reconciler<Self>.Finding<(Name, [Ownership])> in
+        Reconciler<Self>(queue: queue) { (service, name, tx) -> Reconciler<Self>.Finding<(Name, [Ownership])> in
             let owners = try Ownership.all(kind, name, tx)
             let tokens = owners.compactMap(\.author.token)
             service.ownerTokens[kind.name(name)] = tokens.isEmpty ? nil : tokens

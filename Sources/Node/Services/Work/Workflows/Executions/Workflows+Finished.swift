@@ -63,7 +63,8 @@ extension Workflows {
     /// - Parameter related: For an execution, the others whose details `element` reads.
     mutating func response<Element>(
         for page: Page<HybridTimestamp>, among keys: [Name]? = nil, _ tx: borrowing Transaction,
-        where isWanted: (Name, ExecutionIndex.Entry) -> Bool, related: (Self, Name) -> [Name] = { _, _ in [] },
+        where isWanted: (Name, ExecutionIndex.Entry) -> Bool,
+        related: (borrowing Self, Name) -> [Name] = { _, _ in [] },
         element: (inout Self, Name) throws -> Element?
     ) throws(NodeError) -> Response<[Element]> {
         var page = page
