@@ -21,7 +21,7 @@ protocol ServiceHost: AnyObject, Sendable {
 }
 
 /// A reconciler that is bound to its service.
-private struct BoundReconciler: Sendable {
+private final class BoundReconciler: Sendable {
     let withQueue: @Sendable ((inout ReconcileQueue) -> Void) -> Void
     let run: @Sendable (inout Transaction) -> Void
     let backlog: @Sendable () -> Int?
@@ -34,7 +34,7 @@ private struct BoundReconciler: Sendable {
 }
 
 /// Background work that is bound to its service.
-private struct BoundWork: Sendable {
+private final class BoundWork: Sendable {
     let level: BackgroundLevel
     let run: @Sendable (inout Transaction) -> Void
     let wake: @Sendable () -> Instant?
@@ -47,7 +47,7 @@ private struct BoundWork: Sendable {
 }
 
 /// The arrays are not generic, because each loop over a generic array looks up metadata, which costs more than the work
-/// of an idle service.
+/// of an idle service. Their elements are objects, so that a loop retains one reference instead of each closure.
 final class Host<Owner: Service & ~Copyable>: ServiceHost {
     private let entry: ServiceDirectory.Entry<Owner>
     private let reconcilers: [BoundReconciler]
@@ -88,12 +88,13 @@ final class Host<Owner: Service & ~Copyable>: ServiceHost {
     }
 
     func advance(at level: BackgroundLevel, _ tx: inout Transaction) -> Bool {
+        let meter = tx.meter
         for reconciler in reconcilers { reconciler.run(&tx) }
         for work in background where work.level <= level {
-            tx.meter.beginUnit()
+            meter.beginUnit()
             work.run(&tx)
         }
-        var hasWorkLeft = tx.meter.isExhausted
+        var hasWorkLeft = meter.isExhausted
         for reconciler in reconcilers { reconciler.withQueue { if $0.hasWork { hasWorkLeft = true } } }
         return hasWorkLeft
     }

@@ -93,8 +93,7 @@ extension Service where Self: ~Copyable {
     package static var exports: [ExportRule] { [] }
     package static func configure(_ services: ServiceDirectory) {}
     package static var interests: Interests { Interests() }
-    // An array literal would go through unspecialized generic code.
-    package var followedEvents: EventKinds { EventKinds(rawValue: 0) }
+    package var followedEvents: EventKinds { [] }
     package var followsEverything: Bool { false }
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {}
     package mutating func deliver(_ event: AppliedEvent, _ tx: inout Transaction) {}

@@ -34,11 +34,10 @@ package struct CountLimit: Sendable {
 
     package func value(_ settings: NodeSettings) -> Int { settings.countLimits[name] ?? standard }
 
-    func remedy(_ settings: NodeSettings) -> String {
-        value(settings) < ceiling ? "\(action), or start the nodes with a larger --limit \(name)=COUNT" : action
-    }
+    func remedy(_ settings: NodeSettings) -> String { level(used: 0, settings).remedy }
 
     package func level(used: Int, _ settings: NodeSettings) -> Level {
-        Level(name: name, used: used, limit: value(settings), remedy: remedy(settings))
+        let limit = value(settings)
+        return Level(name: name, used: used, limit: limit, remedy: action, canBeRaised: limit < ceiling)
     }
 }

@@ -4,10 +4,17 @@ package struct Level: Equatable, Sendable {
     package let name: String
     package let used: Int
     package let limit: Int
-    /// An instruction that makes room, such as "delete some with DELETE /api/chats/{id}".
-    package let remedy: String
+    private let action: String
+    private let canBeRaised: Bool
 
-    package init(name: String, used: Int, limit: Int, remedy: String) {
-        (self.name, self.used, self.limit, self.remedy) = (name, used, limit, remedy)
+    /// - Parameter canBeRaised: Whether `--limit` accepts a larger value for this name.
+    package init(name: String, used: Int, limit: Int, remedy: String, canBeRaised: Bool = false) {
+        (self.name, self.used, self.limit, action, self.canBeRaised) = (name, used, limit, remedy, canBeRaised)
+    }
+
+    /// An instruction that makes room, such as "delete some with DELETE /api/chats/{id}". It is built on demand, because
+    /// an idle node reads all levels every second.
+    package var remedy: String {
+        canBeRaised ? "\(action), or start the nodes with a larger --limit \(name)=COUNT" : action
     }
 }

@@ -101,4 +101,7 @@ package struct EventKinds: OptionSet, Sendable {
     package static let all = EventKinds(rawValue: .max)
 
     package init(_ kind: EventKind) { rawValue = 1 << kind.rawValue }
+
+    /// Other modules would call the default of `OptionSet` unspecialized, at 800 instructions for an empty literal.
+    package init(arrayLiteral elements: EventKinds...) { rawValue = elements.reduce(0) { $0 | $1.rawValue } }
 }
