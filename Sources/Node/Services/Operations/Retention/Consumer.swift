@@ -57,7 +57,9 @@ struct Consumers: ~Copyable {
                         queues: exchange(&queues, with: Queues()), mailboxes: exchange(&mailboxes, with: Mailboxes()),
                         workflows: exchange(&workflows, with: Workflows()))
                     let result = work(&all, &tx)
-                    (queues, mailboxes, workflows) = (all.queues, all.mailboxes, all.workflows)
+                    swap(&queues, &all.queues)
+                    swap(&mailboxes, &all.mailboxes)
+                    swap(&workflows, &all.workflows)
                     return result
                 }
             }
