@@ -17,7 +17,7 @@ from support.cluster import clean_environment, hypha_binary, poll
 from support.gateways import HELLO
 from support.quarantine import poisoned
 
-ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/api/context/{namespace}/watch"),
+ENDLESS = {("GET", "/api/stream"), ("GET", "/ws"), ("GET", "/ws/requests"), ("GET", "/api/context/{namespace}/watch"),
            ("GET", "/v1/events/stream"), ("GET", "/compat/aethermind/api/logs/stream"), ("GET", "/compat/aethermind/ws")}
 
 

@@ -7,6 +7,8 @@ import ServiceKit
 package enum ServerRoute: Sendable {
     /// The connection becomes a WebSocket. The server sends `firstCommand` on behalf of the client.
     case socket(firstCommand: String? = nil)
+    /// The connection becomes a WebSocket whose messages are HTTP requests and responses.
+    case requestSocket
     /// The connection becomes a WebSocket that sends back its messages, for conformance tests.
     case echo
     /// The client learns how to get a token (RFC 9728).
@@ -85,6 +87,12 @@ package enum ServerRoute: Sendable {
                 `unsubscribe`, `publish`, `request`, `ack`, `nack`, `send`, `take`, `identify` and `ping`.
                 """, tag: bus, traits: .stream,
             statuses: upgrade, input: SocketQuery.self, output: NoContent.self)
+        let requests = Operation(
+            .get, "/ws/requests", "Open a WebSocket for concurrent requests",
+            about: """
+                Each message is an HTTP request with the credential of the handshake. Each response is sent as soon as \
+                it is ready, with the number of its request in `Hypha-Request`.
+                """, tag: bus, traits: .stream, statuses: upgrade, output: NoContent.self)
         let dashboard = Operation(
             .get, Aethermind.prefix + "/ws", "Open a WebSocket that pushes executions and logs",
             tag: Tag("Aethermind", label: "ws", readsAgent: false), traits: .stream, statuses: upgrade,
@@ -122,7 +130,8 @@ package enum ServerRoute: Sendable {
                     output: ResourceMetadata.self),
                 .resourceMetadata
             ),
-            (socket, .socket()), (dashboard, .socket(firstCommand: #"{"type":"channels"}"#)), (ticket, .ticket),
+            (socket, .socket()), (requests, .requestSocket),
+            (dashboard, .socket(firstCommand: #"{"type":"channels"}"#)), (ticket, .ticket),
             (
                 file(
                     "/authority.pem", "Get the cluster's CA certificates as PEM", "text/plain",

@@ -54,6 +54,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private(set) var exchanges: AdapterExchanges!
     private(set) var transfers: ClientTransfers!
     private(set) var nats: NATSClients!
+    private var requestSockets: RequestSockets!
     private let node: NodeProperties
     let router: Router
     private var posts = PlainPosts()
@@ -80,6 +81,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         loop.add(self)
         exchanges = AdapterExchanges(loop, router, self)
         nats = NATSClients(self)
+        requestSockets = RequestSockets(self)
         transfers = ClientTransfers(self, connections: settings.connections)
         server = ClientServer(loop, handler: self, settings: settings)
         server.onResponses = { [unowned self] label, status, since, count in
@@ -187,6 +189,11 @@ final class ClientSide: ClientHandler, LoopObserver {
     func turnEnded(took: UInt64) {
         server.reportResponses()
         http.turnEnded(now: loop.now &+ took, took: took)
+    }
+
+    /// Counts a response that the `ClientServer` has not seen as one.
+    func countResponse(label: UInt8, status: UInt16, since: UInt64) {
+        http.answered(Int(label), status: status, since: since, turn: loop.now)
     }
 
     var metrics: ClientMetrics {
@@ -350,6 +357,17 @@ final class ClientSide: ClientHandler, LoopObserver {
             feed(.sessionOpened(SessionID(connection.rawValue), by: Credential(query.agent, identity)), RawSpan())
             guard let command else { return }
             return feed(.sessionText(SessionID(connection.rawValue)), Array(command.utf8).span.bytes)
+        case .requestSocket:
+            let identity = try authenticatedIdentity(connection, head, bytes, isStream: false)
+            guard try assign(connection, to: identity, for: request).kind != .unverified else {
+                let refusal = Refusal(error: accounts.refuse(identity))
+                if refusal.status == 401 { recordResponse(connection, status: 401) }
+                failures.abandoned(connection)
+                throw refusal
+            }
+            recordResponse(connection, status: 101)
+            if server.upgrade(connection, head, bytes) { requestSockets.opened(connection, by: identity) }
+            return
         case .echo:
             // Conformance tests send messages of 16 MiB.
             server.assign(connection, to: ClientAccount(.operator, name: ""))
@@ -455,6 +473,9 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan) {
         if echoes.contains(connection) { return server.send(connection, kind, bytes) }
+        if requestSockets.has(connection) {
+            return accounts.measure(for: server.account(of: connection)) { requestSockets.received(connection, bytes) }
+        }
         guard kind == .text else { return feed(.sessionBinary(SessionID(connection.rawValue)), bytes) }
         accounts.measure(for: server.account(of: connection)) {
             if bytes.contains("authenticate"), authenticate(connection, bytes) { return }
@@ -487,7 +508,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     func overran(_ connection: ConnectionID, mark: UInt64?) {
-        guard !echoes.contains(connection) else {
+        guard !echoes.contains(connection), !requestSockets.has(connection) else {
             return server.close(connection, code: 1013, reason: "too slow: read faster, then connect again")
         }
         guard !exchanges.has(connection) else { return server.close(connection, code: 1_013, reason: "") }
@@ -504,6 +525,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         forwardedSockets[connection] = nil
         if exchanges.has(connection) { return exchanges.end(connection) }
         if nats.has(connection) { return nats.closed(connection) }
+        if requestSockets.has(connection) { return requestSockets.closed(connection) }
         if relays.remove(connection) != nil {
             return feed(.requestAbandoned(RequestID(connection.rawValue)), RawSpan())
         }
@@ -563,7 +585,8 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     private func respond(_ request: RequestID, _ reply: Reply, _ bytes: RawSpan, _ body: Range<Int>) {
         guard !transfers.take(request, reply, bytes), !exchanges.take(request, reply, bytes, body) else { return }
-        let connection = ConnectionID(request.rawValue)
+        let multiplexed = requestSockets.take(request)
+        let connection = multiplexed?.connection ?? ConnectionID(request.rawValue)
         // The request got a plain response instead of a stream, so its companion exchange will not start.
         if !companions.isEmpty { companions[connection] = nil }
         recordResponse(connection, status: reply.status)
@@ -574,9 +597,15 @@ final class ClientSide: ClientHandler, LoopObserver {
         if let headers = reply.headers { add(headers, for: connection) }
         if reply.status == 401 { lines.add("WWW-Authenticate", "Bearer") }
 
+        let contentType = body.isEmpty ? nil : reply.content.type
+        if let multiplexed {
+            return requestSockets.respond(
+                to: multiplexed, status: reply.status, contentType: contentType, clock: bytes.extracting(tokens.clock),
+                lines, body: bytes.extracting(body))
+        }
         let headers = lines.bytes
         server.respond(
-            connection, status: reply.status, contentType: body.isEmpty ? nil : reply.content.type,
+            connection, status: reply.status, contentType: contentType,
             header: "Hypha-Clock", value: bytes.extracting(tokens.clock), headers: headers.span.bytes,
             body: bytes.extracting(body))
     }
@@ -597,6 +626,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private func drain() {
         for echo in echoes { server.close(echo, code: 1001, reason: "this node is shutting down") }
         exchanges.endStreams()
+        requestSockets.drain()
         server.drain()
     }
 }

@@ -1,0 +1,170 @@
+import CRDT
+import Engine
+import JSON
+import NodeCore
+import ServiceKit
+import Transport
+
+/// The connections to `/ws/requests`, on which each message is an HTTP request or a response.
+///
+/// Unlike with pipelining, a request that waits does not delay the responses to later ones. The core does not know
+/// these connections. It receives each request with the credential of the handshake, and treats it like any other.
+final class RequestSockets {
+    fileprivate final class Socket {
+        let connection: ConnectionID
+        let identity: Credential.Identity
+        var requestCount = 0
+        /// The number of requests that have no response yet.
+        var pendingCount = 0
+        /// Covers the causal tokens of all responses so far, so that the client needs to keep only the latest.
+        var clock = CompactVector()
+
+        init(_ connection: ConnectionID, _ identity: Credential.Identity) {
+            (self.connection, self.identity) = (connection, identity)
+        }
+    }
+
+    /// A request that has no response yet.
+    struct Pending {
+        fileprivate let socket: Socket
+        fileprivate let number: Int
+        fileprivate let receivedAt: UInt64
+        fileprivate var metricsLabel: UInt8 = 0
+
+        var connection: ConnectionID { socket.connection }
+    }
+
+    /// The same limit as for the pipelined requests of an HTTP connection.
+    private static let maximumPending = 256
+
+    private unowned let side: ClientSide
+    private var sockets: [ConnectionID: Socket] = [:]
+    private var pending: [RequestID: Pending] = [:]
+    private var isDraining = false
+    /// The response being written.
+    private var response: [UInt8] = []
+
+    init(_ side: ClientSide) { self.side = side }
+
+    func has(_ connection: ConnectionID) -> Bool { !sockets.isEmpty && sockets[connection] != nil }
+
+    func opened(_ connection: ConnectionID, by identity: Credential.Identity) {
+        sockets[connection] = Socket(connection, identity)
+    }
+
+    func closed(_ connection: ConnectionID) {
+        guard let socket = sockets.removeValue(forKey: connection), socket.pendingCount > 0 else { return }
+        let abandoned = pending.filter { $0.value.socket === socket }.keys.sorted { $0.rawValue < $1.rawValue }
+        for id in abandoned { pending[id] = nil }
+        for id in abandoned { side.feed(.requestAbandoned(id), RawSpan()) }
+    }
+
+    /// Closes each connection once its requests have their responses.
+    func drain() {
+        isDraining = true
+        for socket in sockets.values { closeIfDrained(socket) }
+    }
+
+    private func closeIfDrained(_ socket: Socket) {
+        guard isDraining, socket.pendingCount == 0 else { return }
+        side.server.close(socket.connection, code: 1_001, reason: "this node is shutting down")
+    }
+
+    // MARK: - Requests
+
+    func received(_ connection: ConnectionID, _ message: RawSpan) {
+        guard let socket = sockets[connection] else { return }
+        socket.requestCount += 1
+        socket.pendingCount += 1
+        var request = Pending(socket: socket, number: socket.requestCount, receivedAt: side.loop.now)
+        do throws(Refusal) {
+            try submit(&request, message)
+        } catch {
+            let (status, body) = error.response
+            respond(
+                to: request, status: status, contentType: "application/json", clock: RawSpan(), error.headers,
+                body: body.span.bytes)
+        }
+    }
+
+    private func submit(_ request: inout Pending, _ message: RawSpan) throws(Refusal) {
+        guard request.socket.pendingCount <= Self.maximumPending else {
+            throw Refusal(
+                .rateLimited, "\(Self.maximumPending) requests of this connection have no response yet; wait for one")
+        }
+        let (head, body) = try Self.parse(message)
+        let (routed, endpoint, agent) = try side.router.route(head, message, under: "")
+        request.metricsLabel = endpoint.label
+        guard head.method != .head, Self.hasOneResponse(routed, endpoint) else {
+            throw Refusal(.notImplemented, "\(routed.description.prefix(64)) is available only over HTTP")
+        }
+        let (ack, clock) = (try head.ackLevel(message), try head.causalToken(message))
+        let id = RequestID(side.server.makeConnectionID().rawValue)
+        pending[id] = request
+        side.feed(
+            .request(id, routed, by: Credential(agent, request.socket.identity), after: clock, ack: ack),
+            message.extracting(body))
+    }
+
+    private static func parse(_ message: RawSpan) throws(Refusal) -> (head: HTTPRequestHead, body: Range<Int>) {
+        var parser = HTTPParser()
+        let step = parser.read(message)
+        if case .refused(let failure) = step { throw Refusal(.invalidRequest, "\(failure.message)") }
+        guard step == .request(consumed: message.byteCount), !parser.isChunked else {
+            throw Refusal(.invalidRequest, "a message must be one whole request, with Content-Length for its body")
+        }
+        let head = parser.head
+        guard head.header("authorization", in: message) == nil, head.header("hypha-tenant", in: message) == nil else {
+            throw Refusal(
+                .invalidRequest, "Authorization and Hypha-Tenant belong in the handshake; leave them out here")
+        }
+        return (head, parser.bodyRange)
+    }
+
+    /// Whether the core responds to a request with one message. Streams, blobs, model calls and adapters need a
+    /// connection of their own.
+    private static func hasOneResponse(_ request: Request, _ endpoint: Endpoint) -> Bool {
+        switch endpoint.target {
+        case .service, .node:
+            request.traits.kind != .stream && endpoint.operation.transfer == nil
+                && !endpoint.operation.tag.dialect.readsModelKey
+        case .exchange, .server: false
+        }
+    }
+
+    // MARK: - Responses
+
+    /// Removes and returns the request to which the core has responded, if it came from one of these connections.
+    func take(_ id: RequestID) -> Pending? { pending.isEmpty ? nil : pending.removeValue(forKey: id) }
+
+    func respond(
+        to request: Pending, status: UInt16, contentType: StaticString?, clock: RawSpan, _ headers: HTTPHeaderLines,
+        body: RawSpan
+    ) {
+        let socket = request.socket
+        response.removeAll(keepingCapacity: response.capacity <= 64 << 10)
+        response.append(constant: "HTTP/1.1 ")
+        response += String(status).utf8
+        response.append(constant: " \r\nHypha-Request: ")
+        response += String(request.number).utf8
+        if !clock.isEmpty, let seen = try? CompactVector(text: clock) {
+            socket.clock.merge(seen)
+            if socket.clock.isTooLong { socket.clock = seen }
+            response.append(constant: "\r\nHypha-Clock: ")
+            socket.clock.encode(into: &response)
+        }
+        if let contentType {
+            response.append(constant: "\r\nContent-Type: ")
+            response.append(constant: contentType)
+        }
+        response.append(constant: "\r\n")
+        response += headers.bytes
+        response.append(constant: "\r\n")
+        body.withUnsafeBytes { response += $0 }
+        side.server.send(socket.connection, .binary, response.span.bytes)
+
+        side.countResponse(label: request.metricsLabel, status: status, since: request.receivedAt)
+        socket.pendingCount -= 1
+        closeIfDrained(socket)
+    }
+}
