@@ -13,6 +13,7 @@ from ._durable.steps import idempotency_key, now, random, step, uuid
 from ._durable.waits import Decision, Handle, approve, ask, call, receive, sleep, start, wait_for
 from ._events import AsyncEventStream, EventStream, Subscription
 from ._file import File
+from ._new_event import NewEvent
 from ._process import run
 from ._storable import storable
 from ._streams import AsyncStream, Stream
@@ -27,6 +28,7 @@ from .errors import (
     HyphaError,
     NonRetryableError,
     OperationFailed,
+    PublishFailed,
     RetryAfter,
     StepFailed,
     TaskCancelled,
@@ -51,9 +53,11 @@ __all__ = [
     "File",
     "Handle",
     "HyphaError",
+    "NewEvent",
     "NonRetryableError",
     "Operation",
     "OperationFailed",
+    "PublishFailed",
     "Retry",
     "RetryAfter",
     "StepFailed",

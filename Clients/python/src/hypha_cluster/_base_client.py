@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-import uuid
 import weakref
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any, Literal
@@ -19,10 +18,6 @@ from ._streams import AsyncStream
 from ._transport import POLL, Nodes, Transport
 from ._values import Duration, present, refuse_iterator, seconds
 from .errors import NotFound
-
-
-def random_id() -> str:
-    return str(uuid.uuid4())
 
 
 def polls(timeout: Duration | None) -> Iterator[int]:
@@ -77,7 +72,7 @@ class BaseClient:
         raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')
 
     async def _source(self) -> str:
-        return await self._name("python")
+        return self._transport.agent or await self._name("python")
 
     async def _stay_present(self) -> None:
         """Holds a connection for the agent. The client of a task needs none, because its worker has one."""

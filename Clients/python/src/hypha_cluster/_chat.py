@@ -6,12 +6,12 @@ import contextlib
 from types import EllipsisType
 from typing import Any, Literal
 
-from ._base_client import BaseClient, random_id
+from ._base_client import BaseClient
 from ._chat_address import ChatAddress
 from ._chat_feed import Feed, MessageStream
 from ._streams import AsyncStream
 from ._turn import Turn
-from ._values import Duration, milliseconds, present, segment
+from ._values import Duration, milliseconds, present, random_id, segment
 from .errors import NotFound
 from .models import ChatMember, ChatMessage, ChatRole, Speaker
 

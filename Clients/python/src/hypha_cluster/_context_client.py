@@ -27,7 +27,7 @@ def conversation_place(id: str) -> tuple[str, str]:
 class ContextClient(BaseClient):
     async def _context_entry(self, response: Response) -> ContextEntry:
         entry = await self._transport.load(response, required=True)
-        return ContextEntry.model_validate(entry | {"etag": response.http.headers.get("ETag")})
+        return ContextEntry.model_validate(entry | {"etag": response.reply.header("ETag")})
 
     async def get_context(self, key: str, *, namespace: str = "global") -> ContextEntry | None:
         """Returns an entry of the shared context, or None."""

@@ -2,34 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, Literal
 
-from ._base_client import BaseClient, random_id
+from ._base_client import BaseClient
+from ._bulk import BulkPublisher
 from ._events import AsyncEventStream, Consumer, Handler, Subscription, follow, runner
+from ._new_event import NewEvent, event_body
 from ._transport import RESPONSE_TIMEOUT
 from ._values import Duration, milliseconds, present, seconds, segment
 from .models import Event, QueueGroup
 
 
 class EventClient(BaseClient):
-    async def _event(self, topic: str, type: str, data: Any, id: str | None, correlation_id: str | None) -> dict[str, Any]:
-        event = {"id": id or random_id(), "topic": topic, "type": type, "source": await self._source(), "data": data}
-        return event | present(correlation_id=correlation_id)
-
     async def publish(
         self, topic: str, type: str, data: Any = None, *, id: str | None = None, correlation_id: str | None = None
     ) -> Event:
         """Publishes an event. Events with the same `id`, a UUID, count as one."""
-        event = await self._event(topic, type, data, id, correlation_id)
-        return Event.model_validate(await self._transport.json("POST", "/api/events", event))
+        event = event_body(await self._source(), topic, type, data, id, correlation_id)
+        return await self._transport.model(Event, await self._transport.send("POST", "/api/events", event))
+
+    async def publish_many(self, events: Iterable[NewEvent]) -> None:
+        """Publishes events in their order, hundreds at a time, and returns when all are acknowledged.
+
+        `events` may be a generator of any length. An event that has to be retried, for example because a queue group's
+        backlog is full, follows the others of its batch.
+
+        After the last event, this raises `PublishFailed` if a node has refused some. An error that concerns all events,
+        such as `ClusterUnreachable`, ends the call at once. It is then safe to repeat it with the same `NewEvent`s.
+        """
+        publisher = await self._bulk_publisher()
+        for batch in publisher.batches(events):
+            await publisher.send(batch)
+        publisher.finish()
+
+    async def _bulk_publisher(self) -> BulkPublisher:
+        return BulkPublisher(self._transport, await self._source())
 
     async def request_reply(self, topic: str, type: str, data: Any = None, *, timeout: Duration = 30) -> Event:
         """Publishes an event and returns the first `reply` to it. Raises `NoReply` after the timeout."""
         response = await self._transport.send(
             "POST",
             "/api/request",
-            await self._event(topic, type, data, None, None),
+            event_body(await self._source(), topic, type, data, None, None),
             {"timeout_ms": milliseconds(timeout)},
             timeout=seconds(timeout) + RESPONSE_TIMEOUT,
         )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from ._base_client import BaseClient, polls, random_id
+from ._base_client import BaseClient, polls
 from ._loading import Loader
 from ._packing import MAX_VALUE_BYTES
 from ._transport import POLL, RESPONSE_TIMEOUT
-from ._values import Duration, present, segment
+from ._values import Duration, present, random_id, segment
 from .models import Message
 
 

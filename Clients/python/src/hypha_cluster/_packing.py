@@ -12,7 +12,7 @@ from typing import Any
 
 from ._base_errors import BlobError
 from ._file import File, is_reference
-from ._values import dump, references, substitute, to_plain
+from ._values import dump, dump_if_light_json, is_light, references, substitute, to_plain
 
 #: A value whose JSON is longer moves into a blob.
 LARGE_BYTES = 64 << 10
@@ -46,21 +46,28 @@ def memory_for(data: bytes, encoding: str) -> int:
 
 
 class PackedBody:
-    """The JSON of a request, and the blobs that a node needs before it accepts that. `route` is a method and a path."""
+    """The JSON of a request, and the blobs that a node needs before it accepts that."""
 
-    def __init__(self, body: Any, route: str) -> None:
+    def __init__(self, content: bytes) -> None:
+        self.content = content
         #: The blobs whose bytes are in this process, by digest.
         self.blobs: dict[str, File] = {}
         #: The size of all blobs, including those that are in the cluster already.
         self.blob_bytes = 0
-        body = substitute(to_plain(body), self._refer)
-        self.content = dump(body)
-        if len(self.content) > LARGE_BYTES:
+
+    @classmethod
+    def of(cls, body: Any, route: str) -> PackedBody:
+        """`route` is a method and a path."""
+        packed = cls(b"")
+        body = substitute(to_plain(body), packed._refer)
+        packed.content = dump(body)
+        if len(packed.content) > LARGE_BYTES:
             route = route.partition("?")[0]
             paths = next((paths for pattern, paths in _VALUE_FIELDS.items() if re.fullmatch(pattern, route)), "")
             for path in paths.split():
-                body = self._shrink_at(path.split("."), body)
-            self.content = dump(body)
+                body = packed._shrink_at(path.split("."), body)
+            packed.content = dump(body)
+        return packed
 
     def _refer(self, value: Any) -> Any:
         if isinstance(value, bytes):
@@ -105,6 +112,13 @@ class PackedBody:
             nested += references(reference.get("contains"))
         contains = [{"$blob": digest} for digest in dict.fromkeys(it["$blob"] for it in nested)]
         return self._store(dump(value), "json") | ({"contains": contains} if contains else {})
+
+
+def pack_at_once(body: Any, route: str) -> PackedBody | None:
+    """Returns None if that would block the event loop for too long. `PackedBody.of` then has to run in a thread."""
+    if (content := dump_if_light_json(body)) is not None and len(content) <= LARGE_BYTES:
+        return PackedBody(content)
+    return PackedBody.of(body, route) if is_light(body) else None
 
 
 def _is_large(value: Any) -> bool:

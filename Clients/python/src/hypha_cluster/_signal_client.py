@@ -10,11 +10,11 @@ from typing import Any
 from typing_extensions import TypedDict, Unpack
 
 from . import _tracing
-from ._base_client import BaseClient, random_id
+from ._base_client import BaseClient
 from ._events import AsyncEventStream
 from ._streams import AsyncStream
 from ._transport import Session, Transport
-from ._values import names, present, segment
+from ._values import names, present, random_id, segment
 from .models import Rank, Signal, SignalEvent
 
 #: The `value` of a report. It is small, so that a signal's strength reflects several recent outcomes.
@@ -100,7 +100,7 @@ class SignalClient(BaseClient):
             parent_ids=[it if isinstance(it, str) else it.id for it in names("parents", parents or ())] or None,
             payload=_payload(payload or {}, fields),
         )
-        return SignalEvent.model_validate(await self._transport.json("POST", "/api/events", event))
+        return await self._transport.model(SignalEvent, await self._transport.send("POST", "/api/events", event))
 
     async def propose(self, scope: str, pattern: str, **options: Unpack[EventOptions]) -> SignalEvent:
         """Creates a signal with a strength of 0.3, unless it exists. The options are `trace`, `parents` and `payload`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar, overload
 
 from ._attempt import Attempt
@@ -13,6 +13,7 @@ from ._definition import Target
 from ._events import EventStream
 from ._file import File
 from ._loop import block, iterate
+from ._new_event import NewEvent
 from ._streams import Stream
 from ._values import Duration
 from .models import Event, Signal, SignalEvent
@@ -73,6 +74,13 @@ class Client:
     def file(self, reference: File | Mapping[str, Any] | str) -> File:
         """See `AsyncClient.file`."""
         return self._async.file(reference)
+
+    def publish_many(self, events: Iterable[NewEvent]) -> None:
+        """See `AsyncClient.publish_many`."""
+        publisher = block(self._async._bulk_publisher())
+        for batch in publisher.batches(events):
+            block(publisher.send(batch))
+        publisher.finish()
 
     def events(self, topic: str, *, types: Sequence[str] | None = None, cursor: str = "") -> EventStream[Event]:
         """See `AsyncClient.events`."""

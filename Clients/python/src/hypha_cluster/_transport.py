@@ -16,11 +16,12 @@ import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import httpx
+import pydantic
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.asyncio.server import broadcast
 from websockets.exceptions import InvalidStatus, WebSocketException
@@ -29,8 +30,10 @@ from websockets.frames import Frame, Opcode
 from . import _tracing
 from ._file import File
 from ._loading import Loader
-from ._packing import LARGE_BYTES, PackedBody
-from ._values import convert, dump, encode, present
+from ._loop import in_thread
+from ._packing import LARGE_BYTES, PackedBody, pack_at_once
+from ._request_socket import MAX_BODY_BYTES, Reply, RequestSocket, SocketLost
+from ._values import dump, encode, present
 from .errors import (
     AckTimeout,
     APIError,
@@ -44,6 +47,7 @@ from .errors import (
 )
 
 T = TypeVar("T")
+M = TypeVar("M", bound=pydantic.BaseModel)
 BodyReader = Callable[[httpx.Response], Awaitable[object]]
 
 logger = logging.getLogger("hypha_cluster")
@@ -63,6 +67,7 @@ _COMMAND_TIMEOUT = 3.0
 _MOVE_INTERVAL = 1.0
 #: The beginning of a node's reply to a numbered command.
 _REPLY = re.compile(rb'{"type":"\w+","ref":\d')
+_NEXT_PAGE = re.compile(r'<([^>]*)>; rel="next"')
 #: OpenSSL's errors for a certificate from an unknown authority.
 _UNTRUSTED = re.compile("unable to get local issuer certificate|self.signed certificate")
 #: Half of a node's limit for the Hypha-Clock header.
@@ -82,6 +87,16 @@ def _error(status: int, body: bytes) -> APIError:
         if isinstance(fields := json.loads(body), dict):
             return APIError.from_body(fields, status)
     return APIError(f"HTTP {status}: {body[:200].decode(errors='replace')}", status)
+
+
+def _checked(reply: Reply) -> Reply:
+    """Raises the error of a response whose status is not 2xx."""
+    if 200 <= reply.status < 300:
+        return reply
+    refusal = _error(reply.status, reply.content)
+    if (pause := reply.header("Retry-After") or "").isdigit():
+        refusal.retry_after = float(pause)
+    raise refusal
 
 
 def unreachable(server: str, error: httpx.RequestError) -> ClusterUnreachable:
@@ -123,13 +138,23 @@ async def _early_refusal(url: httpx.URL, headers: Mapping[str, str]) -> APIError
 class Response:
     """A successful response."""
 
-    http: httpx.Response
+    reply: Reply
     #: The blobs of its request, by digest.
     blobs: Mapping[str, File]
 
     def json(self) -> Any:
         """The body, with references to blobs as they are."""
-        return self.http.json() if self.http.content else None
+        return json.loads(self.reply.content) if self.reply.content else None
+
+
+@dataclass
+class _Connections:
+    """The connections of one event loop."""
+
+    #: Each serves one request at a time. A shared one would check all its sockets for every request.
+    idle: list[httpx.AsyncHTTPTransport] = field(default_factory=list)
+    #: By node and token.
+    sockets: dict[tuple[str, str | None], RequestSocket] = field(default_factory=dict)
 
 
 class Nodes:
@@ -146,7 +171,7 @@ class Nodes:
         self._lock = threading.Lock()
         #: The node that issued each Hypha-Clock token, oldest first.
         self._clocks: dict[str, str] = {}
-        self._idle: dict[asyncio.AbstractEventLoop, list[httpx.AsyncHTTPTransport]] = {}
+        self._connections: dict[asyncio.AbstractEventLoop, _Connections] = {}
         #: The nodes and digests of recent transfers, oldest first. A node may have deleted such a blob since.
         self._blobs: dict[tuple[str, str], None] = {}
 
@@ -178,18 +203,33 @@ class Nodes:
         with self._lock:
             return any(issuer != node for issuer in self._clocks.values())
 
-    def observe(self, response: httpx.Response, node: str, sent: list[str], is_read: bool) -> None:
+    def update_clocks(self, node: str, token: str | None, sent: Sequence[str | None], is_read: bool = False) -> None:
         """Keeps the token of a response. That of a read covers all sent ones, and that of a write those of its node."""
-        if (token := response.headers.get("Hypha-Clock")) is None:
-            return
         with self._lock:
-            if "Hypha-Clock-Behind" not in response.headers:
-                for old in sent:
-                    if is_read or self._clocks.get(old) == node:
-                        self._clocks.pop(old, None)
-            self._clocks[token] = node
+            for old in sent:
+                if old in self._clocks and (is_read or self._clocks[old] == node):
+                    del self._clocks[old]
+            if token is not None:
+                self._clocks[token] = node
             while len(self._clocks) > 1 and sum(map(len, self._clocks)) > _MAX_CLOCK_BYTES:
                 del self._clocks[next(iter(self._clocks))]
+
+    def socket(self, node: str, token: str | None) -> RequestSocket:
+        """The current event loop's WebSocket to a node, for the holder of a token."""
+        sockets = self._own_connections().sockets
+        socket = sockets.get((node, token))
+        if socket is None or socket.is_stale():
+            if socket is not None:
+                socket.close()
+            socket = sockets[node, token] = RequestSocket(
+                node,
+                {"Authorization": f"Bearer {token}"} if token else {},
+                _tls() if node.startswith("https") else None,
+                lambda previous, clock: self.update_clocks(node, clock, [previous]),
+                connect_timeout=_CONNECT_TIMEOUT,
+                timeout=RESPONSE_TIMEOUT,
+            )
+        return socket
 
     async def send(
         self,
@@ -207,8 +247,8 @@ class Nodes:
         limits = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
         headers = {**headers, **present(traceparent=_tracing.traceparent())}
         request = httpx.Request(method, url, headers=headers, content=content, extensions={"timeout": limits})
-        idle = self._idle_connections()
-        connection = idle.pop() if idle else httpx.AsyncHTTPTransport(verify=_tls())
+        own = self._own_connections()
+        connection = own.idle.pop() if own.idle else httpx.AsyncHTTPTransport(verify=_tls())
         try:
             response = await connection.handle_async_request(request)
             try:
@@ -216,26 +256,28 @@ class Nodes:
             finally:
                 await response.aclose()
         finally:
-            if len(idle) < _MAX_IDLE_CONNECTIONS and self._idle.get(asyncio.get_running_loop()) is idle:
-                idle.append(connection)
+            if len(own.idle) < _MAX_IDLE_CONNECTIONS and self._connections.get(asyncio.get_running_loop()) is own:
+                own.idle.append(connection)
             else:
                 await connection.aclose()
         return response
 
-    def _idle_connections(self) -> list[httpx.AsyncHTTPTransport]:
-        """Each transport serves one request at a time. A shared one would check all its sockets for every request."""
+    def _own_connections(self) -> _Connections:
         # A connection belongs to the event loop that has opened it.
         loop = asyncio.get_running_loop()
-        with self._lock:
-            if loop not in self._idle:
-                self._idle = {other: idle for other, idle in self._idle.items() if not other.is_closed()} | {loop: []}
-            return self._idle[loop]
+        if (own := self._connections.get(loop)) is None:
+            own = _Connections()
+            with self._lock:
+                self._connections = {it: kept for it, kept in self._connections.items() if not it.is_closed()} | {loop: own}
+        return own
 
     async def close(self) -> None:
         """Closes the connections of the current event loop. Those in use are closed after their requests."""
         with self._lock:
-            idle = self._idle.pop(asyncio.get_running_loop(), [])
-        for connection in idle:
+            own = self._connections.pop(asyncio.get_running_loop(), _Connections())
+        for socket in own.sockets.values():
+            await socket.aclose()
+        for connection in own.idle:
             await connection.aclose()
 
 
@@ -248,6 +290,7 @@ class Transport:
             raise ValueError("token: contains invalid characters")
         self.nodes, self.agent, self.token = nodes, agent, token
         self.ack, self.retry_timeout = ack, retry_timeout
+        self._agent_line = f"Hypha-Agent: {quote(agent, safe='')}\r\n" if agent else ""
         #: Messages that have left the caller's mailbox, but that `receive` has not returned yet.
         self.taken_messages: collections.deque[dict[str, Any]] = collections.deque()
 
@@ -311,7 +354,7 @@ class Transport:
         *,
         idempotent: bool = True,
         headers: Mapping[str, str] | None = None,
-        timeout: float = RESPONSE_TIMEOUT,
+        timeout: float | None = None,
         retry_timeout: float | None = None,
         strict: bool = False,
         replicate_blobs: bool = False,
@@ -320,37 +363,51 @@ class Transport:
 
         The blobs go to the same node as the request, so that a failover does not depend on the node that has failed.
         With `replicate_blobs` a second node has them first, for a request whose acknowledgement does not cover them.
+
+        Small, idempotent writes share a WebSocket. A request that may wait for long has its own `timeout` and its own
+        HTTP connection, so that its node notices a cancellation.
         """
         if not path.startswith("/"):
             raise ValueError(f"path: expected a path such as /api/agents, found {path!r}")
-        given = {name: str(it).lower() if isinstance(it, bool) else it for name, it in (params or {}).items()}
-        if query := urlencode({name: it for name, it in given.items() if it is not None}):
-            path += ("&" if "?" in path else "?") + query
-        packed = None if body is None else await convert(lambda it: PackedBody(it, f"{method} {path}"), body)
-        content, blobs = (packed.content, packed.blobs) if packed else (None, {})
-        common = {"Hypha-Ack": self.ack} | dict(headers or {})
-        blob_ack = "peer" if replicate_blobs else common["Hypha-Ack"]
-        if packed:
-            common["Content-Type"] = "application/json"
-            timeout += _copy_time(packed.blob_bytes)
+        if params:
+            given = {name: str(it).lower() if isinstance(it, bool) else it for name, it in params.items()}
+            if query := urlencode({name: it for name, it in given.items() if it is not None}):
+                path += ("&" if "?" in path else "?") + query
+        packed, route = body, f"{method} {path}"
+        if body is not None and not isinstance(body, PackedBody):
+            packed = pack_at_once(body, route) or await in_thread(PackedBody.of, body, route)
+        content, blobs, blob_bytes = (packed.content, packed.blobs, packed.blob_bytes) if packed else (None, {}, 0)
+        common = {"Hypha-Ack": self.ack, "Content-Type": "application/json"} if packed else {"Hypha-Ack": self.ack}
+        if headers:
+            common.update(headers)
+        is_small = not blob_bytes and len(content or b"") <= MAX_BODY_BYTES
+        shares_socket = is_small and idempotent and timeout is None and method != "GET"
 
-        async def upload_and_send(node: str, files: Collection[File]) -> Response:
+        def exchange(node: str) -> Awaitable[Reply]:
+            if shares_socket:
+                return self._exchange_on_socket(node, method, path, common, content)
+            limit = (RESPONSE_TIMEOUT if timeout is None else timeout) + _copy_time(blob_bytes)
+            return self._exchange(node, method, path, common, content, limit)
+
+        async def upload_and_send(node: str, files: Collection[File]) -> Reply:
+            blob_ack = "peer" if replicate_blobs else common["Hypha-Ack"]
             for file in files:
                 await self._upload_for_write(node, file, blob_ack, strict, replicate_blobs)
-            return Response(await self._exchange(node, method, path, common, content, timeout), blobs)
+            return await exchange(node)
 
-        async def attempt(node: str) -> Response:
+        async def send_with_blobs(node: str) -> Reply:
             needs_copies = strict or replicate_blobs
             new = [file for digest, file in blobs.items() if needs_copies or not self.nodes.has_blob(node, digest)]
             try:
                 return await upload_and_send(node, new)
             except (UnknownBlob, BlobLost, Unavailable) as error:
                 # While a member is unreachable, a node cannot tell that a blob is unknown.
-                if not blobs or (isinstance(error, Unavailable) and len(new) == len(blobs)):
+                if isinstance(error, Unavailable) and len(new) == len(blobs):
                     raise
             return await upload_and_send(node, blobs.values())
 
-        return await self.failover(attempt, idempotent=idempotent, retry_timeout=retry_timeout)
+        attempt = send_with_blobs if blobs else exchange
+        return Response(await self.failover(attempt, idempotent=idempotent, retry_timeout=retry_timeout), blobs)
 
     async def _exchange(
         self,
@@ -360,7 +417,7 @@ class Transport:
         headers: dict[str, str],
         content: bytes | AsyncIterator[bytes] | None,
         timeout: float,
-    ) -> httpx.Response:
+    ) -> Reply:
         """Sends one request to one node, and returns a response with a status of 2xx."""
         clocks = self.nodes.clocks()
         sent = self.headers() | headers | ({"Hypha-Clock": ",".join(clocks)} if clocks else {})
@@ -368,19 +425,54 @@ class Transport:
             response = await self.nodes.send(method, node + path, sent, content, timeout)
         except httpx.RequestError as error:
             raise unreachable(node, error) from error
-        self.nodes.observe(response, node, clocks, is_read=method == "GET")
-        if not response.is_success:
-            refusal = _error(response.status_code, response.content)
-            if (pause := response.headers.get("Retry-After", "")).isdigit():
-                refusal.retry_after = float(pause)
-            raise refusal
-        return response
+        if (token := response.headers.get("Hypha-Clock")) is not None:
+            covered = [] if "Hypha-Clock-Behind" in response.headers else clocks
+            self.nodes.update_clocks(node, token, covered, is_read=method == "GET")
+        lines = b"".join(b"%s: %s\r\n" % line for line in response.headers.raw)
+        return _checked(Reply(response.status_code, lines, response.content))
+
+    async def _exchange_on_socket(
+        self, node: str, method: str, path: str, headers: dict[str, str], content: bytes | None
+    ) -> Reply:
+        """Like `_exchange`, which it falls back to if the node has no such WebSocket, or does not serve the route there."""
+        socket = self.nodes.socket(node, self.token)
+        head = f"{method} {path} HTTP/1.1\r\nHost: hypha\r\nContent-Length: {len(content or b'')}\r\n{self._agent_line}"
+        for name, value in headers.items():
+            head += f"{name}: {value}\r\n"
+        if traceparent := _tracing.traceparent():
+            head += f"traceparent: {traceparent}\r\n"
+        clocks = self.nodes.clocks()
+        # The node has the writes of its own earlier responses.
+        if socket.clock in clocks:
+            clocks.remove(socket.clock)
+        if clocks:
+            head += f"Hypha-Clock: {','.join(clocks)}\r\n"
+        try:
+            reply = await socket.send(f"{head}\r\n".encode() + (content or b""))
+        except SocketLost as error:
+            raise ClusterUnreachable(_cannot_reach(node, error.__cause__ or error), error.was_sent) from error.__cause__
+        if reply is None or reply.status == 501:
+            return await self._exchange(node, method, path, headers, content, RESPONSE_TIMEOUT)
+        _checked(reply)
+        if clocks and socket.clock is not None and reply.header("Hypha-Clock-Behind") is None:
+            self.nodes.update_clocks(node, None, [it for it in clocks if it != socket.clock])
+        return reply
 
     async def load(self, response: Response, *, required: bool = False) -> Any:
         """Returns the body of a response with its values loaded. See `Loader`."""
-        if b"$blob" not in response.http.content:
+        if b"$blob" not in response.reply.content:
             return response.json()
         return await Loader(self, response.blobs, required=required).resource(response.json())
+
+    async def model(self, model: type[M], response: Response) -> M:
+        """Like validating the result of `load`, but parses the body only once if it has no references."""
+        if b"$blob" not in response.reply.content:
+            try:
+                return model.model_validate_json(response.reply.content)
+            except pydantic.ValidationError:
+                # Pydantic's parser is stricter than a node, for example about lone surrogates.
+                pass
+        return model.model_validate(await self.load(response))
 
     async def json(self, method: str, path: str, body: Any = None, /, **params: Any) -> Any:
         """Sends an idempotent request, and returns its loaded response."""
@@ -401,9 +493,9 @@ class Transport:
         while True:
             for item in response.json():
                 yield item
-            if "next" not in response.http.links:
+            if (link := _NEXT_PAGE.search(response.reply.header("Link") or "")) is None:
                 return
-            response = await self.send("GET", response.http.links["next"]["url"])
+            response = await self.send("GET", link[1])
 
     async def pages(self, path: str, /, **params: Any) -> AsyncIterator[Any]:
         """Yields the items of a list, and loads one at a time."""
@@ -462,7 +554,7 @@ class Transport:
                 return b""
             self.nodes.note_blob(node, file.digest)
             # A proxy may ignore the range.
-            return response.content if response.status_code == 206 else response.content[start:end]
+            return response.content if response.status == 206 else response.content[start:end]
 
         return await self.failover(attempt)
 

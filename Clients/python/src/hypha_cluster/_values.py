@@ -7,6 +7,7 @@ import functools
 import itertools
 import json
 import math
+import os
 import secrets
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -31,6 +32,7 @@ OMIT_UNSET = "hypha_omit_unset"
 _ANY = pydantic.TypeAdapter[Any](Any, config=pydantic.ConfigDict(ser_json_inf_nan="constants"))
 _ENCODER = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"))
 _SCALARS = frozenset({str, int, float, bool, type(None)})
+_STRING = frozenset({str})
 _SEQUENCES = (list, tuple, set, frozenset, deque)
 _BINARY = (bytes, bytearray, memoryview, File)
 _SIZED = (str, bytes, bytearray, memoryview)
@@ -38,6 +40,8 @@ _SIZED = (str, bytes, bytearray, memoryview)
 _HEAVY_BYTES = 64 << 10
 #: A deeper value may contain itself, so it is left to Pydantic.
 _SIMPLE_DEPTH = 16
+#: The digit of a UUID that has its variant and two random bits, for each random digit.
+_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _ALTERED = "would change on its way through JSON; pass it as a plain value"
 
 
@@ -66,6 +70,12 @@ def names(argument: str, given: Iterable[T]) -> list[T]:
     if isinstance(given, str):
         raise TypeError(f"{argument}: expected a list, such as [{given!r}]")
     return list(given)
+
+
+def random_id() -> str:
+    """A UUID of version 4. `uuid.uuid4` takes three times as long, which matters for a publish."""
+    digits = os.urandom(16).hex()
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{_VARIANTS[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
 
 def present(**fields: Any) -> dict[str, Any]:
@@ -138,14 +148,19 @@ def weight(value: Any) -> int:
     return _own_weight(value) if type(value) in _SCALARS else sum(map(_own_weight, _walk(value)))
 
 
-async def convert(function: Callable[[Any], T], value: Any) -> T:
-    """Applies a function to a value. If that is large or has files, this uses a thread, so that heartbeats continue."""
+def is_light(value: Any) -> bool:
+    """Whether it is small, and has no files."""
     total = 0
     for part in _walk(value):
         total += _own_weight(part)
         if total > _HEAVY_BYTES or isinstance(part, File):
-            return await in_thread(function, value)
-    return function(value)
+            return False
+    return True
+
+
+async def convert(function: Callable[[Any], T], value: Any) -> T:
+    """Applies a function to a value. Unless that is light, this uses a thread, so that heartbeats continue."""
+    return function(value) if is_light(value) else await in_thread(function, value)
 
 
 # From the application's values
@@ -154,6 +169,31 @@ async def convert(function: Callable[[Any], T], value: Any) -> T:
 def dump(value: Any) -> bytes:
     """Serializes a value that consists of JSON's types."""
     return _ENCODER.encode(value).encode()
+
+
+def dump_if_light_json(value: Any) -> bytes | None:
+    """Serializes a light value that needs no conversion, because it consists of exactly JSON's types."""
+    parts, budget = [value], _HEAVY_BYTES
+    for _ in range(_SIMPLE_DEPTH):
+        children: list[Any] = []
+        for part in parts:
+            kind = type(part)
+            if kind is str:
+                budget -= len(part)
+            elif kind is dict or kind is list:
+                budget -= 16 * len(part)
+                if budget < 0 or (kind is dict and not _STRING.issuperset(map(type, part))):
+                    return None
+                children += part.values() if kind is dict else part
+            elif kind not in _SCALARS:
+                return None
+        if not (parts := children):
+            break
+    try:
+        return None if parts or budget < 0 else dump(value)
+    except ValueError:
+        # It has NaN, or a text that is not valid Unicode.
+        return None
 
 
 def encode(value: Any) -> bytes:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ._base_client import BaseClient, polls, random_id
-from ._values import Duration, milliseconds, names, present, segment
+from ._base_client import BaseClient, polls
+from ._values import Duration, milliseconds, names, present, random_id, segment
 from .models import Vote
 
 

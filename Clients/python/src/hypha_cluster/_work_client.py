@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
-from ._base_client import BaseClient, polls, random_id
+from ._base_client import BaseClient, polls
 from ._definition import Definition, Target
 from ._loading import Loader
 from ._packing import LARGE_BYTES
@@ -17,6 +17,7 @@ from ._values import (
     convert,
     milliseconds,
     present,
+    random_id,
     segment,
     to_faithful_plain,
     to_stable_plain,

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 from ._advice import error_message
 from ._base_errors import BlobError as BlobError
 from ._base_errors import HyphaError as HyphaError
+from ._new_event import NewEvent
 from .models import Execution
 
 
@@ -41,6 +42,15 @@ class ModelError(HyphaError):
 
 class EventsMissed(HyphaError):
     """Events were deleted before a subscriber had received them. The subscription continues after the gap."""
+
+
+class PublishFailed(HyphaError):
+    """Some events of `publish_many` were refused. All others are published."""
+
+    def __init__(self, failures: list[tuple[NewEvent, Exception]]) -> None:
+        super().__init__(f"{len(failures)} of the events were refused; the first: {failures[0][1]}")
+        #: Each refused event, with the exception that `publish` raises for it.
+        self.failures = failures
 
 
 class ExecutionFailed(HyphaError):

@@ -14,7 +14,6 @@ import os
 from collections.abc import Coroutine
 from typing import Any, NamedTuple, TypeVar
 
-from .._base_client import random_id
 from .._client import AsyncClient
 from .._context_client import conversation_place
 from .._durable.scope import current_scope, is_replaying
@@ -22,7 +21,7 @@ from .._loading import Loader
 from .._loop import on_io_loop
 from .._sync import Client
 from .._task import current_task
-from .._values import present, segment, weight
+from .._values import present, random_id, segment, weight
 from ..errors import Forbidden, HyphaError, LimitReached, NonRetryableError, NotFound, PreconditionFailed
 from ..models import ContextEntry, TaskInfo
 from .media import pack, unpack

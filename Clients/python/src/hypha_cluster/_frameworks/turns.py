@@ -15,13 +15,12 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from .._base_client import random_id
 from .._durable.arguments import canonical, digest
 from .._durable.scope import current_scope, is_replaying
 from .._loading import Loader
 from .._loop import submit
 from .._transport import logger
-from .._values import segment
+from .._values import random_id, segment
 from ..errors import Forbidden, HyphaError, NotFound
 from .conversations import ConversationLog, Position
 from .media import pack, unpack

@@ -193,6 +193,9 @@ class _NoNodes(Nodes):
     async def send(self, *_: Any, **__: Any) -> NoReturn:
         _refuse()
 
+    def socket(self, *_: Any) -> NoReturn:
+        _refuse()
+
 
 class _OfflineTransport(Transport):
     def __init__(self, recording: Recording) -> None:

@@ -11,14 +11,13 @@ from typing import Any
 
 from agents import SessionABC, SessionSettings, TResponseInputItem
 
-from .._base_client import random_id
 from .._client import AsyncClient
 from .._durable.scope import current_step
 from .._durable.steps import idempotency_key
 from .._frameworks import AgentRun, Change, History, Span, Turn
 from .._sync import Client
 from .._task import current_task
-from .._values import present, substitute, to_plain
+from .._values import present, random_id, substitute, to_plain
 from ..errors import Cancelled
 from ._recorder import Recorder, current, resolved
 
