@@ -94,12 +94,13 @@ extension ServiceSet {
                 try admit(Credential(nil, identity), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             case .commands(let session, let commands):
-                guard let identity = subjects.service.caller(of: session)?.identity else { return }
-                try admit(Credential(nil, identity), &engine, reaction)
+                // As on `/ws`, `checkConnections` keeps the caller of a connection up to date.
+                guard let caller = subjects.service.caller(of: session) else { return }
+                engine.currentRequest.caller = caller
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
             case .pass(let session, _):
-                guard let identity = subjects.service.caller(of: session)?.identity else { return }
-                try admit(Credential(nil, identity), &engine, reaction)
+                guard let caller = subjects.service.caller(of: session) else { return }
+                engine.currentRequest.caller = caller
                 try charge(bytes: 0, engine, reaction)
             // These need no check. An adapter's response belongs to a request that was already authorised and charged.
             case .respond, .closed: break

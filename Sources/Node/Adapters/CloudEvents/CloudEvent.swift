@@ -112,7 +112,7 @@ struct CloudEvent {
     init?(stored json: RawSpan) {
         guard EventView(json)?.kind == .bus, let fields = try? BusFields(json, isStored: true) else { return nil }
         func text(_ field: BusField) -> JSONValue? { fields[field].map { .string(JSONText.text($0, json)) } }
-        form = EventPayload.restore(fields, json, into: &data)
+        form = EventPayload.restore(EventPayload.Fields(fields, json), json, into: &data)
         func extra(_ name: StaticString) -> JSONValue? {
             fields.extras.first { JSONText.matches($0.key, name, json) }.flatMap {
                 try? JSONValue(json.extracting($0.value.range))

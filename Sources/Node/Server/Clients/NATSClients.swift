@@ -164,13 +164,13 @@ final class NATSClients {
         if clients[connection] == nil { clients[connection] = Client() }
         var isOpen = clients[connection]?.isOpen ?? false
         var (used, commands) = (0, [SubjectCommand]())
-        // Whether the pending commands store an event, and whether this client may receive one of those.
-        var (hasStored, mayEcho) = (false, false)
+        // Whether the pending commands store an event, and how many of them are known not to reach this client.
+        var (hasStored, withoutEcho) = (false, 0)
         func flush() {
             guard !commands.isEmpty else { return }
             side.feed(.subjects(.commands(SessionID(connection.rawValue), commands)), bytes)
             commands.removeAll(keepingCapacity: true)
-            (hasStored, mayEcho) = (false, false)
+            (hasStored, withoutEcho) = (false, 0)
         }
         reading: while used < bytes.byteCount, !side.exchanges.isFull(connection) {
             switch NATSParser.read(bytes, from: used) {
@@ -224,10 +224,10 @@ final class NATSClients {
                     // Stored events are delivered only after their input has been handled. End the input before a command that would
                     // overtake them. A `PONG` can only overtake messages to this client.
                     switch command {
-                    case .publish(let subject, _, _, _, true):
-                        hasStored = true
-                        mayEcho = mayEcho || clients[connection]?.subjects.mayMatch(bytes.extracting(subject)) == true
-                    case .ping: if mayEcho { flush() }
+                    case .publish(_, _, _, _, true): hasStored = true
+                    case .ping:
+                        if hasStored, mayEcho(commands[withoutEcho...], to: connection, bytes) { flush() }
+                        withoutEcho = commands.count
                     default: if hasStored { flush() }
                     }
                     commands.append(command)
@@ -239,6 +239,16 @@ final class NATSClients {
         }
         flush()
         return used
+    }
+
+    /// Whether a client may receive an event that one of its commands stores.
+    private func mayEcho(_ commands: ArraySlice<SubjectCommand>, to connection: ConnectionID, _ bytes: RawSpan) -> Bool
+    {
+        guard let subjects = clients[connection]?.subjects else { return false }
+        for case .publish(let subject, _, _, _, true) in commands where subjects.mayMatch(bytes.extracting(subject)) {
+            return true
+        }
+        return false
     }
 
     private func open(_ connection: ConnectionID, _ options: JSONValue) -> Bool {

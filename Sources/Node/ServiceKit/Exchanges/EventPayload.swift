@@ -15,6 +15,34 @@ package enum EventPayload {
     /// The most readable form that a payload may take.
     package enum Form: Comparable { case binary, text, json }
 
+    /// The fields of a stored event that hold its payload.
+    package struct Fields {
+        fileprivate var data: JSONScanner.Value?
+        fileprivate var base64: JSONScanner.Value?, contentType: JSONScanner.Value?, whitespace: JSONScanner.Value?
+
+        package init() {}
+
+        package init(_ event: BusFields, _ json: RawSpan) {
+            data = event[.data]
+            for (key, value) in event.extras { note(key, value, json) }
+        }
+
+        /// Keeps a field of the event if it is one of these.
+        @inline(__always) package mutating func note(
+            _ key: JSONScanner.Value, _ value: JSONScanner.Value, _ json: RawSpan
+        ) {
+            if JSONText.matches(key, "data", json) { data = value }
+            guard value.kind == .string else { return }
+            if JSONText.matches(key, "data_base64", json) { base64 = value }
+            if JSONText.matches(key, "datacontenttype", json) { contentType = value }
+            if JSONText.matches(key, "data_whitespace", json) { whitespace = value }
+        }
+    }
+
+    package static func isUTF8(_ bytes: RawSpan) -> Bool {
+        bytes.withUnsafeBytes { (try? UTF8Span(validating: $0.assumingMemoryBound(to: UInt8.self).span)) != nil }
+    }
+
     /// Appends the fields for a payload to an event's JSON, each after a comma.
     package static func append(_ payload: RawSpan, as form: Form = .json, to out: inout [UInt8]) {
         guard payload.byteCount > 0 else { return }
@@ -31,39 +59,38 @@ package enum EventPayload {
                 return out.append(json: layout)
             }
         }
-        let bytes = payload.array
-        var json: [UInt8] = []
-        if form >= .text, let text = String(validating: bytes, as: UTF8.self), CombiningMarks.areFew(in: text) {
-            json.append(json: text)
-        }
-        if !json.isEmpty, json.count <= maximumBytes {
+        if form >= .text, isUTF8(payload), CombiningMarks.areFew(in: payload) {
+            let start = out.count
             out.append(constant: ",\"datacontenttype\":\"text/plain\",\"data\":")
-            out += json
-        } else {
-            out.append(constant: ",\"data_base64\":")
-            out.append(json: Base64URL.padded(bytes))
+            let textStart = out.count
+            out.append(UInt8(ascii: "\""))
+            JSONText.escape(payload, into: &out)
+            out.append(UInt8(ascii: "\""))
+            if out.count - textStart <= maximumBytes { return }
+            out.removeLast(out.count - start)
         }
+        out.append(constant: ",\"data_base64\":")
+        out.append(json: Base64URL.padded(payload.array))
     }
 
     /// Appends the payload of an event to `out`, and returns its form; nil if the event has none.
-    @discardableResult package static func restore(_ fields: BusFields, _ json: RawSpan, into out: inout [UInt8])
+    @discardableResult package static func restore(_ fields: Fields, _ json: RawSpan, into out: inout [UInt8])
         -> Form?
     {
-        func text(_ name: StaticString) -> String? {
-            fields.extras.first { $0.value.kind == .string && JSONText.matches($0.key, name, json) }.map {
-                JSONText.text($0.value, json)
-            }
+        func text(_ field: JSONScanner.Value?) -> String? {
+            guard let field else { return nil }
+            return JSONText.text(field, json)
         }
-        guard let data = fields[.data] else {
-            guard let bytes = text("data_base64").flatMap({ try? Base64URL.decode(any: $0) }) else { return nil }
+        guard let data = fields.data else {
+            guard let bytes = text(fields.base64).flatMap({ try? Base64URL.decode(any: $0) }) else { return nil }
             out += bytes
             return .binary
         }
-        if data.kind == .string, text("datacontenttype")?.hasPrefix("text/") == true {
+        if data.kind == .string, text(fields.contentType)?.hasPrefix("text/") == true {
             out += JSONText.text(data, json).utf8
             return .text
         }
-        if let layout = text("data_whitespace") {
+        if let layout = text(fields.whitespace) {
             out += Whitespace.restore(layout, in: json.extracting(data.range).array)
         } else {
             out.append(copying: json.extracting(data.range))

@@ -10,55 +10,76 @@ import ServiceKit
 /// subscribers get the published bytes.
 ///
 /// Any other event gets headers that describe it ("NATS Protocol Binding for CloudEvents" 1.0.2, section 3.1).
+///
+/// A value is the buffer for one message at a time.
 struct EventMessage {
     private(set) var bytes: [UInt8] = []
     private(set) var parts = SubjectMessage(subject: 0..<0, reply: 0..<0, headers: 0..<0, payload: 0..<0)
     /// The subjects of all kinds except bus events start with `$HYPHA.`, which no wildcard matches.
-    let kind: EventKind
+    private(set) var kind = EventKind.bus
 
     private static let scopes: StaticString = "$HYPHA.scope."
     private static let mail: StaticString = "$HYPHA.mail."
+    private static let specVersion = Array("1.0".utf8)
     /// NATS clients get an event's headers until their names, one for each value, add up to this many bytes.
     private static let maximumHeaderBytes = 512 << 10
     /// A larger header block is stored only in Base64, so that the largest message still fits into a log entry.
     private static let maximumReadableHeaderBytes = 2 << 10
 
-    /// Nil for an event that NATS clients do not receive.
-    init?(_ json: RawSpan) {
-        guard let view = EventView(json) else { return nil }
-        kind = view.kind
-        switch view.kind {
-        case .bus: break
+    /// Replaces this message by that of a stored event. Returns false if NATS clients do not receive the event.
+    mutating func read(event json: RawSpan) -> Bool {
+        bytes.removeAll(keepingCapacity: true)
+        kind = EventKind(of: json)
+        switch kind {
+        case .bus: return read(busEvent: json)
         case .semp: bytes.append(constant: Self.scopes)
         case .message: bytes.append(constant: Self.mail)
-        case .chat: return nil
+        case .chat: return false
         }
-        bytes += (JSONText.text(canonical: json.extracting(view.address)) ?? "").utf8
-        let subject = 0..<bytes.count
-        // A client chooses the topic of its event, and must not reach these subjects with it.
-        if view.kind == .bus, bytes.starts(with: "$HYPHA.".utf8) || bytes.starts(with: "_INBOX.".utf8) { return nil }
-        // White space would end the subject.
-        guard !bytes.contains(where: { $0 <= 0x20 }) else { return nil }
-        guard view.kind == .bus, let fields = try? BusFields(json, isStored: true) else {
-            bytes += Self.description(of: view, json).encoded()
-            finish(subject) { $0.append(copying: json) }
-            return
+        guard let view = EventView(json), let subject = endSubject(with: json.extracting(view.address)) else {
+            return false
         }
-        let extras = Extras(fields, json)
-        bytes += extras.originalHeaders(of: view, json) ?? extras.headers(describing: view, fields, json).encoded()
-        finish(subject) { EventPayload.restore(fields, json, into: &$0) }
-        parts.restriction = view.isChatReview(json) ? .chatReview : view.isDeadLetter(json) ? .deadLetter : nil
+        appendHeaders(describing: view, Fields(), json)
+        finish(subject) { $0.append(copying: json) }
+        return true
     }
 
-    /// The current reading of a signal, as the API shows it.
-    init?(_ signal: (scope: [UInt8], json: [UInt8])) {
-        let scope = signal.scope
+    /// Replaces this message by the current reading of a signal, as the API shows it.
+    mutating func read(signal: (scope: [UInt8], json: [UInt8])) -> Bool {
+        bytes.removeAll(keepingCapacity: true)
         kind = .semp
         bytes.append(constant: "$HYPHA.signal.")
-        bytes += Array((JSONText.text(canonical: scope.span.bytes) ?? "").utf8)
-        let subject = 0..<bytes.count
-        guard !bytes.contains(where: { $0 <= 0x20 }) else { return nil }
+        let scope = signal.scope
+        guard let subject = endSubject(with: scope.span.bytes) else { return false }
         finish(subject) { $0 += signal.json }
+        return true
+    }
+
+    private mutating func read(busEvent json: RawSpan) -> Bool {
+        var fields = Fields()
+        guard let view = try? fields.scan(json), let subject = endSubject(with: json.extracting(view.address)) else {
+            return false
+        }
+        // A client chooses the topic of its event, and must not reach these subjects with it.
+        if bytes.starts(with: "$HYPHA.".utf8) || bytes.starts(with: "_INBOX.".utf8) { return false }
+        if !appendOriginalHeaders(of: view, fields, json) { appendHeaders(describing: view, fields, json) }
+        finish(subject) { EventPayload.restore(fields.payload, json, into: &$0) }
+        parts.restriction = view.isChatReview(json) ? .chatReview : view.isDeadLetter(json) ? .deadLetter : nil
+        return true
+    }
+
+    /// Appends an address and returns the range of the subject; nil if it has white space, which would end it.
+    private mutating func endSubject(with address: RawSpan) -> Range<Int>? {
+        append(canonical: address)
+        return bytes.contains { $0 <= 0x20 } ? nil : 0..<bytes.count
+    }
+
+    private mutating func append(canonical text: RawSpan) {
+        if text.withUnsafeBytes({ $0.contains(UInt8(ascii: "\\")) }) {
+            bytes += (JSONText.text(canonical: text) ?? "").utf8.lazy.map { max($0, 0x20) }
+        } else {
+            bytes.append(copying: text)
+        }
     }
 
     private mutating func finish(_ subject: Range<Int>, _ payload: (inout [UInt8]) -> Void) {
@@ -68,58 +89,103 @@ struct EventMessage {
             subject: subject, reply: 0..<0, headers: subject.upperBound..<end, payload: end..<bytes.count)
     }
 
-    private static func description(of view: EventView, _ json: RawSpan) -> MessageHeaders {
-        var headers = MessageHeaders([("ce-specversion", "1.0"), ("ce-id", view.id.text)])
-        for (name, range) in [
-            ("ce-type", view.typeText), ("ce-source", view.agent), ("ce-correlationid", view.correlation),
-        ] where !range.isEmpty {
-            headers.fields.append((name, JSONText.text(canonical: json.extracting(range)) ?? ""))
+    /// The fields of a bus event that affect its message, besides those of its `EventView`. Any client can set them, so
+    /// they are not trusted.
+    private struct Fields {
+        var payload = EventPayload.Fields()
+        /// The ranges of these objects.
+        var nats: Range<Int>?, headers: Range<Int>?, cloudEvent: Range<Int>?
+        var timestamp = 0..<0
+
+        /// Scans a stored bus event up to its `timestamp`, which follows the client's fields. Returns the parts of its
+        /// view that a message needs.
+        mutating func scan(_ json: RawSpan) throws(JSONError) -> EventView? {
+            var id: UUID?
+            var (topic, type, source, correlation) = (0..<0, 0..<0, 0..<0, 0..<0)
+            var scanner = JSONScanner(json, isStored: true)
+            try scanner.enterObject(json)
+            while timestamp.isEmpty, let key = try scanner.nextKey(json) {
+                let value = try scanner.value(json)
+                payload.note(key, value, json)
+                if value.kind == .string {
+                    if JSONText.matches(key, "id", json) { id = UUID(json.extracting(value.inner)) }
+                    if JSONText.matches(key, "topic", json) { topic = value.inner }
+                    if JSONText.matches(key, "type", json) { type = value.inner }
+                    if JSONText.matches(key, "source", json) { source = value.inner }
+                    if JSONText.matches(key, "correlation_id", json) { correlation = value.inner }
+                    if JSONText.matches(key, "timestamp", json) { timestamp = value.inner }
+                } else if value.kind == .object {
+                    if JSONText.matches(key, "nats", json) { nats = value.range }
+                    if JSONText.matches(key, "headers", json) { headers = value.range }
+                    if JSONText.matches(key, "cloudevent", json) { cloudEvent = value.range }
+                }
+            }
+            guard let id, !topic.isEmpty else { return nil }
+            return EventView(
+                id: id, kind: .bus, typeText: type, address: topic, agent: source, correlation: correlation)
         }
-        return headers
     }
 
-    /// The fields of a bus event that affect its message. Any client can set them, so they are not trusted.
-    private struct Extras {
-        var nats: JSONValue?, cloudEvent: JSONValue?
-        var headers = MessageHeaders()
+    // MARK: - Headers
 
-        init(_ fields: BusFields, _ json: RawSpan) {
-            for (key, value) in fields.extras {
-                if value.kind == .object, JSONText.matches(key, "nats", json) {
-                    nats = value.range.count == 2 ? .object([]) : try? JSONValue(json.extracting(value.range))
-                } else if value.kind == .object, JSONText.matches(key, "headers", json) {
-                    headers = EventMessage.headers(of: (try? JSONValue(json.extracting(value.range))) ?? .null)
-                } else if value.kind == .object, JSONText.matches(key, "cloudevent", json) {
-                    cloudEvent = try? JSONValue(json.extracting(value.range))
-                }
+    /// Parses an object; nil if it is missing or empty.
+    private static func object(at range: Range<Int>?, _ json: RawSpan) -> JSONValue? {
+        guard let range, range.count > 2 else { return nil }
+        return try? JSONValue(json.extracting(range))
+    }
+
+    /// Appends the header block of a message that a NATS client published. Returns false for other events, and for
+    /// those that would claim a source other than the one that was authorized.
+    private mutating func appendOriginalHeaders(of view: EventView, _ fields: Fields, _ json: RawSpan) -> Bool {
+        guard fields.nats != nil else { return false }
+        var block = Self.object(at: fields.nats, json)?["headers_base64"]?.string.flatMap {
+            try? Base64URL.decode(any: $0)
+        }
+        if block == nil, let headers = Self.object(at: fields.headers, json).map(Self.headers(of:)),
+            !headers.fields.isEmpty
+        {
+            block = headers.encoded()
+        }
+        guard let block else { return true }
+        let source = JSONText.text(canonical: json.extracting(view.agent)) ?? ""
+        guard MessageHeaders(block: block).values("ce-source").allSatisfy({ $0.isSame(as: source) }) else {
+            return false
+        }
+        bytes += block
+        return true
+    }
+
+    /// Appends the attributes of an event, then those that it had as a CloudEvent, which take precedence, and then its
+    /// other `headers`.
+    private mutating func appendHeaders(describing view: EventView, _ fields: Fields, _ json: RawSpan) {
+        var given = MessageHeaders()
+        if case .object(let attributes)? = Self.object(at: fields.cloudEvent, json)?.removing("source", "type") {
+            given.fields = attributes.prefix(256).map { (name: "ce-" + $0.key, value: $0.value.plain) }.filter {
+                $0.name.lowercased() != "ce-source"
             }
         }
-
-        /// The header block of a message that a NATS client published. Nil for other events, and for those that would
-        /// claim a source other than the one that was authorized.
-        func originalHeaders(of view: EventView, _ json: RawSpan) -> [UInt8]? {
-            guard let nats else { return nil }
-            let exact = nats["headers_base64"]?.string.flatMap { try? Base64URL.decode(any: $0) }
-            guard exact != nil || !headers.fields.isEmpty else { return [] }
-            let (block, source) = (
-                exact ?? headers.encoded(), JSONText.text(canonical: json.extracting(view.agent)) ?? ""
-            )
-            return MessageHeaders(block: block).values("ce-source").allSatisfy { $0.isSame(as: source) } ? block : nil
+        var others = Self.object(at: fields.headers, json).map(Self.headers(of:)) ?? MessageHeaders()
+        func append(_ name: StaticString, _ value: RawSpan) {
+            guard !value.isEmpty, !given.fields.contains(where: { $0.name == name.description }) else { return }
+            if !others.fields.isEmpty { others.fields.removeAll { $0.name.lowercased() == name.description } }
+            bytes.append(constant: "\r\n")
+            bytes.append(constant: name)
+            bytes.append(constant: ": ")
+            self.append(canonical: value)
         }
-
-        func headers(describing view: EventView, _ fields: BusFields, _ json: RawSpan) -> MessageHeaders {
-            var all = EventMessage.description(of: view, json)
-            if let time = fields[.timestamp] { all.fields.append(("ce-time", JSONText.text(time, json))) }
-            if case .object(let attributes)? = cloudEvent?.removing("source", "type") {
-                let sent = attributes.prefix(256).map { (name: "ce-" + $0.key, value: $0.value.plain) }.filter {
-                    $0.name.lowercased() != "ce-source"
-                }
-                all.fields = all.fields.filter { own in !sent.contains { $0.name == own.name } } + sent
-            }
-            let taken = Set(all.fields.map(\.name))
-            all.fields += headers.fields.filter { !taken.contains($0.name.lowercased()) }
-            return all
+        bytes.append(constant: "NATS/1.0")
+        let (version, id) = (Self.specVersion, Array(view.id.text.utf8))
+        append("ce-specversion", version.span.bytes)
+        append("ce-id", id.span.bytes)
+        append("ce-type", json.extracting(view.typeText))
+        append("ce-source", json.extracting(view.agent))
+        append("ce-correlationid", json.extracting(view.correlation))
+        append("ce-time", json.extracting(fields.timestamp))
+        if !others.fields.isEmpty {
+            let taken = Set(given.fields.map(\.name))
+            given.fields += others.fields.filter { !taken.contains($0.name.lowercased()) }
         }
+        given.finishBlock(&bytes)
     }
 
     /// Reads the field `headers`: an object whose values are strings or arrays of strings.
@@ -138,44 +204,61 @@ struct EventMessage {
 
     // MARK: - From a client
 
-    /// The bus event that a message becomes, as JSON. The headers `ce-type` and `ce-source` set its type and source.
-    static func event(of message: SubjectMessage, _ bytes: RawSpan, source: String) throws(NodeError) -> [UInt8] {
-        guard message.subject.count <= Name.maximumBytes, AddressPattern.isAddress(bytes.extracting(message.subject)),
-            let topic = bytes.extracting(message.subject).withUnsafeBytes({ String(validating: $0, as: UTF8.self) })
+    /// Appends the JSON of the bus event that a message becomes. The headers `ce-type` and `ce-source` set its type and
+    /// source. The default `source` is canonical text.
+    static func appendEvent(of message: SubjectMessage, _ bytes: RawSpan, source: [UInt8], to out: inout [UInt8])
+        throws(NodeError)
+    {
+        let subject = bytes.extracting(message.subject)
+        guard subject.byteCount <= Name.maximumBytes, AddressPattern.isAddress(subject), EventPayload.isUTF8(subject)
         else { throw Subjects.invalidPublishSubject }
-        var (type, source) = ("message", source)
-        var (readable, nats) = (nil as JSONValue?, [(key: String, value: JSONValue)]())
-        if !message.headers.isEmpty {
-            let block = bytes.extracting(message.headers).array
+        var headers = PublishedHeaders()
+        if !message.headers.isEmpty { try headers.read(bytes.extracting(message.headers).array) }
+
+        out.append(constant: "{\"topic\":\"")
+        JSONText.escape(subject, into: &out)
+        if let type = headers.type {
+            out.append(constant: "\",\"type\":")
+            out.append(json: type)
+            out.append(constant: ",\"source\":\"")
+        } else {
+            out.append(constant: "\",\"type\":\"message\",\"source\":\"")
+        }
+        out += headers.source ?? source
+        out.append(UInt8(ascii: "\""))
+        if let readable = headers.readable {
+            out.append(constant: ",\"headers\":")
+            readable.write(into: &out)
+        }
+        EventPayload.append(bytes.extracting(message.payload), to: &out)
+        guard let exact = headers.base64 else { return out.append(constant: ",\"nats\":{}}") }
+        out.append(constant: ",\"nats\":{\"headers_base64\":")
+        out.append(json: exact)
+        out.append(constant: "}}")
+    }
+
+    /// The parts of an event that come from the headers of a client's message.
+    private struct PublishedHeaders {
+        var type: String?
+        /// Canonical text.
+        var source: [UInt8]?
+        var readable: JSONValue?
+        /// The block, if `readable` does not reproduce it.
+        var base64: String?
+
+        mutating func read(_ block: [UInt8]) throws(NodeError) {
             let parsed = MessageHeaders(block: block)
             let sources = parsed.values("ce-source")
             guard sources.allSatisfy({ $0.isSame(as: sources[0]) }) else {
                 throw .invalid("the header ce-source has different values; send one")
             }
-            source = sources.first ?? source
-            type = parsed.values("ce-type").first { (1...Name.maximumBytes).contains($0.utf8.count) } ?? type
-            if block.count <= maximumReadableHeaderBytes, !parsed.fields.isEmpty { readable = object(of: parsed) }
-            if readable.map({ headers(of: $0).encoded() }) != block {
-                nats.append(("headers_base64", .string(Base64URL.padded(block))))
+            source = sources.first.map { JSONText.canonical($0) }
+            type = parsed.values("ce-type").first { (1...Name.maximumBytes).contains($0.utf8.count) }
+            if block.count <= EventMessage.maximumReadableHeaderBytes, !parsed.fields.isEmpty {
+                readable = EventMessage.object(of: parsed)
             }
+            if readable.map({ EventMessage.headers(of: $0).encoded() }) != block { base64 = Base64URL.padded(block) }
         }
-        var out: [UInt8] = []
-        out.reserveCapacity(128 + message.subject.count + message.payload.count)
-        out.append(constant: "{\"topic\":")
-        out.append(json: topic)
-        out.append(constant: ",\"type\":")
-        out.append(json: type)
-        out.append(constant: ",\"source\":")
-        out.append(json: source)
-        if let readable {
-            out.append(constant: ",\"headers\":")
-            readable.write(into: &out)
-        }
-        EventPayload.append(bytes.extracting(message.payload), to: &out)
-        out.append(constant: ",\"nats\":")
-        JSONValue.object(nats).write(into: &out)
-        out.append(UInt8(ascii: "}"))
-        return out
     }
 
     private static func object(of headers: MessageHeaders) -> JSONValue {

@@ -1,3 +1,4 @@
+import CRDT
 import ServiceKit
 
 extension MessageHeaders {
@@ -6,11 +7,19 @@ extension MessageHeaders {
     package func encoded() -> [UInt8] {
         var out = Array("NATS/1.0\(status.isEmpty ? "" : " ")".utf8)
         out += status.utf8.map { max($0, 0x20) }
+        finishBlock(&out)
+        return out
+    }
+
+    /// Appends the fields and the end of the block after a line that has no line end yet.
+    func finishBlock(_ out: inout [UInt8]) {
         for (name, value) in fields
         where !name.isEmpty && name.utf8.allSatisfy({ $0 > 0x20 && $0 < 0x7f && $0 != 0x3a }) {
-            out += "\r\n\(name): ".utf8
+            out.append(constant: "\r\n")
+            out += name.utf8
+            out.append(constant: ": ")
             out += value.utf8.lazy.map { max($0, 0x20) }
         }
-        return out + "\r\n\r\n".utf8
+        out.append(constant: "\r\n\r\n")
     }
 }

@@ -32,6 +32,7 @@ struct SubjectReceivers: Sendable {
     var peerQueues: [(name: [UInt8], nodes: [ReplicaID])] = []
 
     var isEmpty: Bool { everybody.isEmpty && queues.isEmpty && peers.isEmpty && peerQueues.isEmpty }
+    var hasQueues: Bool { !queues.isEmpty || !peerQueues.isEmpty }
     var receiverCount: Int { everybody.count + queues.count + peers.count + peerQueues.count }
 }
 
@@ -101,11 +102,11 @@ extension Subjects {
     }
 
     /// Delivers a message to local subscribers and forwards it to interested peers. Returns whether it had a receiver.
+    /// `silent` is its publisher, if that has turned `echo` off.
     @discardableResult
     mutating func pass(
-        _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID?, _ tx: inout Transaction
+        _ message: SubjectMessage, _ bytes: RawSpan, except silent: SessionID?, _ tx: inout Transaction
     ) -> Bool {
-        let silent = session.flatMap { clients[$0]?.settings.hasEcho == false ? $0 : nil }
         let route = route(bytes.extracting(message.subject), tx.meter, without: silent)
         guard !route.isEmpty else { return false }
         var written = WrittenMessage(message)
@@ -291,11 +292,12 @@ extension Subjects {
     /// Delivers the events that wait in `news`, as far as the work budget allows.
     mutating func deliverPendingEvents(within slice: Meter.Slice, _ tx: inout Transaction) {
         guard !news.isEmpty || !silent.isEmpty else { return }
-        let positions = news
-        news = []
-        for position in positions where tx.events.holds(position) {
-            if tx.meter.isOver(slice) { news.append(position) } else { show(position, &tx) }
+        var (message, delivered) = (EventMessage(), 0)
+        while delivered < news.count, !tx.meter.isOver(slice) {
+            show(news[delivered], &message, &tx)
+            delivered += 1
         }
+        news.removeFirst(delivered)
         if let next = news.first { silent = silent.filter { $0.key >= next } } else { silent = [:] }
     }
 
@@ -303,12 +305,12 @@ extension Subjects {
 
     /// Delivers an event to local subscribers. Every node has the event in its log, so it is forwarded only for queue
     /// groups, and only the node that accepted the event serves those.
-    private mutating func show(_ position: Int, _ tx: inout Transaction) {
-        guard let event = tx.events.read(at: position, for: .node, { EventMessage($0) }) else { return }
-        show(event, position, &tx)
-        guard event.kind == .semp else { return }
-        for signal in tx.events.signals(changedAt: position) {
-            guard let message = EventMessage(signal) else { continue }
+    private mutating func show(_ position: Int, _ message: inout EventMessage, _ tx: inout Transaction) {
+        guard tx.events.holds(position), tx.events.read(at: position, for: .node, { message.read(event: $0) }) == true
+        else { return }
+        show(message, position, &tx)
+        guard message.kind == .semp else { return }
+        for signal in tx.events.signals(changedAt: position) where message.read(signal: signal) {
             show(message, position, &tx)
         }
     }
@@ -317,12 +319,13 @@ extension Subjects {
         let bytes = event.bytes.span.bytes
         let publisher = silent[position]
         var route = route(bytes.extracting(event.parts.subject), tx.meter, without: publisher)
-        route.peers = []
-        if tx.events.name(ofEntryAt: position).log != tx.cluster.myLog { (route.queues, route.peerQueues) = ([], []) }
-        guard !route.isEmpty else { return }
-        hide(event.parts, bytes, from: &route, tx)
+        if route.hasQueues, tx.events.name(ofEntryAt: position).log != tx.cluster.myLog {
+            (route.queues, route.peerQueues) = ([], [])
+        }
+        if event.parts.restriction != nil { hide(event.parts, bytes, from: &route, tx) }
         var written = WrittenMessage(event.parts)
         _ = deliver(&written, bytes, to: route, except: publisher, &tx)
+        guard route.hasQueues else { return }
         for (peer, queues) in choose(route.peerQueues).sorted(by: { $0.key < $1.key }) {
             forward(event.parts, bytes, to: peer, forEverybody: false, queues, &tx)
         }
@@ -330,18 +333,15 @@ extension Subjects {
 
     /// Publishes a message as a bus event.
     mutating func store(
-        _ message: SubjectMessage, _ bytes: RawSpan, from session: SessionID, _ settings: SubjectClient,
-        _ tx: inout Transaction
+        _ message: SubjectMessage, _ bytes: RawSpan, from sender: Sender, _ tx: inout Transaction
     ) throws(NodeError) {
-        // To NATS clients the name of a connection is only a label, so it needs no grant.
-        let name = settings.name.flatMap { tx.caller.isOperator || tx.may(.act, .agent, Name($0)) ? $0 : nil }
-        let source = name ?? tx.caller.agent?.text ?? settings.name ?? "nats"
-        let event = try EventMessage.event(of: message, bytes, source: source)
-        let before = settings.hasEcho ? nil : tx.events.positions.upperBound
-        try tx.posting.checkReferences(in: event.span.bytes)
-        try tx.posting.accept(event.span.bytes)
+        eventText.removeAll(keepingCapacity: eventText.capacity <= 64 << 10)
+        try EventMessage.appendEvent(of: message, bytes, source: sender.source, to: &eventText)
+        let text = eventText
+        try tx.posting.checkReferences(in: text.span.bytes)
+        let accepted = try tx.posting.accept(text.span.bytes)
         counters.stored += 1
-        if let before { for position in before..<tx.events.positions.upperBound { silent[position] = session } }
+        if let session = sender.silent, let position = accepted.position { silent[position] = session }
     }
 }
 
@@ -362,25 +362,29 @@ private struct WrittenMessage {
         let hasHeaders = wanted && !parts.headers.isEmpty
         if let known = hasHeaders ? withHeaders : plain { return known }
         let parts = parts
+        let headers = hasHeaders ? parts.headers : 0..<0
         let frame = tx.clients.frame { out, _ in
-            let opening: StaticString = hasHeaders ? "HMSG " : "MSG "
-            out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.subject.count + 1))
-            out.append(constant: opening)
-            out.append(copying: bytes.extracting(parts.subject))
-            out += [32, 32]
-            if !parts.reply.isEmpty {
-                out.append(copying: bytes.extracting(parts.reply))
-                out.append(32)
+            out.append(atMost: 64 + parts.subject.count + parts.reply.count + headers.count + parts.payload.count) {
+                out in
+                let opening: StaticString = hasHeaders ? "HMSG " : "MSG "
+                out.append(littleEndian: UInt16(opening.utf8CodeUnitCount + parts.subject.count + 1))
+                out.append(constant: opening)
+                out.append(copying: bytes.extracting(parts.subject))
+                out.append(constant: "  ")
+                if !parts.reply.isEmpty {
+                    out.append(copying: bytes.extracting(parts.reply))
+                    out.append(constant: " ")
+                }
+                if hasHeaders {
+                    out.append(json: UInt64(headers.count))
+                    out.append(constant: " ")
+                }
+                out.append(json: UInt64(headers.count + parts.payload.count))
+                out.append(constant: "\r\n")
+                if hasHeaders { out.append(copying: bytes.extracting(headers)) }
+                out.append(copying: bytes.extracting(parts.payload))
+                out.append(constant: "\r\n")
             }
-            if hasHeaders {
-                out.append(json: parts.headers.count)
-                out.append(32)
-            }
-            out.append(json: parts.payload.count + (hasHeaders ? parts.headers.count : 0))
-            out += [13, 10]
-            if hasHeaders { out.append(copying: bytes.extracting(parts.headers)) }
-            out.append(copying: bytes.extracting(parts.payload))
-            out += [13, 10]
         }
         if hasHeaders { withHeaders = frame } else { plain = frame }
         return frame

@@ -29,13 +29,32 @@ package struct Subjects: Service, ~Copyable {
     private static let lameDuckMs: UInt64 = 2_000
 
     struct Client: Sendable {
-        let settings: SubjectClient
+        var sender: Sender
         var caller: Caller
         /// See `InboxOwners.owner`.
         let owner: [UInt8]
         var requests = ReceivedRequests()
         /// Maps the client's subscription numbers to subscription ids.
         var subscriptions: [UInt32: Int32] = [:]
+    }
+
+    /// The part of a client that its commands need.
+    struct Sender: Sendable {
+        let session: SessionID
+        let settings: SubjectClient
+        /// The default source of its events, as canonical text.
+        let source: [UInt8]
+
+        /// The client is `tx.caller`.
+        init(_ session: SessionID, _ settings: SubjectClient, _ tx: borrowing Transaction) {
+            (self.session, self.settings) = (session, settings)
+            // To NATS clients the name of a connection is only a label, so it needs no grant.
+            let name = settings.name.flatMap { tx.caller.isOperator || tx.may(.act, .agent, Name($0)) ? $0 : nil }
+            source = JSONText.canonical(name ?? tx.caller.agent?.text ?? settings.name ?? "nats")
+        }
+
+        /// Its session, if it has turned `echo` off.
+        var silent: SessionID? { settings.hasEcho ? nil : session }
     }
 
     struct Subscription: Sendable {
@@ -89,6 +108,8 @@ package struct Subjects: Service, ~Copyable {
     var news: [Int] = []
     /// By log position: the publisher of a waiting event, if it has turned echo off.
     var silent: [Int: SessionID] = [:]
+    /// The JSON of the event that is being stored.
+    var eventText: [UInt8] = []
     /// The work budget for the commands of the current input.
     private var slice = Meter.Slice.empty
     /// The round-robin counter for queue groups.
@@ -104,7 +125,8 @@ package struct Subjects: Service, ~Copyable {
         switch input {
         case .opened(let session, let settings, _):
             if clients[session] != nil { close(session) }
-            clients[session] = Client(settings: settings, caller: tx.caller, owner: InboxOwners.owner(tx.caller))
+            clients[session] = Client(
+                sender: Sender(session, settings, tx), caller: tx.caller, owner: InboxOwners.owner(tx.caller))
             if settings.isVerbose { say("+OK", to: session, &tx) }
         case .closed(let session): close(session)
         case .pass(let session, let command):
@@ -112,7 +134,7 @@ package struct Subjects: Service, ~Copyable {
             let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             do throws(NodeError) {
                 try checkMayPublish(message, bytes, from: session, tx)
-                pass(message, bytes, from: nil, &tx)
+                pass(message, bytes, except: nil, &tx)
             } catch {
                 counters.refused += 1
             }
@@ -121,12 +143,11 @@ package struct Subjects: Service, ~Copyable {
             let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             respond(message, bytes, to: session, &tx)
         case .commands(let session, let commands):
-            clients[session]?.caller = tx.caller
-            guard let settings = clients[session]?.settings else { break }
+            guard let sender = clients[session]?.sender else { break }
             slice = tx.meter.slice(steps: Self.maximumDeliveriesPerInput)
             // A flush or a drain must come after the client's earlier messages, even if their delivery was postponed.
             if case .publish(_, _, _, _, true)? = commands.first {} else { deliverPendingEvents(within: slice, &tx) }
-            for command in commands { perform(command, of: session, settings, bytes, &tx) }
+            for command in commands { perform(command, of: sender, bytes, &tx) }
         }
         announceInterests(&tx)
         if isLameDuck { awaitMovingClients(&tx) }
@@ -145,8 +166,7 @@ package struct Subjects: Service, ~Copyable {
 
     /// The errors of the commands that were refused since the last call.
     package mutating func takeRefusals() -> [NodeError] {
-        defer { refusals = [] }
-        return refusals
+        exchange(&refusals, with: [])
     }
 
     package func caller(of session: SessionID) -> Caller? { clients[session]?.caller }
@@ -154,7 +174,9 @@ package struct Subjects: Service, ~Copyable {
 
     /// Ends the subscriptions that `tx.caller` may no longer read, after its grants have changed.
     package mutating func check(_ session: SessionID, _ tx: inout Transaction) {
+        guard let settings = clients[session]?.sender.settings else { return }
         clients[session]?.caller = tx.caller
+        clients[session]?.sender = Sender(session, settings, tx)
         for (_, id) in (clients[session]?.subscriptions ?? [:]).sorted(by: { $0.key < $1.key }) {
             guard let known = subscriptions[id], (try? checkMaySubscribe(known.interest, known.pattern, tx)) == nil
             else { continue }
@@ -171,7 +193,11 @@ package struct Subjects: Service, ~Copyable {
     }
 
     func say(_ line: String, to session: SessionID, _ tx: inout Transaction) {
-        tx.clients.send(tx.clients.frame { out, _ in out += "\(line)\r\n".utf8 }, to: session)
+        let frame = tx.clients.frame { out, _ in
+            out += line.utf8
+            out.append(constant: "\r\n")
+        }
+        tx.clients.send(frame, to: session)
     }
 
     private static let invalidSubject = NodeError(.invalidRequest, "Invalid Subject")
@@ -192,9 +218,9 @@ package struct Subjects: Service, ~Copyable {
     }
 
     private mutating func perform(
-        _ command: SubjectCommand, of session: SessionID, _ settings: SubjectClient, _ bytes: RawSpan,
-        _ tx: inout Transaction
+        _ command: SubjectCommand, of sender: Sender, _ bytes: RawSpan, _ tx: inout Transaction
     ) {
+        let session = sender.session
         func refuse(_ error: NodeError, _ action: String, _ subject: Range<Int>) {
             counters.refused += 1
             refusals.append(error)
@@ -219,15 +245,15 @@ package struct Subjects: Service, ~Copyable {
             let message = SubjectMessage(subject: subject, reply: reply, headers: headers, payload: payload)
             do throws(NodeError) {
                 if isStored {
-                    try store(message, bytes, from: session, settings, &tx)
+                    try store(message, bytes, from: sender, &tx)
                 } else {
                     try checkMayPublish(message, bytes, from: session, tx)
                     guard !tx.meter.isOver(slice) else {
                         throw NodeError(.tooMuchWork, "too many deliveries; publish fewer messages at once")
                     }
                     counters.published += 1
-                    let hasSubscribers = pass(message, bytes, from: session, &tx)
-                    if !hasSubscribers, !reply.isEmpty, settings.wantsNoResponders {
+                    let hasSubscribers = pass(message, bytes, except: sender.silent, &tx)
+                    if !hasSubscribers, !reply.isEmpty, sender.settings.wantsNoResponders {
                         reportNoResponders(message, bytes, to: session, &tx)
                     }
                 }
@@ -235,7 +261,7 @@ package struct Subjects: Service, ~Copyable {
                 return refuse(error, "Publish", subject)
             }
         }
-        if settings.isVerbose { say("+OK", to: session, &tx) }
+        if sender.settings.isVerbose { say("+OK", to: session, &tx) }
     }
 
     // MARK: - Subscriptions
@@ -258,7 +284,7 @@ package struct Subjects: Service, ~Copyable {
         try checkMaySubscribe(interest, pattern, tx)
         if let old = clients[session]?.subscriptions[number] { end(old) }
         let id = freeNumbers.popLast() ?? Int32(receivers.count)
-        let wantsHeaders = clients[session]?.settings.wantsHeaders ?? false
+        let wantsHeaders = clients[session]?.sender.settings.wantsHeaders ?? false
         let receiver = Receiver(session: session, number: number, wantsHeaders: wantsHeaders)
         if Int(id) == receivers.count { receivers.append(receiver) } else { receivers[Int(id)] = receiver }
         subscriptions[id] = Subscription(owner: owner, interest: interest, pattern: pattern)
@@ -383,7 +409,7 @@ package struct Subjects: Service, ~Copyable {
     /// another node to move to, or while messages wait for delivery. The engine limits the total time.
     func awaitMovingClients(_ tx: inout Transaction) {
         let mayMove =
-            addresses.values.contains { !$0.isEmpty } && clients.values.contains(where: \.settings.wantsUpdates)
+            addresses.values.contains { !$0.isEmpty } && clients.values.contains { $0.sender.settings.wantsUpdates }
         let waitMs = mayMove || !news.isEmpty ? Self.lameDuckMs : 0
         tx.clients.postponeLeaving(to: tx.now.advanced(milliseconds: waitMs), for: Self.self)
     }
