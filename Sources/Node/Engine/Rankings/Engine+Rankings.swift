@@ -50,12 +50,12 @@ extension Engine {
 
     /// Counts the outcome in the event at a position, and charges its writer for the growth. Duplicates count too, because a
     /// sum cannot be undone.
-    @inline(__always) mutating func applyToRankings(_ position: Int, _ view: EventView) {
-        guard view.rankingClock > 0, cluster.log.holds(position) else { return }
-        let (stamp, json) = (cluster.log.stamp(at: position), json(ofEventAt: position))
-        let addedBytes = rankings.apply(view, json.span.bytes, at: stamp)
+    @inline(__always) mutating func applyToRankings(_ view: EventView, _ json: RawSpan, at position: Int) {
+        guard view.rankingClock > 0 else { return }
+        let stamp = cluster.log.stamp(at: position)
+        let addedBytes = rankings.apply(view, json, at: stamp)
         guard addedBytes > 0 else { return }
-        rankings.charge(addedBytes, in: json.span.bytes.extracting(view.address), to: owner(ofEventAt: position, stamp))
+        rankings.charge(addedBytes, in: json.extracting(view.address), to: owner(ofEventAt: position, stamp))
     }
 
     mutating func apply(ranking position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {

@@ -44,20 +44,20 @@ extension Engine {
 
     // MARK: - Applying events
 
-    /// Applies the event at a position to its signals, and charges its writer for their growth.
-    mutating func applyToSignals(_ position: Int, _ known: EventView? = nil) {
-        guard known?.updatesSignals ?? true else { return }
+    /// Applies a copy of an event that has become canonical.
+    mutating func applyToSignals(_ position: Int) {
         guard cluster.log.holds(position) else { return counters.unresolvedCopies += 1 }
-        let (stamp, json) = (cluster.log.stamp(at: position), json(ofEventAt: position))
-        guard let view = known ?? EventView(json.span.bytes) else { return }
-        let addedBytes = signals.apply(view, json.span.bytes, at: stamp)
-        guard addedBytes > 0 else { return }
-        signals.growth.add(addedBytes, to: owner(ofEventAt: position, stamp), atMs: stamp.milliseconds)
+        let stored = cluster.log.body(at: position, from: index.jsonOffset(at: position) ?? 0)
+        let json = stored.span.bytes
+        if let view = EventView(json) { applyToSignals(view, json, at: position) }
     }
 
-    /// The stored text of an event that the log holds.
-    @inline(__always) func json(ofEventAt position: Int) -> ArraySlice<UInt8> {
-        cluster.log.body(at: position, from: index.jsonOffset(at: position) ?? 0)
+    /// Applies the event at a position to its signals, and charges its writer for their growth.
+    mutating func applyToSignals(_ view: EventView, _ json: RawSpan, at position: Int) {
+        let stamp = cluster.log.stamp(at: position)
+        let addedBytes = signals.apply(view, json, at: stamp)
+        guard addedBytes > 0 else { return }
+        signals.growth.add(addedBytes, to: owner(ofEventAt: position, stamp), atMs: stamp.milliseconds)
     }
 
     /// The owner that is charged for the effects of an event that is being applied.

@@ -240,9 +240,10 @@ extension Engine {
     /// Indexes and applies an event of a peer.
     mutating func apply(event position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, _ reaction: inout Reaction)
     {
-        guard let (view, outcome) = insert(position, body, at: stamp) else { return }
-        let json = json(ofEventAt: position)
-        apply(view, json.span.bytes, at: position, outcome, &reaction)
+        let stored = cluster.log.body(at: position, from: 0)
+        let entry = stored.span.bytes
+        guard let (view, outcome) = insert(entry, body, at: stamp) else { return }
+        apply(view, entry.extracting(body), at: position, outcome, &reaction)
     }
 
     /// Applies an indexed event to the signals and rankings, delivers it to subscribers, and reports it to the services.
@@ -253,9 +254,9 @@ extension Engine {
             settle(outcome, with: position)
             if let sibling = outcome.sibling { compare(position, sibling, view.id, &reaction) }
         } else if view.updatesSignals {
-            applyToSignals(position, view)
+            applyToSignals(view, json, at: position)
         }
-        applyToRankings(position, view)
+        applyToRankings(view, json, at: position)
         let isLive = outcome?.sibling == nil && !view.isImported
         if isLive, !view.kind.isForMembers, !sessions.isSilent { deliver(view, json, at: position, &reaction) }
         if !isLive || notifications.followed.contains(EventKinds(view.kind)) {
@@ -267,7 +268,8 @@ extension Engine {
     /// Indexes an event whose effect on the signals a peer's snapshot already includes. If this node knows duplicates
     /// of the event, it corrects the signals so that only the canonical copy (the earliest) counts.
     mutating func indexOnly(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
-        guard let (view, outcome) = insert(position, body, at: stamp) else { return }
+        let stored = cluster.log.body(at: position, from: 0)
+        guard let (view, outcome) = insert(stored.span.bytes, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         guard let outcome else { return }
         listCopies(of: position)
@@ -278,47 +280,38 @@ extension Engine {
 
     /// Indexes an event and applies it to the signals and rankings, without delivering it to clients.
     mutating func indexAndFold(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
-        guard let (view, outcome) = insert(position, body, at: stamp) else { return }
+        let stored = cluster.log.body(at: position, from: 0)
+        let entry = stored.span.bytes
+        guard let (view, outcome) = insert(entry, body, at: stamp) else { return }
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
-        if let outcome { settle(outcome, with: position) } else { applyToSignals(position, view) }
-        applyToRankings(position, view)
+        let json = entry.extracting(body)
+        if let outcome { settle(outcome, with: position) } else { applyToSignals(view, json, at: position) }
+        applyToRankings(view, json, at: position)
     }
 
-    /// Adds an event from the log to the index. Returns nil if the entry holds no valid event.
+    /// Adds the next entry of the log to the index. Returns nil if its `body` is no valid event.
     private mutating func insert(
-        _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp
+        _ entry: RawSpan, _ body: Range<Int>, at stamp: HybridTimestamp
     ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
-        let found = Self.insert(position, body, at: stamp, into: &index, of: cluster.log, history.rules)
-        if found == nil { counters.malformedEvents += 1 }
-        if found?.mayReferToBlobs == true { countReferences(ofEventAt: position) }
-        return found.map { ($0.view, $0.outcome) }
-    }
-
-    /// The implementation of `insert`. It is static so that the log is borrowed instead of copied.
-    private static func insert(
-        _ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp, into index: inout EventIndex,
-        of log: ReplicatedLog, _ rules: borrowing RetentionRules
-    ) -> (view: EventView, outcome: EventIndex.Outcome?, mayReferToBlobs: Bool)? {
-        log.read(position) { entry in
-            let json = entry.extracting(body)
-            guard let view = EventView(json) else {
-                index.skip()
-                return nil
-            }
-            let deleted =
-                rules.lastDeletion == 0 ? 0 : rules.deletionTime(view.id, view.kind, json.extracting(view.address))
-
-            if deleted > 0, stamp.time > deleted {
-                index.forgetCopies(of: EventKey(view, json), through: deleted, log: log)
-            }
-            let outcome = index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: log)
-            if stamp.time <= deleted || rules.lastDeletion > 0 && rules.enclosesErased(view, json) {
-                index.delete(position, freesID: true)
-            } else if LogEntry.isRedacted(entry) {
-                index.delete(position, freesID: false)
-            }
-            return (view, outcome, view.mayReferToBlobs(json))
+        let (position, json) = (index.end, entry.extracting(body))
+        guard let view = EventView(json) else {
+            index.skip()
+            counters.malformedEvents += 1
+            return nil
         }
+        let hasDeletions = history.rules.lastDeletion > 0
+        let deleted = hasDeletions ? history.rules.deletionTime(view.id, view.kind, json.extracting(view.address)) : 0
+        if deleted > 0, stamp.time > deleted {
+            index.forgetCopies(of: EventKey(view, json), through: deleted, log: cluster.log)
+        }
+        let outcome = index.insert(view, json, jsonOffset: body.lowerBound, stamp: stamp, log: cluster.log)
+        if stamp.time <= deleted || hasDeletions && history.rules.enclosesErased(view, json) {
+            index.delete(position, freesID: true)
+        } else if LogEntry.isRedacted(entry) {
+            index.delete(position, freesID: false)
+        }
+        if view.mayReferToBlobs(json) { countReferences(ofEventAt: position) }
+        return (view, outcome)
     }
 
     /// Corrects the signals after a duplicate event has arrived. Only the copy with the lowest timestamp (the canonical
