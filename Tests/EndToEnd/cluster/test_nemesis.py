@@ -16,17 +16,23 @@ need several runs to appear again. These variables select the runs:
 """
 
 import contextlib
+import dataclasses
 import os
 from collections.abc import Callable
 
 import pytest
 
+from support import netns
+from support.callers import NETWORK_HOST, operator_token, peers_only
 from support.cluster import Node, poll
+from support.commands import hypha, succeeded
 from support.nemesis.checker import Checker, Leftovers, items
 from support.nemesis.clients import CONSUMERS, PRODUCERS, Client, prepare, running
 from support.nemesis.faults import Nemesis, Plan
 from support.nemesis.history import History
-from support.world import World, call, respond, settle
+from support.nemesis.pipelining import pipelining_clients
+from support.power_cuts import VOLATILE_CACHE
+from support.world import World, call, compile_preload, respond, settle
 
 pytestmark = pytest.mark.soak
 
@@ -59,14 +65,21 @@ def collect_leftovers(nodes: list[Node], history: History) -> Leftovers:
     return Leftovers(jobs, messages, {task["id"] for claim in claims if claim.ok for task in claim.json()})
 
 
-def run(world: World, plan: Plan, inject: Callable[[Nemesis], None], patience_s: float) -> Checker:
+def run(world: World, plan: Plan, inject: Callable[[Nemesis], None], patience_s: float, key: str | None = None) -> Checker:
     history = History()
     nemesis = Nemesis(plan, world, history)
     nodes = nemesis.nodes
+    producers = PRODUCERS
+    if key:
+        for node in nodes:
+            node.session.headers["Authorization"] = f"Bearer {operator_token(key)}"
+        token = call(nodes[0], "POST", "/api/access/tokens", {"subject": "ada", "roles": ["operator"]})["token"]
+        settle(nodes)
+        producers = PRODUCERS + pipelining_clients(token)
     prepare(nodes)
     try:
         with running(CONSUMERS, plan.seed, nodes, history):
-            with running(PRODUCERS, plan.seed, nodes, history):
+            with running(producers, plan.seed, nodes, history):
                 inject(nemesis)
             settle(nodes, 90)
             wait_for_consumers(nodes, history, patience_s)
@@ -99,6 +112,33 @@ def test_the_guarantees_hold_under_random_faults(world, seed):
                        f"again: HYPHA_NEMESIS_SEED={seed} HYPHA_NEMESIS_SEEDS=1 HYPHA_NEMESIS_SECONDS={SECONDS}{faults} "
                        ".ci/soak nemesis")
         raise
+
+
+@pytest.fixture
+def secured_world(tmp_path):
+    """A world whose nodes also serve TLS, and lose their unsynced writes when they are killed."""
+    netns.require()
+    with netns.Hosts(1) as hosts, netns.inside(hosts.names[0]):
+        world = World(tmp_path)
+        world.network_host, world.preloads = NETWORK_HOST, [compile_preload(tmp_path, "cache", VOLATILE_CACHE)]
+        yield world
+        world.stop()
+
+
+@pytest.mark.parametrize("seed", SEEDS[:3])
+def test_pipelined_writes_over_tls_survive_power_cuts_and_random_faults(secured_world, tmp_path, seed):
+    key = tmp_path / "cluster.key"
+    key.write_text(succeeded(hypha("key", "new")))
+    plan = dataclasses.replace(Plan.draw(seed, ["kill", "kill-all", "restart", "pause", "partition"]), more_flags=peers_only(key))
+
+    def inject(nemesis: Nemesis):
+        nemesis.run(SECONDS)
+        nemesis.inject("kill-all")
+
+    checker = run(secured_world, plan, inject, patience_s=120, key=key.read_text().strip())
+    assert not checker.violations, summary(checker.violations)
+    succeeded_kinds = {(op.kind, op.value) for op in checker.history.operations if op.is_ok and op.value in ("pipelined", "websocket")}
+    assert succeeded_kinds == {("publish", "pipelined"), ("send", "pipelined"), ("pay", "pipelined"), ("publish", "websocket")}
 
 
 @pytest.mark.parametrize("destroy", [Nemesis.wipe_all, Nemesis.roll_back_all], ids=["wipe", "roll-back"])

@@ -5,6 +5,7 @@ import hashlib
 import json
 import os
 import socket
+import ssl
 import struct
 from dataclasses import dataclass, field
 
@@ -23,7 +24,7 @@ class Response:
 class Wire:
     """A TCP connection with a read buffer and a timeout on every read."""
 
-    def __init__(self, host: str, port: int, seconds: float = 10, receive_buffer: int | None = None):
+    def __init__(self, host: str, port: int, seconds: float = 10, receive_buffer: int | None = None, tls: ssl.SSLContext | None = None):
         self.socket = socket.socket()
         if receive_buffer:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
@@ -31,6 +32,8 @@ class Wire:
         self.address = host, port
         self.socket.connect(self.address)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket)
         self.buffer = b""
 
     def __enter__(self):
@@ -108,11 +111,11 @@ TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10
 class WebSocketWire(Wire):
     """A WebSocket over a plain socket: every bit of a frame can be set, also the forbidden ones (RFC 6455, 5.2)."""
 
-    def __init__(self, host: str, port: int, path: str = "/ws", **options):
+    def __init__(self, host: str, port: int, path: str = "/ws", headers: tuple[str, ...] = (), **options):
         super().__init__(host, port, **options)
         key = base64.b64encode(os.urandom(16)).decode()
         self.send(request("GET", path, headers=(
-            "Upgrade: websocket", "Connection: Upgrade", f"Sec-WebSocket-Key: {key}", "Sec-WebSocket-Version: 13")))
+            "Upgrade: websocket", "Connection: Upgrade", f"Sec-WebSocket-Key: {key}", "Sec-WebSocket-Version: 13", *headers)))
         reply = self.response()
         assert reply.status == 101, (reply.status, reply.body)
         proof = hashlib.sha1((key + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11").encode()).digest()

@@ -152,6 +152,9 @@ class World(Cluster):
     def __init__(self, directory: Path, profile: str = "fast", hosts: Hosts | None = None):
         super().__init__(0, directory, profile)
         self.hosts, self.numbers = hosts, itertools.count(1)
+        #: More libraries to preload, and another address at which new nodes listen on their HTTP port.
+        self.preloads: list[Path] = []
+        self.network_host: str | None = None
         self.library, self.file = compile_preload(directory, "world", SOURCE), directory / "world"
         with open(self.file, "w+b") as file:
             file.truncate(NODES_AT + PORTS)
@@ -159,16 +162,19 @@ class World(Cluster):
 
     def machine(self, name: str, *extra: str, durable: bool = True) -> Node:
         """Adds a node that joins the first one. It is not started yet."""
-        gossip = free_ports(1)
+        gossip, http = free_ports(1), free_ports(1)
+        if self.network_host:
+            extra = (*extra, "--http", f"{self.network_host}:{http}")
         self.shared[NODES_AT + gossip] = next(self.numbers)
-        wrap = ("env", f"LD_PRELOAD={self.library}", f"WORLD_FILE={self.file}", f"WORLD_PORT={gossip}")
+        libraries = ":".join(map(str, [self.library, *self.preloads]))
+        wrap = ("env", f"LD_PRELOAD={libraries}", f"WORLD_FILE={self.file}", f"WORLD_PORT={gossip}")
         join = [node.gossip_address for node in self.nodes[:1]]
         host = gossip_host = LOOPBACK
         if self.hosts:
             index = len(self.nodes)
             host, gossip_host = self.hosts.client_addresses[index], self.hosts.peer_addresses[index]
             wrap = (*self.hosts.on(index), *wrap)
-        self.nodes.append(Node(name, host, free_ports(1), gossip, join, self.profile, self.directory, extra, wrap,
+        self.nodes.append(Node(name, host, http, gossip, join, self.profile, self.directory, extra, wrap,
                                gossip_host, self.directory / f"{name}.data" if durable else None))
         return self.nodes[-1]
 

@@ -110,8 +110,9 @@ class Checker:
         ids = [{event["id"] for event in events} for events in lists.values()]
         self.report("event that only some nodes list", set.union(*ids) - set.intersection(*ids))
         stored = {(event["id"], event["stamp"], event["timestamp"]) for events in lists.values() for event in events}
+        # The response on /ws has no stamp.
         self.report("event whose stamp or time has changed",
-                    (op for op, *retries in published.values() if not retries and op.is_ok and op.key in ids[0]
+                    (op for op, *retries in published.values() if not retries and op.is_ok and op.value != "websocket" and op.key in ids[0]
                      and (op.key, op.body["stamp"], op.body["timestamp"]) not in stored))
         self.report("ack=majority on a side without a majority",
                     (op for op in self.history.all("publish") if op.status == 201 and self.was_isolated(op, 0.05)))

@@ -27,6 +27,7 @@ class Plan:
     size: int
     has_short_log: bool
     kinds: tuple[str, ...]
+    more_flags: tuple[str, ...] = ()
 
     @classmethod
     def draw(cls, seed: int, kinds: list[str] | None = None) -> "Plan":
@@ -39,7 +40,7 @@ class Plan:
 
     @property
     def flags(self) -> tuple[str, ...]:
-        return ("--ack-timeout", "2s", *(("--log-bytes", "1MiB", "--log-events", "1000") if self.has_short_log else ()))
+        return (*self.more_flags, "--ack-timeout", "2s", *(("--log-bytes", "1MiB", "--log-events", "1000") if self.has_short_log else ()))
 
 
 class Nemesis:
