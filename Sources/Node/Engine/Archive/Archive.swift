@@ -365,6 +365,7 @@ package struct Archive: Sendable {
         var segment = ArchiveSegment(number: lastNumber)
         (segment.covered, segment.dropped, segment.replaces) = (covered, dropped, old)
         var kept: [ArchivedEvent] = []
+        kept.reserveCapacity(events.count)
         for event in events.sorted(by: ArchivedEvent.isOrdered) where event.name != kept.last?.name {
             let isGone =
                 context.holds != nil

@@ -164,7 +164,10 @@ struct ArchiveSegment: Sendable {
         var (first, isPrivate, inBlock) = (0, false, Set<UInt64>())
         var (topics, places) = ([Topic](), [SearchKey: Int]())
         var cache = AddressCache<Int>()
-        for (at, event) in events.enumerated() {
+        // An event's other fields and its keys in the index take about 100 bytes.
+        body.reserveCapacity(events.reduce(0) { $0 + $1.json.count + 128 })
+        for at in events.indices {
+            let event = events[at]
             let json = event.json
             let (kind, address) = (event.view.kind, json.span.bytes.extracting(event.view.address))
             func add(_ hash: UInt64) { if inBlock.insert(hash).inserted { keys.append((hash, UInt16(blocks.count))) } }

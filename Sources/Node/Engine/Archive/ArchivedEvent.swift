@@ -73,20 +73,23 @@ package struct ArchivedEvent: Equatable, Sendable {
             json: json.span.bytes,
             into: &out)
         guard withView else { return }
-        out.append(littleEndian: view.id.high)
-        out.append(littleEndian: view.id.low)
-        out.append(view.kind.rawValue)
-        out.append((view.isPrivate ? 1 : 0) | (view.isImported ? 2 : 0))
-        func append(_ range: Range<Int>) {
-            out.append(varint: UInt64(range.lowerBound))
-            out.append(varint: UInt64(range.count))
+        // 18 bytes, and two varints for each of six ranges.
+        out.append(atMost: 18 + 12 * 10) { out in
+            out.append(littleEndian: view.id.high)
+            out.append(littleEndian: view.id.low)
+            out.append(view.kind.rawValue)
+            out.append((view.isPrivate ? 1 : 0) | (view.isImported ? 2 : 0))
+            func append(_ range: Range<Int>) {
+                out.append(varint: UInt64(range.lowerBound))
+                out.append(varint: UInt64(range.count))
+            }
+            append(view.typeText)
+            append(view.address)
+            append(view.trace)
+            append(view.agent)
+            append(view.correlation)
+            append(view.receiver)
         }
-        append(view.typeText)
-        append(view.address)
-        append(view.trace)
-        append(view.agent)
-        append(view.correlation)
-        append(view.receiver)
     }
 
     /// A copy of a held event.

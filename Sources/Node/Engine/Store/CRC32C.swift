@@ -22,20 +22,17 @@ enum CRC32C {
     static func sum(_ bytes: RawSpan, after before: UInt32 = 0) -> UInt32 {
         tables.withUnsafeBufferPointer { tables in
             bytes.withUnsafeBytes { bytes in
-                var sum = ~before
-                var at = 0
-                while at + 8 <= bytes.count {
-                    let word = bytes.loadUnaligned(fromByteOffset: at, as: UInt64.self).littleEndian ^ UInt64(sum)
-                    func step(_ k: Int) -> UInt32 {
-                        tables[(7 - k) * 256 + Int(truncatingIfNeeded: word >> (8 * k) & 0xff)]
-                    }
-                    sum = step(0) ^ step(1) ^ step(2) ^ step(3) ^ step(4) ^ step(5) ^ step(6) ^ step(7)
-                    at += 8
+                func entry(_ table: Int, _ byte: UInt8) -> UInt32 { tables[table &* 256 &+ Int(byte)] }
+                var (sum, at) = (~before, 0)
+                while at <= bytes.count &- 8 {
+                    // Only the first four bytes depend on the sum. Loading the others is cheaper than shifting them.
+                    let word = bytes.loadUnaligned(fromByteOffset: at, as: UInt32.self).littleEndian ^ sum
+                    func mixed(_ k: Int) -> UInt32 { entry(7 - k, UInt8(truncatingIfNeeded: word >> (8 * k))) }
+                    func plain(_ k: Int) -> UInt32 { entry(7 - k, bytes[at &+ k]) }
+                    sum = plain(4) ^ plain(5) ^ plain(6) ^ plain(7) ^ mixed(0) ^ mixed(1) ^ mixed(2) ^ mixed(3)
+                    at &+= 8
                 }
-                while at < bytes.count {
-                    sum = sum >> 8 ^ tables[Int((sum ^ UInt32(bytes[at])) & 0xff)]
-                    at += 1
-                }
+                for byte in bytes[at...] { sum = sum >> 8 ^ entry(0, UInt8(truncatingIfNeeded: sum) ^ byte) }
                 return ~sum
             }
         }

@@ -100,11 +100,11 @@ package enum Record {
         let length = UInt32(out.count - body)
         let sum = CRC32C.sum(out.span.bytes.extracting(body..<out.count))
         let check = headSum(length: length, sum: sum, file: file, offset: base + UInt64(start))
-        for i in 0..<4 {
-            out[start + i] = UInt8(truncatingIfNeeded: length >> (8 * UInt32(i)))
-            out[start + 4 + i] = UInt8(truncatingIfNeeded: sum >> (8 * UInt32(i)))
-            out[start + 8 + i] = UInt8(truncatingIfNeeded: check >> (8 * UInt32(i)))
-        }
+        var record = out.mutableSpan
+        var head = record.mutableBytes
+        head.storeBytes(of: length.littleEndian, toByteOffset: start, as: UInt32.self)
+        head.storeBytes(of: sum.littleEndian, toByteOffset: start + 4, as: UInt32.self)
+        head.storeBytes(of: check.littleEndian, toByteOffset: start + 8, as: UInt32.self)
     }
 
     /// The length of the body of a record that was just written.

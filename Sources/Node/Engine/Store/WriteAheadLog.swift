@@ -247,7 +247,8 @@ struct WriteAheadLog: Sendable {
         append(Commit(number: commits, lastTime: self.lastTime), base: base, into: &buffer)
         let bytes = buffer
         buffer = []
-        buffer.reserveCapacity(min(bytes.count, 1 << 20))
+        // Leave room to spare, because a buffer that grows is copied.
+        buffer.reserveCapacity(min(2 * bytes.count, 1 << 20))
         base += UInt64(bytes.count)
         bytesSinceSnapshot += bytes.count
         isDirty = false

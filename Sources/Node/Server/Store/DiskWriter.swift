@@ -17,6 +17,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         var least: Int { step / 4 }
         /// At this much, a full disk counts as writable again. It exceeds `least` for hysteresis.
         var enough: Int { step / 2 }
+        /// How much of the preallocated space is overwritten with zeros at a time.
+        var zeros: Int { step / 32 }
     }
 
     /// A file that bytes are appended to.
@@ -26,6 +28,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         var end = 0
         /// Where the reserved space ends.
         var reserved = 0
+        /// Where the zeros of `writeZeros` end.
+        var zeroed = 0
     }
 
     /// An unfinished snapshot.
@@ -149,6 +153,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         guard try makeSpace(for: bytes.count, in: &open) else { return false }
         do throws(Refusal) {
             try write(bytes, to: open)
+            try writeZeros(after: bytes.count, in: &open)
             try sync(open)
         } catch {
             guard error.code.isFull else { throw error }
@@ -159,6 +164,17 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         }
         open.end += bytes.count
         return true
+    }
+
+    /// Writes zeros into the reserved space after a small commit of `count` bytes, if it has passed the earlier zeros.
+    ///
+    /// The first write to a reserved block also changes the file's metadata, so its sync needs a second write to the
+    /// device. The zeros pay that once for the next commits. Large commits gain less than the zeros would cost.
+    private func writeZeros(after count: Int, in open: inout Open) throws(Refusal) {
+        let start = open.end + count
+        guard canReserve, start > open.zeroed, count <= room.zeros / 8 else { return }
+        open.zeroed = min(start + room.zeros, open.reserved)
+        try write([UInt8](repeating: 0, count: open.zeroed - start), to: open, at: start)
     }
 
     private mutating func begin(_ name: String, _ bytes: [UInt8]) throws(Refusal) -> DiskResult {
@@ -360,11 +376,16 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     }
 
     private mutating func write(_ bytes: [UInt8], to open: Open) throws(Refusal) {
+        try write(bytes, to: open, at: open.end)
+        health.bytesWritten += bytes.count
+    }
+
+    private func write(_ bytes: [UInt8], to open: Open, at offset: Int) throws(Refusal) {
         let span = bytes.span.bytes
         var done = 0
         while done < span.byteCount {
             do throws(SystemCode) {
-                let count = try calls.write(open.file, span.extracting(droppingFirst: done), at: open.end + done)
+                let count = try calls.write(open.file, span.extracting(droppingFirst: done), at: offset + done)
                 // Treat a write of zero bytes without an error as a full disk.
                 if count == 0 { throw SystemCode(number: ENOSPC) }
                 done += count
@@ -373,7 +394,6 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
                 throw Refusal(call: "write", name: open.name, code: error)
             }
         }
-        health.bytesWritten += bytes.count
     }
 
     private mutating func sync(_ open: Open) throws(Refusal) {
@@ -392,7 +412,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     private func truncate(_ open: inout Open) throws(Refusal) {
         let (file, end) = (open.file, open.end)
         try retrying("ftruncate", open.name) { () throws(SystemCode) in try calls.truncate(file, to: end) }
-        open.reserved = end
+        (open.reserved, open.zeroed) = (end, end)
     }
 
     private func retrying<Value>(
