@@ -15,7 +15,7 @@ public final class Listener: EventHandler, LoopObserver {
     private let accepted: (consuming FileDescriptor, SocketAddress?) -> Void
     /// The number of failed accept(2) calls.
     public private(set) var errors = 0
-    /// The end of the current pause, or `.max` if the listener is not paused.
+    /// The end of the current pause, or `.max` if the listener is not paused. It observes the loop only meanwhile.
     package private(set) var deadline = UInt64.max
     /// The bound address. If port 0 was requested, this has the port that the kernel assigned.
     public let address: SocketAddress
@@ -45,7 +45,6 @@ public final class Listener: EventHandler, LoopObserver {
         self.address = SocketAddress.local(of: raw) ?? address
         self.descriptor = descriptor
         try loop.register(raw, for: .read, handler: self)
-        loop.add(self)
     }
 
     /// Stops listening. Accepted connections stay open.
@@ -70,6 +69,7 @@ public final class Listener: EventHandler, LoopObserver {
                 // so epoll would otherwise report it again immediately and the loop would spin.
                 errors += 1
                 loop.watch(descriptor.raw, for: [])
+                if deadline == .max { loop.add(self) }
                 deadline = loop.now + Self.pauseMicroseconds
                 return
             default:
@@ -83,6 +83,7 @@ public final class Listener: EventHandler, LoopObserver {
     package func endTurn(now: UInt64) {
         guard now >= deadline else { return }
         deadline = .max
+        loop.remove(self)
         loop.watch(descriptor.raw, for: .read)
     }
 }

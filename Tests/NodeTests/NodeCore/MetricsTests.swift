@@ -67,8 +67,8 @@ struct MetricsTests {
         shell.disk?.usedBytes = 0
         shell.disk?.freeBytes = 0
         shell.clients.http = HTTPMetrics(labels: ["other"])
-        shell.clients.http.answered(0, status: 201, since: 5, turn: 5)
-        shell.clients.http.turnEnded(now: 105, took: 100)
+        shell.clients.http.answered(0, status: 201, since: 5)
+        shell.clients.http.turnEnded(now: 105)
         shell.traffic = links.map {
             .init(id: .init($0.rawValue), framesIn: 3, framesOut: 4, bytesIn: 1, bytesOut: 2, unsentBytes: 5)
         }
@@ -169,12 +169,12 @@ struct MetricsTests {
     @Test("A request is timed from the turn that received it to the end of the turn that responded")
     func requestTimes() {
         var http = HTTPMetrics(labels: ["other", "events", "events_write", "signals"])
-        http.answered(1, status: 200, since: 1_000, turn: 1_000)
-        http.answered(1, status: 404, since: 1_000, turn: 1_000)
-        http.turnEnded(now: 1_100, took: 100)
-        http.turnEnded(now: 2_100, took: 100)
-        http.answered(2, status: 201, since: 1_000, turn: 5_000)
-        http.turnEnded(now: 5_050, took: 50)
+        http.answered(1, status: 200, since: 1_000)
+        http.answered(1, status: 404, since: 1_000)
+        http.turnEnded(now: 1_100)
+        http.turnEnded(now: 2_100)
+        http.answered(2, status: 201, since: 1_000)
+        http.turnEnded(now: 5_050)
         var out = MetricsWriter()
         http.writeMetrics(into: &out)
         let lines = Set(String(decoding: out.bytes, as: UTF8.self).split(separator: "\n").map(String.init))

@@ -85,7 +85,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         transfers = ClientTransfers(self, connections: settings.connections)
         server = ClientServer(loop, handler: self, settings: settings)
         server.onResponses = { [unowned self] label, status, since, count in
-            http.answered(Int(label), status: status, since: since, turn: loop.now, count: count)
+            http.answered(Int(label), status: status, since: since, count: count)
         }
     }
 
@@ -188,7 +188,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// Records the end of an event loop iteration that took `took` microseconds.
     func turnEnded(took: UInt64) {
         server.reportResponses()
-        http.turnEnded(now: loop.now &+ took, took: took)
+        http.turnEnded(now: loop.now &+ took)
     }
 
     /// Counts a response that the `ClientServer` has not seen as one.
