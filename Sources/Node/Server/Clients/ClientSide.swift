@@ -193,7 +193,7 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     /// Counts a response that the `ClientServer` has not seen as one.
     func countResponse(label: UInt8, status: UInt16, since: UInt64) {
-        http.answered(Int(label), status: status, since: since, turn: loop.now)
+        http.answered(Int(label), status: status, since: since)
     }
 
     var metrics: ClientMetrics {
