@@ -239,7 +239,19 @@ final class Cluster {
     // MARK: Inputs and effects
 
     /// Gives a node an input and carries out the resulting effects. Inputs for a paused node are queued.
-    func feed(_ node: Node, _ input: NodeCore.Input, _ bytes: [UInt8] = []) {
+    ///
+    /// A client's request or message joins a batch, as in the server. With `isFollowed`, the caller must end that.
+    func feed(_ node: Node, _ input: NodeCore.Input, _ bytes: [UInt8] = [], isFollowed: Bool = false) {
+        if !input.joinsBatch { endBatch(node) }
+        pass(input, bytes, to: node)
+        if !isFollowed { endBatch(node) }
+    }
+
+    func endBatch(_ node: Node) {
+        if !node.isPaused, node.core?.hasOpenBatch == true { pass(.backgroundWork, [], to: node) }
+    }
+
+    private func pass(_ input: NodeCore.Input, _ bytes: [UInt8], to node: Node) {
         guard node.isRunning, violation == nil else { return }
         if node.isPaused {
             if node.isAsleep, case .request = input { return }
@@ -250,13 +262,21 @@ final class Cluster {
         trace.fold(bytes.span.bytes)
         trace.line(at: now, "n\(node.index) <- \(input.summary) \(bytes.count) B")
         if case .request(let id, _, _, _, _) = input, id.rawValue < 1 << 42 { received(Int(id.rawValue) - 1, node) }
-        if case .burst(_, _, let posts, _) = input { for post in posts { received(Int(post.id.rawValue) - 1, node) } }
         var effects = Effects()
         swap(&effects, &spare)
         let work = node.core!.engine.meter.total
         let wasVoter = node.core!.engine.admission == .voter
-        node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
-        node.core!.checkInvariants()
+        if input.joinsBatch {
+            if node.core!.hasOpenBatch { statistics.add(.batchedInputs) }
+            var input = input
+            if case .sessionText(let id, nil) = input {
+                input = .sessionText(id, Router.standard.command(for: bytes.span.bytes))
+            }
+            node.core!.add(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
+        } else {
+            node.core!.handle(input, bytes.span.bytes, now: node.clock(at: now), into: &effects)
+            node.core!.checkInvariants()
+        }
         let steps = node.core!.engine.meter.total - work
         if steps > Meter.stepsPerInput {
             fail("no input exceeds the work limit", "n\(node.index): \(input.summary) took \(steps) steps")
@@ -274,7 +294,7 @@ final class Cluster {
         if !node.isMember { checkJoining(node) }
         node.noteID()
         if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
-        if node.disk != nil { inputTaken(input, node) }
+        if node.disk != nil, node.core?.hasOpenBatch == false { inputTaken(input, node) }
     }
 
     /// Makes a node's services discard their derived state and rebuild it from the log.

@@ -102,7 +102,12 @@ struct Pair: ~Copyable {
             if isAlone, number == 1 { continue }
             var effects = Effects()
             let (node, before) = (nodes[number], nodes[number].core.engine.meter.total)
-            node.core.handle(input, bytes.span.bytes, now: now, into: &effects)
+            if input.joinsBatch {
+                node.core.add(input, bytes.span.bytes, now: now, into: &effects)
+                inputs.append((number, .backgroundWork, []))
+            } else {
+                node.core.handle(input, bytes.span.bytes, now: now, into: &effects)
+            }
             precondition(node.core.engine.meter.total - before <= Meter.stepsPerInput, "one input took too many steps")
             precondition(node.core.engine.currentRequest.caller == .nobody, "a caller's rights outlast its input")
             for effect in effects.list {

@@ -170,22 +170,21 @@ extension Cluster {
         guard node.life == life, node.isPaused else { return }
         node.isPaused = false
         node.calmSince = now
-        let backlog = node.backlog
+        let backlog: [(input: NodeCore.Input, bytes: [UInt8])] = node.backlog
         node.backlog = []
-        // As in the server's event loop, plain posts are collected and delivered last, as one burst.
-        var (posts, bodies) = ([NodeCore.BurstItem](), [UInt8]())
-        for (input, bytes) in backlog {
-            guard case .request(let id, let request, Credential.local, nil, .local) = input,
-                request === Request.postEvent
-            else {
-                feed(node, input, bytes)
-                continue
+        // As in the server's event loop, the clients' sockets are read together, so their requests and messages share
+        // batches.
+        func isClients(_ item: (input: NodeCore.Input, bytes: [UInt8])) -> Bool {
+            switch item.input {
+            case .sessionEmptied, .sessionOverran: true
+            default: item.input.connection != nil
             }
-            posts.append((id, bodies.count..<bodies.count + bytes.count))
-            bodies += bytes
         }
-        statistics.add(.burstPosts, posts.count)
-        if !posts.isEmpty { feed(node, .burst(.postEvent, by: .local, posts), bodies) }
+        let first = backlog.firstIndex(where: isClients) ?? backlog.count
+        let (before, rest) = (Array(backlog[..<first]), backlog[first...])
+        let (clients, others) = (rest.filter(isClients), rest.filter { !isClients($0) })
+        for (input, bytes) in before + clients + others { feed(node, input, bytes, isFollowed: true) }
+        endBatch(node)
         if node.hasPendingDiskResult, let turn = node.disk?.turn { diskIsDone(node, life, turn) }
         if node.archiveRunner.isOverdue { archiveIsDone(node, life) }
     }

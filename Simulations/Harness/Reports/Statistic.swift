@@ -42,7 +42,7 @@ enum Statistic: String, CaseIterable, Sendable {
     case tooLate = "of these timed out (504)"
     case pauses = "pauses"
     case events = "events posted"
-    case burstPosts = "posts that came in a burst"
+    case batchedInputs = "requests and messages that shared a batch"
     case twins = "ids posted at two peers at once"
     case conflicts = "of these with different bodies"
     case retries = "requests retried at another node"

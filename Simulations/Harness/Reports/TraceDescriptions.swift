@@ -9,10 +9,9 @@ extension NodeCore.Input {
         switch self {
         case .tick: 1
         case .request(let id, _, _, _, _): 2 ^ id.rawValue << 32
-        case .burst(_, _, let items, _): 43 ^ UInt64(items.count) << 32
         case .sessionOpened(let id, _): 3 ^ id.rawValue << 32
         case .sessionAuthenticated(let id, _, _): 21 ^ id.rawValue << 32
-        case .sessionText(let id): 4 ^ id.rawValue << 32
+        case .sessionText(let id, _): 4 ^ id.rawValue << 32
         case .sessionBinary(let id): 60 ^ id.rawValue << 32
         case .sessionClosed(let id): 5 ^ id.rawValue << 32
         case .datagram(let from): 6 ^ from.low << 32
@@ -50,10 +49,9 @@ extension NodeCore.Input {
         switch self {
         case .tick: "tick"
         case .request(let id, let request, _, _, _): "request \(id.rawValue) \(request)"
-        case .burst(let request, _, let items, _): "requests \(items.map(\.id.rawValue)) \(request)"
         case .sessionOpened(let id, _): "session \(id.rawValue) opens"
         case .sessionAuthenticated(let id, _, _): "session \(id.rawValue) authenticates"
-        case .sessionText(let id): "text from session \(id.rawValue)"
+        case .sessionText(let id, _): "text from session \(id.rawValue)"
         case .sessionBinary(let id): "frames from gateway \(id.rawValue)"
         case .sessionClosed(let id): "session \(id.rawValue) closes"
         case .sessionEmptied(let id): "session \(id.rawValue) has drained"

@@ -291,6 +291,13 @@ package struct Cluster: Sendable {
         replication.beginBurst()
     }
 
+    /// Sends the entries of the current burst, if there is one, so that the caller's next frame does not overtake them.
+    package mutating func pushBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
+        guard replication.burst != nil else { return }
+        replication.push(into: &replicationEffects, &out)
+        flushReplication(now: now, into: &effects, &out)
+    }
+
     /// Ends the batch of requests that `beginBurst` started, and sends its entries to the peers.
     package mutating func endBurst(now: Instant, into effects: inout [Effect], _ out: inout [UInt8]) {
         replication.endBurst(now: now, into: &replicationEffects, &out)

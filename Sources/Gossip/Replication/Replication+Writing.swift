@@ -36,7 +36,7 @@ extension Replication {
         openRequests -= 1
         guard openRequests == 0 else { return false }
         let hasWritten = exchange(&hasWrittenInRequest, with: false)
-        guard burst == nil else { return false }
+        guard !postponesRetention else { return false }
         sendNewEntries(now: now, into: &effects, &out)
         return hasWritten || !effects.isEmpty
     }
@@ -50,8 +50,8 @@ extension Replication {
 
     mutating func beginBurst() { burst = Burst(maximumHeldBytes: log.heldBytes + 1 << 20) }
 
-    /// Whether dropping old entries is suspended, so that those of the current batch of requests are not dropped before
-    /// they are sent.
+    /// Whether the entries of a batch of requests are being collected. Dropping old entries is suspended meanwhile, so
+    /// that none is dropped before it is sent.
     var postponesRetention: Bool { burst.map { log.heldBytes < $0.maximumHeldBytes } ?? false }
 
     /// Ends a batch of requests, and sends all of their entries to the peers, with one request for confirmation.
@@ -69,7 +69,7 @@ extension Replication {
     /// Sends each peer the entries of this node's log that it has not been sent yet, as far as its link takes them. Peers
     /// that are equally far share their frames, so an entry is normally copied and hashed once for all of them.
     mutating func push(into effects: inout [Effect], _ out: inout [UInt8]) {
-        guard openRequests == 0 else { return }
+        guard !hasWrittenInRequest else { return }
         let head = log.head(of: log.mine)
         for i in links.indices {
             while links[i].takesPush(through: head) {

@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 
 /// Identifies an HTTP request that awaits its reply. The server assigns the id and does not reuse it until the reply.
-/// Pipelined posts (`NodeCore.Input.burst`) are the exception: they share an id and get their replies in order.
+/// Pipelined requests are the exception (`NodeCore.Progress.answered`): they share an id and get their replies in order.
 package struct RequestID: IntegerKey {
     package let rawValue: UInt64
     package init(_ rawValue: UInt64) { self.rawValue = rawValue }

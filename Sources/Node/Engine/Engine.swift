@@ -50,8 +50,6 @@ package struct Engine: ~Copyable, Sendable {
     var waits = TokenWaits()
     /// Writes that wait until enough nodes have them.
     var acks = AckWaits()
-    /// Set while a burst of posts with an ack level is handled.
-    var isInAckBurst = false
     var pipelinedReplies = PipelinedReplies()
     /// The state needed to complete deferred responses.
     var deferrals: [RequestID: Deferral] = [:]
@@ -540,7 +538,8 @@ package struct Engine: ~Copyable, Sendable {
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
     }
 
-    /// Starts a batch of requests that arrived together. Their entries are sent to the peers together at `endBurst`.
+    /// Starts a burst: requests whose entries and confirmation requests are sent to the peers together, at `endBurst`.
+    /// No input of a peer may be handled until then.
     package mutating func beginBurst() {
         cluster.beginBurst()
         trimIndex()

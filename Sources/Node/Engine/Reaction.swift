@@ -42,6 +42,14 @@ package struct Reaction: ~Copyable, Sendable {
         effects.append(.reply(id, reply, body: start..<bytes.count))
     }
 
+    /// The size of the body of the last reply to a request among the effects from `start` on; nil if there is none.
+    package func bodyBytes(ofReplyTo id: RequestID, from start: Int) -> Int? {
+        for at in (start..<effects.count).reversed() {
+            if case .reply(id, _, let body) = effects[at] { return body.count }
+        }
+        return nil
+    }
+
     // MARK: - Log
 
     package mutating func log(_ level: LogLevel, _ text: String) { effects.append(.log(level, text)) }

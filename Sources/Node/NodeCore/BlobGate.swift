@@ -92,23 +92,13 @@ extension NodeCore {
     @inline(never) private mutating func holdForBlobs(
         _ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction
     ) -> Bool {
-        let (connections, now) = (input.connections, reaction.now)
-        guard let connection = connections.first else { return false }
+        guard let connection = input.connection else { return false }
+        let now = reaction.now
         let digests = input.hasClientJSON ? BlobDigest.references(in: bytes) : []
         // A stranger must not make this node search its peers.
         let owner = digests.isEmpty ? nil : sender(of: input, now: now)
         let missing = owner == nil ? [] : engine.fetchBlobs(digests, since: now)
-        guard !missing.isEmpty || connections.contains(where: gate.holds) else { return false }
-        if case .burst(let request, let credential, let items, let ack) = input, items.count > 1 {
-            // A burst has the posts of several connections, and only some of them have to wait.
-            for (id, body) in items {
-                let single = Input.burst(request, by: credential, [(id, 0..<body.count)], ack: ack)
-                if !holdForBlobs(single, bytes.extracting(body), &reaction) {
-                    resume(single, bytes.extracting(body), &reaction)
-                }
-            }
-            return true
-        }
+        guard !missing.isEmpty || gate.holds(connection) else { return false }
         let held = BlobGate.Held(input: input, bytes: bytes.array, since: now, missing: missing)
         resume(gate.hold(held, of: connection, for: owner ?? .anonymous), &reaction)
         return true

@@ -12,6 +12,19 @@ extension NodeCore {
         return engine.withTransaction(services.directory, &silent) { access.service.owner(of: identity, $0) }
     }
 
+    /// Verifies a credential, so that its connection can keep the result (`Credential.verified`). Nil if it is refused.
+    package mutating func verify(_ credential: Credential, now: Instant) -> VerifiedCaller? {
+        var none = Effects()
+        var silent = Reaction(now: now, taking: &none)
+        let access = services.accessEntry
+        return engine.withTransaction(services.directory, &silent) { access.service.verify(credential, $0) }
+    }
+
+    /// Whether `verify` would still return the same caller.
+    package func isCurrent(_ verified: VerifiedCaller, now: Instant) -> Bool {
+        engine.isCurrent(verified, in: services.accessEntry.unobserved.generation, now: now)
+    }
+
     /// Returns the error for a credential without an owner. The next input records it in the audit log.
     package mutating func refuse(_ identity: Credential.Identity, now: Instant) -> NodeError {
         engine.counters.refused += 1

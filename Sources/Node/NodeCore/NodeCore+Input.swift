@@ -4,9 +4,6 @@ import Gossip
 import ServiceKit
 
 extension NodeCore {
-    /// One request of a burst, which is a batch of similar requests. `body` is a range in the input's bytes.
-    package typealias BurstItem = (id: RequestID, body: Range<Int>)
-
     /// An input to the core. Its bytes are passed separately, as a borrowed span.
     package enum Input: Sendable {
         /// The time requested by `Effect.wake` has come. Extra ticks are harmless.
@@ -15,10 +12,6 @@ extension NodeCore {
         /// waits until this node has applied the writes that it names, or times out. The response to a write waits
         /// until as many nodes have the write as `ack` requires.
         case request(RequestID, Request, by: Credential, after: CompactVector? = nil, ack: AckLevel = .local)
-        /// Several writes to the same route, from one or more clients. Each gets, in order, the response of a `request`
-        /// without a causal token. The per-input work is done once for all of them, and so is the request to the peers
-        /// to confirm them. While a client waits for a response, all of its bursts must have the same level.
-        case burst(Request, by: Credential, [BurstItem], ack: AckLevel = .local)
         /// The client has disconnected. Ignored if the request already has a response.
         case requestAbandoned(RequestID)
         /// The client has closed its sending side, and may be gone. It can still read.
@@ -29,8 +22,8 @@ extension NodeCore {
         case sessionAuthenticated(SessionID, Credential.Identity, ref: [UInt8]? = nil)
         /// Operations of NATS clients; ranges point into the bytes.
         case subjects(SubjectInput)
-        /// A client sent one text message, which is the bytes.
-        case sessionText(SessionID)
+        /// A client sent one text message, which is the bytes. The core looks up its command, unless the server has.
+        case sessionText(SessionID, Router.CommandEntry? = nil)
         /// A client sent one binary message, which is the bytes. Only model gateways may.
         case sessionBinary(SessionID)
         /// A client's connection is gone.
@@ -77,7 +70,7 @@ extension NodeCore {
         case authenticationFailed(host: String, reason: String)
         /// The server has spent this much processor time on an owner's requests. It affects only rate limits.
         case processorTime(Owner, microseconds: Int)
-        /// Runs only the work that follows every input. Unlike `tick`, it does not run the timers of the membership.
+        /// Ends the batch, and runs only the work that follows every input. Unlike `tick`, it does not run the timers of the membership.
         case backgroundWork
         /// Leave the cluster gracefully, then emit `Effect.left`.
         case leave
@@ -94,7 +87,7 @@ extension NodeCore {
 }
 
 extension NodeCore.Input {
-    enum Connection: Hashable {
+    package enum Connection: Hashable {
         case request(RequestID)
         case session(SessionID)
     }
@@ -102,24 +95,39 @@ extension NodeCore.Input {
     /// Whether the input's bytes come from a client, and may refer to blobs.
     @inline(__always) var hasClientJSON: Bool {
         switch self {
-        case .request, .burst, .sessionText: true
+        case .request, .sessionText: true
         case .subjects(let input): input.storesEvents
         default: false
         }
     }
 
-    /// Empty for an input that is never postponed.
-    var connections: [Connection] {
+    /// Whether the input is a client's request or message, which `NodeCore.add` accepts.
+    @inline(__always) package var joinsBatch: Bool {
         switch self {
-        case .request(let id, let request, _, _, _): request.isAboutNode ? [] : [.request(id)]
-        case .burst(_, _, let items, _): items.map { .request($0.id) }
-        case .requestAbandoned(let id), .requestClosing(let id): [.request(id)]
-        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id),
-            .sessionBinary(let id),
-            .sessionClosed(let id):
-            [.session(id)]
-        case .subjects(let input): [.session(input.session)]
-        default: []
+        case .request, .sessionText, .sessionBinary, .subjects: true
+        default: false
+        }
+    }
+
+    /// Whether the input's handler has no access to a service's state, so that it needs no up-to-date index.
+    @inline(__always) var isDirect: Bool {
+        switch self {
+        case .request(_, let request, _, _, _): request.directHandler != nil
+        case .sessionText(_, let command): command?.isDirect ?? false
+        default: false
+        }
+    }
+
+    /// Nil for an input that is never postponed.
+    package var connection: Connection? {
+        switch self {
+        case .request(let id, let request, _, _, _): request.isAboutNode ? nil : .request(id)
+        case .requestAbandoned(let id), .requestClosing(let id): .request(id)
+        case .sessionOpened(let id, _), .sessionAuthenticated(let id, _, _), .sessionText(let id, _),
+            .sessionBinary(let id), .sessionClosed(let id):
+            .session(id)
+        case .subjects(let input): .session(input.session)
+        default: nil
         }
     }
 }

@@ -14,6 +14,9 @@ import ServiceKit
 /// wake-up for the earliest deadline. On a durable node, effects that reveal a write are held back until it is on the
 /// disk.
 ///
+/// The requests and messages of clients that arrive together form a *batch* (`add`). Each does only its own work, and
+/// they share the rest.
+///
 /// A *turn* is one iteration of the server's event loop. Its inputs share the same `now`, one budget for background
 /// work, and one commit to the disk.
 package struct NodeCore: ~Copyable, Sendable {
@@ -29,6 +32,7 @@ package struct NodeCore: ~Copyable, Sendable {
     private var earlyLists: [(id: RequestID, round: Int, owner: Owner)] = []
     private var postponed = PostponedInputs()
     var gate = BlobGate()
+    private var batch = InputBatch()
     /// The changes that services apply next. The buffer is reused to avoid an allocation per input.
     private var changes: [Change] = []
     private var occurrences: [Occurrence] = []
@@ -116,12 +120,52 @@ package struct NodeCore: ~Copyable, Sendable {
                 microseconds: microseconds, to: owner, inTenant: engine.settings.tenant != nil, now: now)
         }
         var reaction = Reaction(now: now, taking: &effects)
-        if engine.isDurable { handleDurably(input, bytes, &reaction) } else { react(input, bytes, &reaction) }
+        if case .backgroundWork = input {} else if hasOpenBatch { endBatch(&reaction) }
+        process(input, bytes, inBatch: false, &reaction)
         reaction.finish(into: &effects)
     }
 
+    /// Like `handle` for an input that `joinsBatch`, but does only the input's own work.
+    ///
+    /// The rest is done once for the whole batch: due work, sessions, sending entries to the peers, and the wake-up. Any
+    /// call of `handle` ends the batch, and the server must make one before it sleeps (`Input.backgroundWork`).
+    @discardableResult
+    package mutating func add(_ input: Input, _ bytes: RawSpan, now: Instant, into effects: inout Effects) -> Progress {
+        assert(input.joinsBatch, "only the inputs of clients share a batch")
+        var reaction = Reaction(now: now, taking: &effects)
+        if !batch.hasRoom(forBytes: bytes.byteCount) { endBatch(&reaction) }
+        let progress = process(input, bytes, inBatch: true, &reaction)
+        reaction.finish(into: &effects)
+        return progress
+    }
+
+    package var hasOpenBatch: Bool { !batch.isEmpty }
+
+    /// Whether the open batch has left work to the services. The server charges that to the client who has caused it.
+    package mutating func hasDueWork(now: Instant) -> Bool {
+        guard hasOpenBatch else { return false }
+        guard engine.notifications.isEmpty else { return true }
+        services.updatePlans(&engine)
+        return services.wake.map { $0 <= now } ?? false
+    }
+
+    @inline(never) private mutating func endBatch(_ reaction: inout Reaction) {
+        process(.backgroundWork, RawSpan(), inBatch: false, &reaction)
+    }
+
+    @discardableResult @inline(__always)
+    private mutating func process(_ input: Input, _ bytes: RawSpan, inBatch: Bool, _ reaction: inout Reaction)
+        -> Progress
+    {
+        engine.isDurable
+            ? reactDurably(input, bytes, inBatch: inBatch, &reaction) : react(input, bytes, inBatch: inBatch, &reaction)
+    }
+
     /// A durable node holds back an input's effects until its writes are on disk.
-    private mutating func handleDurably(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+    private mutating func reactDurably(_ input: Input, _ bytes: RawSpan, inBatch: Bool, _ reaction: inout Reaction)
+        -> Progress
+    {
+        var progress = Progress.unanswered
         switch input {
         case .turnEnded: engine.endTurn(&reaction)
         case .disk(let result):
@@ -138,11 +182,12 @@ package struct NodeCore: ~Copyable, Sendable {
             var held = engine.takeHeldEffects(cutOff: cutOff)
             let start = held.list.count
             var inner = Reaction(now: reaction.now, taking: &held)
-            react(input, bytes, &inner)
+            progress = react(input, bytes, inBatch: inBatch, &inner)
             inner.finish(into: &held)
             engine.holdOrRelease(&held, from: start, &reaction)
         }
         engine.checkReading()
+        return progress
     }
 
     /// Whether client inputs are postponed: during a snapshot merge, and afterwards until the queue has drained.
@@ -154,12 +199,6 @@ package struct NodeCore: ~Copyable, Sendable {
         switch input {
         case .request(let id, let request, let credential, let token, let ack):
             admit(id, request, credential, after: token, ack, mayRefer ? .new : .plain, bytes, &reaction)
-        case .burst(let request, let credential, let items, let ack):
-            if case .local = ack {
-                respond(request, by: credential, items, mayRefer ? .new : .plain, bytes, &reaction)
-            } else {
-                respond(request, by: credential, items, ack: ack, mayRefer ? .new : .plain, bytes, &reaction)
-            }
         case .requestAbandoned(let id):
             waiting[id] = nil
             earlyStreams.removeAll { $0 == id }
@@ -169,7 +208,7 @@ package struct NodeCore: ~Copyable, Sendable {
         case .sessionOpened(let session, let credential): open(session, credential, &reaction)
         case .sessionAuthenticated(let session, let identity, let ref):
             authenticate(session, identity, ref, &reaction)
-        case .sessionText(let session): perform(session, bytes, mayRefer: mayRefer, &reaction)
+        case .sessionText(let session, let command): perform(command, session, bytes, mayRefer: mayRefer, &reaction)
         case .sessionBinary(let session): services.take(binary: bytes, from: session, &engine, &reaction)
         case .subjects(let input): services.take(input, bytes, &engine, &reaction)
         case .sessionClosed(let session): engine.closed(session, &reaction)
@@ -222,11 +261,11 @@ package struct NodeCore: ~Copyable, Sendable {
     /// The owner to charge for a client's input; nil if it has no valid credential.
     mutating func sender(of input: Input, now: Instant) -> Owner? {
         switch input {
-        case .request(_, _, let credential, _, _), .burst(_, let credential, _, _), .sessionOpened(_, let credential):
+        case .request(_, _, let credential, _, _), .sessionOpened(_, let credential):
             owner(of: credential.identity, now: now)
         case .subjects(.opened(_, _, let identity)): owner(of: identity, now: now)
         case .subjects(let input): self[Subjects.self].caller(of: input.session)?.owner
-        case .sessionText(let session), .sessionBinary(let session): engine.sessions[session]?.caller.owner
+        case .sessionText(let session, _), .sessionBinary(let session): engine.sessions.caller(of: session)?.owner
         default: nil
         }
     }
@@ -243,6 +282,41 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Computes the effects of an input. The caller decides when to release them.
+    @inline(__always)
+    private mutating func react(_ input: Input, _ bytes: RawSpan, inBatch: Bool, _ reaction: inout Reaction) -> Progress
+    {
+        let start = reaction.effects.count
+        defer { engine.orderReplies(from: start, &reaction) }
+        if inBatch { return reactInBatch(input, bytes, &reaction) }
+        reactInFull(input, bytes, &reaction)
+        return .unanswered
+    }
+
+    /// Runs the first two phases of `reactInFull`. Direct handlers read no index, so the services follow a run of them
+    /// only once.
+    private mutating func reactInBatch(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) -> Progress {
+        let isDirect = input.isDirect
+        if !isDirect || !batch.isBurst { followInBatch(&reaction) }
+        if batch.inputs == 1 { engine.beginBurst() }
+        batch.add(bytes: bytes.byteCount)
+        var id: RequestID?
+        if case .request(let request, _, _, _, _) = input { id = request }
+        let (start, heldBefore) = (reaction.effects.count, id.map { engine.heldReplies(to: $0) })
+        acceptOrPostpone(input, bytes, &reaction)
+        if !isDirect { followInBatch(&reaction) }
+        guard let id else { return .unanswered }
+        if let bytes = reaction.bodyBytes(ofReplyTo: id, from: start) { return .answered(bytes: bytes) }
+        return engine.heldReplies(to: id) != heldBefore ? .answered(bytes: 0) : .unanswered
+    }
+
+    @inline(__always) private mutating func followInBatch(_ reaction: inout Reaction) {
+        guard !engine.notifications.isEmpty else { return }
+        let stepsBefore = beginBackgroundWork(now: reaction.now)
+        follow(&reaction)
+        background.steps += engine.meter.total - stepsBefore
+    }
+
+    /// Handles an input, and does all the work that follows it.
     ///
     /// The order of the phases matters:
     ///
@@ -256,8 +330,9 @@ package struct NodeCore: ~Copyable, Sendable {
     ///    cursor past an event that it has not received.
     /// 7. A handover comes after the last decision, because the response must cover all decisions of this node.
     /// 8. The wake-up comes last, because every phase can set a deadline.
-    private mutating func react(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+    private mutating func reactInFull(_ input: Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
         if case .turnEnded = input { return }
+        if exchange(&batch, with: InputBatch()).isBurst { engine.endBurst(&reaction) }
         acceptOrPostpone(input, bytes, &reaction)
 
         let stepsBefore = beginBackgroundWork(now: reaction.now)
@@ -417,7 +492,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let traits = request.traits
         // A client may send an ack level with any request, but it has no meaning for a read.
         let ack = traits.isWrite ? ack : .local
-        guard token != nil else {
+        guard let token, !engine.hasApplied(token) else {
             return respond(id, request, traits, credential, ack, Engine.UnmetToken(), stage, bytes, &reaction)
         }
         // Only an authorised request may wait. It is checked again afterwards.
@@ -432,50 +507,6 @@ package struct NodeCore: ~Copyable, Sendable {
         case .wait: waiting[id] = Waiting(request: request, credential: credential, ack: ack, body: bytes.array)
         case .refused: return
         }
-    }
-
-    private mutating func respond(
-        _ request: Request, by credential: Credential, _ items: [BurstItem], _ stage: Stage, _ bytes: RawSpan,
-        _ reaction: inout Reaction
-    ) {
-        let (traits, unmet) = (request.traits, Engine.UnmetToken())
-        engine.beginBurst()
-        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
-        for (id, body) in items {
-            guard !engine.meter.isOver(slice) else {
-                refuseOverWorkLimit(id, &reaction)
-                continue
-            }
-            respond(id, request, traits, credential, .local, unmet, stage, bytes.extracting(body), &reaction)
-        }
-        engine.endBurst(&reaction)
-    }
-
-    /// Handles a burst whose responses wait for other nodes. It has its own loop so that plain posts do not pay for
-    /// ordering the responses.
-    @inline(never) private mutating func respond(
-        _ request: Request, by credential: Credential, _ items: [BurstItem], ack: AckLevel, _ stage: Stage,
-        _ bytes: RawSpan,
-        _ reaction: inout Reaction
-    ) {
-        let (traits, unmet) = (request.traits, Engine.UnmetToken())
-        engine.beginAckBurst()
-        let slice = engine.meter.slice(steps: Meter.stepsPerUnit)
-        for (id, body) in items {
-            let start = reaction.effects.count
-            if engine.meter.isOver(slice) {
-                refuseOverWorkLimit(id, &reaction)
-            } else {
-                respond(id, request, traits, credential, ack, unmet, stage, bytes.extracting(body), &reaction)
-            }
-            engine.keepInOrder(id, from: start, &reaction)
-        }
-        engine.endAckBurst(&reaction)
-    }
-
-    private mutating func refuseOverWorkLimit(_ id: RequestID, _ reaction: inout Reaction) {
-        let message = "earlier posts used up the work limit of this loop iteration; send it again"
-        engine.refuse(id, NodeError(.unavailable, message, retrySeconds: 1), &reaction)
     }
 
     /// Responds to the requests whose wait for their `Hypha-Clock` is over.
@@ -663,9 +694,12 @@ package struct NodeCore: ~Copyable, Sendable {
     }
 
     /// Handles a command on `/ws`.
-    private mutating func perform(_ session: SessionID, _ bytes: RawSpan, mayRefer: Bool, _ reaction: inout Reaction) {
+    private mutating func perform(
+        _ known: Router.CommandEntry?, _ session: SessionID, _ bytes: RawSpan, mayRefer: Bool,
+        _ reaction: inout Reaction
+    ) {
         // A client can send frames before the server has closed a session that the core refused or ended.
-        guard let caller = engine.sessions[session]?.caller else { return }
+        guard let caller = engine.sessions.caller(of: session) else { return }
         engine.currentRequest.caller = caller
         let work = engine.meter.beginRequest()
         defer {
@@ -675,11 +709,11 @@ package struct NodeCore: ~Copyable, Sendable {
         engine.beginRequest()
         do throws(NodeError) {
             try services.charge(bytes: bytes.byteCount, engine, reaction)
-            let command = try services.dispatcher.router.command(for: bytes)
+            let command = if let known { known } else { try services.dispatcher.router.requireCommand(for: bytes) }
             // Extract the command's `ref`, which the reply repeats. Handlers on the hot path (`.direct`) skip this,
             // because they find it while they scan the message.
             var ref: [UInt8]?
-            if case .parsed = command.handler {
+            if !command.isDirect {
                 ref = try CommandEnvelope.ref(CommandEnvelope.field("ref", in: bytes), in: bytes)
             }
             try engine.check(command.signature.needs)

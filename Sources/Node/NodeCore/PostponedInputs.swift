@@ -29,13 +29,13 @@ struct PostponedInputs: Sendable {
     /// Queues an input if it comes from a client and may need the state, or must not overtake one that does. Returns
     /// whether it was queued. Without an owner, it is charged like the previous input of its connection.
     mutating func keep(_ input: NodeCore.Input, _ bytes: RawSpan, of owner: Owner?) -> Bool {
-        let (connections, number) = (input.connections, numbers.upperBound)
-        guard let first = connections.first else { return false }
-        let owner = owner ?? byConnection[first]?.last.flatMap { entries[$0]?.owner } ?? .anonymous
+        guard let connection = input.connection else { return false }
+        let number = numbers.upperBound
+        let owner = owner ?? byConnection[connection]?.last.flatMap { entries[$0]?.owner } ?? .anonymous
         entries[number] = ((input, bytes.array), owner)
         numbers = numbers.lowerBound..<number + 1
         byOwner[owner, default: []].append(number)
-        for connection in connections { byConnection[connection, default: []].append(number) }
+        byConnection[connection, default: []].append(number)
         counts.add(1, to: owner)
         sizes.add(bytes.byteCount, to: owner)
         return true
@@ -51,13 +51,8 @@ struct PostponedInputs: Sendable {
     mutating func evict() -> Item {
         let held = (sizes.total > Self.maximumBytes ? sizes : counts).held
         let largest = held.max { ($0.value, $0.key) < ($1.value, $1.key) }
-        guard var number = largest.flatMap({ byOwner[$0.key]?.first }) else { return removeFirst() }
-        while let input = entries[number]?.item.input,
-            let oldest = input.connections.compactMap({ byConnection[$0]?.first }).min(), oldest < number
-        {
-            number = oldest
-        }
-        return remove(number)
+        guard let number = largest.flatMap({ byOwner[$0.key]?.first }) else { return removeFirst() }
+        return remove(entries[number]?.item.input.connection.flatMap { byConnection[$0]?.first } ?? number)
     }
 
     private mutating func remove(_ number: Int) -> Item {
@@ -65,9 +60,7 @@ struct PostponedInputs: Sendable {
             preconditionFailure("input \(number) is not among the \(entries.count) postponed ones")
         }
         byOwner[owner] = trimmed(byOwner[owner])
-        for connection in item.input.connections {
-            byConnection[connection] = trimmed(byConnection[connection])
-        }
+        if let connection = item.input.connection { byConnection[connection] = trimmed(byConnection[connection]) }
         counts.add(-1, to: owner)
         sizes.add(-item.bytes.count, to: owner)
         if isEmpty { self = PostponedInputs() }

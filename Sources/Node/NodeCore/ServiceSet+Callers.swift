@@ -54,6 +54,11 @@ extension ServiceSet {
     private mutating func identify(
         _ credential: Credential, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
+        if let verified = credential.verified,
+            engine.isCurrent(verified, in: accessEntry.unobserved.generation, now: reaction.now)
+        {
+            return engine.currentRequest.caller = verified.caller
+        }
         if let caller = Access.localOperator(credential, anonymous: engine.settings.anonymous) {
             return engine.currentRequest.caller = caller
         }

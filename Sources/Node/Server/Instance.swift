@@ -46,14 +46,27 @@ final class Instance {
         (core.engine.settings.marker as? MarkerFile)?.remove()
     }
 
-    /// Handles an input. Its effects are appended to `effects`.
     /// Whether the core has had an input since its last `turnEnded`, which commits the writes of a durable node.
     private(set) var isInTurn = false
 
+    /// Handles an input. Its effects are appended to `effects`.
     func handle(_ input: NodeCore.Input, _ bytes: RawSpan, at now: UInt64) {
         if case .turnEnded = input { isInTurn = false } else { isInTurn = true }
         core.handle(input, bytes, now: Instant(microseconds: now), into: &effects)
     }
+
+    /// Like `handle`, but adds a request or a message to the core's batch.
+    func take(_ input: NodeCore.Input, _ bytes: RawSpan, at now: UInt64) -> NodeCore.Progress {
+        guard input.joinsBatch else {
+            handle(input, bytes, at: now)
+            return .unanswered
+        }
+        isInTurn = true
+        return core.add(input, bytes, now: Instant(microseconds: now), into: &effects)
+    }
+
+    /// Whether the core needs another input before the event loop sleeps, to end its batch or to commit its writes.
+    var isUnfinished: Bool { core.hasOpenBatch || isInTurn && store != nil }
 
     /// Maps a channel id of this core to one that is unique among all cores.
     func channel(_ id: ChannelID) -> ChannelID { ChannelID(number << 24 | id.rawValue) }
@@ -88,7 +101,7 @@ final class Instance {
     }
 }
 
-/// Starts the next iteration of the event loop at once if a core has had an input after `turnEnded`. Connections report some
+/// Starts the next iteration of the event loop at once if a core `isUnfinished`. Connections report some
 /// inputs only while they are flushed. Their writes, and all output behind those, would otherwise wait for an unrelated timer.
 final class LateInputs: LoopObserver {
     private let exist: () -> Bool

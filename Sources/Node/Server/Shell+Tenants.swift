@@ -15,9 +15,9 @@ extension Shell {
         else { return }
         let removed = tenants.current.values.filter { old in !identities.contains { $0.id == old.id } }
         tenants.current = Dictionary(identities.map { ($0.name, $0) }) { $1 }
-        // The node's own core refuses further posts of a removed tenant. Stop pipelining them, so that the refusals do
+        // The node's own core refuses further requests of a removed tenant. Stop pipelining them, so that the refusals do
         // not overtake responses that the tenant's core still holds.
-        if !removed.isEmpty { clients.routeAgain() }
+        if !removed.isEmpty { clients.callers.removeAll() }
         for identity in removed {
             guard let tenant = tenants.instances[identity.id] else { continue }
             log(.info, "no longer serving the tenant \(identity.name)")
@@ -192,7 +192,7 @@ extension Shell {
             case .spans(let spans): traces?.add(spans)
             case .resolveSeeds, .tenants, .removed, .leaving: break
             case .reply(let id, _, _):
-                tenants[id.rawValue] = nil
+                if clients.server.pendingRequests(of: ConnectionID(id.rawValue)) <= 1 { tenants[id.rawValue] = nil }
                 clients.perform(effect, bytes)
             case .relay(let relayed):
                 if case .response = relayed.kind { tenants[relayed.connection] = nil }

@@ -162,15 +162,15 @@ final class Shell {
             announceRoster()
             announcePrices()
             announceUsage()
-            clients.passPosts()
+            clients.accounts.endBatch()
             guard isDurable else { return }
             feed(.turnEnded)
             for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
         }
-        if store != nil {
-            loop.add(
-                LateInputs { [unowned self] in own.isInTurn || tenants.instances.values.contains(where: \.isInTurn) })
-        }
+        loop.add(
+            LateInputs { [unowned self] in
+                own.isUnfinished || !tenants.isEmpty && tenants.instances.values.contains { $0.isUnfinished }
+            })
         loop.onWake = { [unowned self] in
             blobResources.connections.startDials(links)
             for instance in instances { takeDiskResults(of: instance) }
@@ -329,7 +329,7 @@ final class Shell {
         }
         let node = ClientSide.NodeProperties(
             hasEcho: options.testEcho, descriptors: descriptors, gossip: datagrams.address, log: log)
-        clients = ClientSide(loop, settings, gate: Self.gate(options), ClientAccounts(self), node)
+        clients = ClientSide(loop, settings, gate: Self.gate(options), self, node)
         var urls: [String] = []
         for place in options.http {
             let identity = place.isLoopback || options.isInsecure ? nil : try certificates.identity()
@@ -384,7 +384,7 @@ final class Shell {
     }
 
     /// Notifies all cores of the keys whose signatures identify clients.
-    private func trust(_ signers: Set<String>, from source: SignerSource) {
+    func trust(_ signers: Set<String>, from source: SignerSource) {
         settings.signers[source] = signers
         for instance in instances { feed(.signers(source, signers), to: instance) }
     }
@@ -411,7 +411,6 @@ final class Shell {
         // Refresh the loop's cached time, because reading the data directory may have taken long.
         loop.updateClock()
         clients.onDrained = { [unowned self] in drained() }
-        clients.feed = { [unowned self] in take($0, $1) }
         announceMembers()
         feed(.tick)
         useFirstKeyset()
@@ -489,26 +488,27 @@ final class Shell {
         carryOut(instance)
     }
 
-    /// Passes a client's input to the core of its tenant.
-    private func take(_ input: NodeCore.Input, _ bytes: RawSpan) {
-        if case .signers(let source, let signers) = input { return trust(signers, from: source) }
-        guard !tenants.isEmpty else { return take(input, bytes, own) }
-        if case .sessionAuthenticated(let session, let identity, let ref) = input {
-            return authenticate(session, identity, ref)
-        }
-        var input = input
-        guard let tenant = tenants.route(&input) else { return take(input, bytes, own) }
-        take(input, bytes, tenant)
+    /// Passes a client's input to the core of its tenant, and executes its effects.
+    @inline(__always) func take(_ input: NodeCore.Input, _ bytes: RawSpan) -> NodeCore.Progress {
+        tenants.isEmpty ? take(input, bytes, own) : takeAmongTenants(input, bytes)
     }
 
-    private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) {
-        if case .request(let id, let request, let credential, let token, let ack) = input, request.needsAttachment {
-            let completed = attachment(for: request, instance).map(request.attaching) ?? request
-            instance.handle(.request(id, completed, by: credential, after: token, ack: ack), bytes, at: loop.now)
-        } else {
-            instance.handle(input, bytes, at: loop.now)
+    @inline(never) private func takeAmongTenants(_ input: NodeCore.Input, _ bytes: RawSpan) -> NodeCore.Progress {
+        if case .sessionAuthenticated(let session, let identity, let ref) = input {
+            authenticate(session, identity, ref)
+            return .unanswered
         }
-        carryOut(instance)
+        var input = input
+        let instance: Instance = tenants.route(&input) ?? own
+        return take(input, bytes, instance)
+    }
+
+    private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) -> NodeCore.Progress {
+        defer { carryOut(instance) }
+        guard case .request(let id, let request, let credential, let token, let ack) = input, request.needsAttachment
+        else { return instance.take(input, bytes, at: loop.now) }
+        let completed = attachment(for: request, instance).map(request.attaching) ?? request
+        return instance.take(.request(id, completed, by: credential, after: token, ack: ack), bytes, at: loop.now)
     }
 
     /// The data that the server attaches to a request because the core cannot produce it: random key material, a new

@@ -72,11 +72,6 @@ struct Tenants {
             clients[id.rawValue] = instance
             input = .request(id, request, by: credential, after: token, ack: ack)
             return instance
-        case .burst(let request, var credential, let items, let ack):
-            guard let instance = takeTenant(of: &credential) else { return nil }
-            for item in items { clients[item.id.rawValue] = instance }
-            input = .burst(request, by: credential, items, ack: ack)
-            return instance
         case .sessionOpened(let session, var credential):
             guard let instance = takeTenant(of: &credential) else { return nil }
             clients[session.rawValue] = instance
@@ -85,7 +80,7 @@ struct Tenants {
         case .requestClosing(let id): return clients[id.rawValue]
         case .requestAbandoned(let id): return clients.removeValue(forKey: id.rawValue)
         case .sessionClosed(let session): return clients.removeValue(forKey: session.rawValue)
-        case .sessionText(let session), .sessionBinary(let session), .sessionEmptied(let session),
+        case .sessionText(let session, _), .sessionBinary(let session), .sessionEmptied(let session),
             .sessionOverran(let session, _):
             return clients[session.rawValue]
         default: return nil

@@ -21,33 +21,60 @@ enum ByteScan {
         return byte < 64 ? low >> UInt64(byte) & 1 != 0 : byte < 128 && high >> UInt64(byte & 63) & 1 != 0
     }
 
-    /// Returns whether `range` contains a control character other than a tab. Checks eight bytes at a time.
-    @inline(__always)
-    static func hasControl(_ base: Base, _ range: Range<Int>) -> Bool {
-        let ones: UInt64 = 0x0101_0101_0101_0101
-        let tops: UInt64 = 0x8080_8080_8080_8080
-        var at = range.lowerBound
-        while range.upperBound - at >= 8 {
-            let word = UnsafeRawPointer(base + at).loadUnaligned(as: UInt64.self)
-            // Subtracting 0x20 from a smaller byte sets its top bit. DEL (0x7f) is found by XOR-ing it to zero and
-            // subtracting 1.
-            let below = (word &- ones &* 0x20) & ~word & tops
-            let delete = word ^ (ones &* 0x7f)
-            let isDelete = (delete &- ones) & ~delete & tops
-            if below | isDelete != 0 {
-                for byte in 0..<8 where isControl(base[at + byte]) { return true }
-            }
-            at += 8
+    /// Eight bytes that are tested at once. A test returns a word in which the top bit of each matching byte is set, and
+    /// all other bits are arbitrary.
+    struct Word {
+        private static var ones: UInt64 { 0x0101_0101_0101_0101 }
+        let bits: UInt64
+
+        /// Finds the bytes in an ASCII range. Adding a constant to the low seven bits sets the top bit from a bound on.
+        @inline(__always) func has(_ lowest: UInt8, through highest: UInt8) -> UInt64 {
+            let low = bits & (Self.ones &* 0x7f)
+            return (low &+ Self.ones &* UInt64(0x80 - lowest)) & ~(low &+ Self.ones &* UInt64(0x7f - highest)) & ~bits
         }
-        while at < range.upperBound {
-            if isControl(base[at]) { return true }
-            at += 1
-        }
-        return false
+
+        @inline(__always) func has(_ byte: UInt8) -> UInt64 { has(byte, through: byte) }
+        @inline(__always) var letters: UInt64 { Word(bits: bits | Self.ones &* 0x20).has(97, through: 122) }
     }
 
+    /// The offset of the first byte in `start ..< end` that a test selects, or `end`. It is fastest if `end` is at least
+    /// eight bytes beyond the result.
     @inline(__always)
-    private static func isControl(_ byte: UInt8) -> Bool { (byte < 0x20 && byte != 9) || byte == 0x7f }
+    static func find(_ base: Base, _ start: Int, _ end: Int, where test: (Word) -> UInt64) -> Int {
+        var at = start
+        while end &- at >= 8 {
+            let word = UInt64(littleEndian: UnsafeRawPointer(base + at).loadUnaligned(as: UInt64.self))
+            let found = test(Word(bits: word)) & 0x8080_8080_8080_8080
+            if found != 0 { return at &+ found.trailingZeroBitCount &>> 3 }
+            at &+= 8
+        }
+        while at < end, test(Word(bits: UInt64(base[at]))) & 0x80 == 0 { at &+= 1 }
+        return at
+    }
+
+    /// The offset of the first byte in `start ..< end` that is not allowed in an HTTP token, or `end`.
+    @inline(__always)
+    static func endOfToken(_ base: Base, _ start: Int, _ end: Int) -> Int {
+        var at = find(base, start, end) { ~($0.letters | $0.has(45)) }
+        while at < end, isToken(base[at]) { at &+= 1 }
+        return at
+    }
+
+    /// The offset of the first control character other than a tab in `start ..< end`, or `end`.
+    @inline(__always)
+    static func findControl(_ base: Base, _ start: Int, _ end: Int) -> Int {
+        var at = start
+        while true {
+            at = find(base, at, end) { ~($0.has(32, through: 126) | $0.bits) }
+            guard at < end, base[at] == 9 else { return at }
+            at &+= 1
+        }
+    }
+
+    /// Returns whether `range` contains a control character other than a tab.
+    static func hasControl(_ base: Base, _ range: Range<Int>) -> Bool {
+        findControl(base, range.lowerBound, range.upperBound) < range.upperBound
+    }
 
     /// Returns `range` without leading and trailing spaces and tabs.
     @inline(__always)
@@ -62,10 +89,24 @@ enum ByteScan {
     /// token.
     @inline(__always)
     static func equalsIgnoringCase(_ base: Base, _ range: Range<Int>, _ text: StaticString) -> Bool {
-        guard range.count == text.utf8CodeUnitCount else { return false }
-        let other = text.utf8Start
-        for i in 0..<range.count where base[range.lowerBound + i] | 0x20 != other[i] | 0x20 { return false }
-        return true
+        equalsIgnoringCase(base, range, text.bytes)
+    }
+
+    @inline(__always)
+    static func equalsIgnoringCase(_ base: Base, _ range: Range<Int>, _ text: UnsafeBufferPointer<UInt8>) -> Bool {
+        guard range.count == text.count, let other = text.baseAddress else { return range.count == text.count }
+        let (own, count) = (base + range.lowerBound, text.count)
+        @inline(__always) func wordsMatch(_ at: Int) -> Bool {
+            let word = UnsafeRawPointer(own + at).loadUnaligned(as: UInt32.self)
+            return (word ^ UnsafeRawPointer(other + at).loadUnaligned(as: UInt32.self)) & ~0x2020_2020 == 0
+        }
+        guard count >= 4 else { return (0..<count).allSatisfy { own[$0] | 0x20 == other[$0] | 0x20 } }
+        var at = 0
+        while at < count &- 4 {
+            guard wordsMatch(at) else { return false }
+            at &+= 4
+        }
+        return wordsMatch(count &- 4)
     }
 
     @inline(__always)
@@ -90,6 +131,10 @@ enum ByteScan {
     }
 }
 
+extension StaticString {
+    @inline(__always) var bytes: UnsafeBufferPointer<UInt8> { .init(start: utf8Start, count: utf8CodeUnitCount) }
+}
+
 extension RawSpan {
     /// Returns whether the bytes contain `text`, which must not be empty.
     package func contains(_ text: StaticString) -> Bool {
@@ -101,6 +146,14 @@ extension RawSpan {
                 at = UnsafeRawPointer(found) + 1
             }
             return false
+        }
+    }
+
+    /// Whether the bytes in `range` are the lower-case HTTP token `text`, in any case. They must be a token too.
+    package func equalsIgnoringCase(_ range: Range<Int>, _ text: StaticString) -> Bool {
+        extracting(range).withUnsafeBytes { name in
+            guard let base = name.baseAddress?.assumingMemoryBound(to: UInt8.self) else { return false }
+            return ByteScan.equalsIgnoringCase(base, 0..<name.count, text)
         }
     }
 

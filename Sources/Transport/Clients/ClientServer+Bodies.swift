@@ -42,7 +42,7 @@ extension ClientServer {
     // MARK: Request bodies
 
     /// Whether the handler must decide about the incomplete request. A request that is pipelined after an unanswered
-    /// one with the same head is decided once that has its response.
+    /// one is decided once that has its response.
     func needsPlan(_ connection: ClientConnection) -> Bool {
         guard connection.parser.hasHead, !connection.parser.isAdmitted, !connection.isWaiting else { return false }
         return connection.parser.isChunked || connection.parser.awaitsContinue

@@ -4,8 +4,6 @@ import Glibc
 extension ClientServer {
     /// Reading pauses when this many bytes are buffered after a request that awaits its response.
     static let waitingBytes = 64 << 10
-    /// The maximum number of pipelined requests of one connection that the handler processes concurrently.
-    private static let maximumWaiting = 256
 
     func read(_ connection: ClientConnection) {
         let isLimited = !connection.isVerified && connection.phase != .lingering
@@ -157,21 +155,15 @@ extension ClientServer {
         let handler = handler
         reading: while connection.phase == .http, used < bytes.count {
             if connection.output.count > connection.unsentLimit || connection.isHeld { break }
-            // Defer the connection if this loop iteration has run too long. A request that is pipelined after an
-            // unanswered one is exempt: the handler only queues it, which is cheap.
-            if !connection.isWaiting, mustYield(connection) { break }
+            if connection.isWaiting && !mayPipeline(connection) || mustYield(connection) { break }
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
-            let known = connection.parser.isAtStart ? heads.head(of: rest) : nil
-            if connection.isWaiting, connection.parser.isAtStart {
-                guard let known, known.serial == connection.orderedHead, connection.waiting < Self.maximumWaiting,
-                    !connection.closesAfterResponse
-                else {
-                    break
-                }
+            let step = connection.parser.read(rest, limits: settings.request)
+            if connection.isWaiting, !fitsPipeline(step, connection.parser) {
+                waitForResponses(connection)
+                break
             }
-            if let known { connection.parser.begin(with: known) }
-            switch connection.parser.read(rest, limits: settings.request) {
-            case .needMore where connection.requestStart == 0 && Links.isFrame(rest),
+            switch step {
+            case .needMore where connection.requestStart == 0 && !connection.isWaiting && Links.isFrame(rest),
                 .refused where connection.requestStart == 0 && Links.isFrame(rest):
                 // The input is a frame of the peer protocol, so another node has dialled the HTTP port by mistake.
                 // Reject it now, because that node waits for a reply and will never complete an HTTP request.
@@ -187,32 +179,17 @@ extension ClientServer {
                 }
                 if connection.parser.awaitsContinue { sendContinue(connection) }
                 return drop.isEmpty ? used..<used : used + drop.lowerBound..<used + drop.upperBound
-            case .request where connection.isWaiting && !heads.contains(connection.parser.head.serial):
-                // Pipelining was allowed for a cached request head, but that head was evicted from the cache while the
-                // body arrived. Parse this request again once the earlier ones have their responses.
-                connection.requestStart = 0
-                connection.parser.reset()
-                break reading
             case .request(let size):
-                connection.requestStart = 0
-                let head = connection.parser.head
-                begin(connection, head)
-                if known == nil { heads.note(head, rest) }
-                if connection.parser.isChunked {
-                    let body = connection.parser.decoded
-                    body.withUnsafeBytes { handler.request(connection.id, head, rest, body: $0.bytes) }
-                } else {
-                    let range = connection.parser.bodyRange
-                    let body = UnsafeRawBufferPointer(
-                        rebasing: bytes[used + range.lowerBound..<used + range.upperBound])
-                    handler.request(connection.id, head, rest, body: body.bytes)
+                guard deliver(connection, rest, to: handler) else {
+                    waitForResponses(connection)
+                    break reading
                 }
                 connection.parser.reset()
+                // More requests follow. Reserve space for their responses at once, so that the buffer is not copied.
+                if used == 0, size < bytes.count, !connection.output.isEmpty {
+                    connection.output.reserve(min(2 * (bytes.count - size), 256 << 10))
+                }
                 used += size
-            case .refused where connection.isWaiting:
-                // The error response must follow the earlier responses, so parse this request again after them.
-                connection.parser.reset()
-                break reading
             case .refused(let failure):
                 refuse(connection, failure)
                 used = bytes.count
@@ -221,13 +198,53 @@ extension ClientServer {
         return used..<used
     }
 
+    /// Whether another request may be parsed while earlier ones await their responses.
+    private func mayPipeline(_ connection: ClientConnection) -> Bool {
+        connection.pipeline.isOpen && !connection.closesAfterResponse && connection.waiting < Pipeline.maximumRequests
+            && connection.output.count + connection.pipeline.heldBytes <= connection.unsentLimit
+    }
+
+    /// False for a malformed request too, because its error must follow the earlier responses.
+    private func fitsPipeline(_ step: HTTPParser.Step, _ parser: borrowing HTTPParser) -> Bool {
+        if case .refused = step { return false }
+        return !parser.hasHead || parser.head.mayPipeline
+    }
+
+    /// Leaves the current request to be parsed again once the earlier ones have their responses.
+    private func waitForResponses(_ connection: ClientConnection) {
+        (connection.pipeline.isOpen, connection.requestStart) = (false, 0)
+        connection.parser.reset()
+    }
+
+    /// Passes the parsed request to the handler. Returns false if it has to wait for the earlier responses.
+    @inline(__always) private func deliver(
+        _ connection: ClientConnection, _ bytes: RawSpan, to handler: any ClientHandler
+    ) -> Bool {
+        let (head, isPipelined) = (connection.parser.head, connection.isWaiting)
+        connection.requestStart = 0
+        if isPipelined { connection.pipeline.append((connection.route, connection.requestedAt)) }
+        begin(connection, head)
+        if connection.parser.isChunked {
+            let body = connection.parser.decoded
+            body.withUnsafeBytes { handler.request(connection.id, head, bytes, body: $0.bytes) }
+        } else if !isPipelined {
+            handler.request(connection.id, head, bytes, body: bytes.extracting(connection.parser.bodyRange))
+        } else if !handler.pipelined(connection.id, head, bytes, body: bytes.extracting(connection.parser.bodyRange)) {
+            count { $0.requests -= 1 }
+            connection.waiting -= 1
+            (connection.route, connection.requestedAt) = connection.pipeline.removeLast()
+            connection.closesAfterResponse = isDraining
+            return false
+        }
+        return true
+    }
+
     /// Records that the handler owes a response to this request.
     @inline(__always) func begin(_ connection: ClientConnection, _ head: HTTPRequestHead) {
         count { $0.requests += 1 }
         connection.waiting += 1
         connection.route = 0
-        // The handler must call `allowPipelining` again for each request.
-        connection.orderedHead = 0
+        connection.pipeline.isOpen = false
         connection.requestedAt = loop.now
         connection.isHead = head.method == .head
         connection.closesAfterResponse = !head.keepsAlive || isDraining || connection.isSpare

@@ -17,6 +17,8 @@ extension ClientServer {
         limitOutput()
         guard let connection = connection(id), connection.isWaiting, connection.phase == .http else { return }
         connection.waiting -= 1
+        connection.pipeline.heldBytes =
+            connection.isWaiting ? max(0, connection.pipeline.heldBytes - body.byteCount) : 0
         countResponse(connection, status: status)
         // Reserve space for the remaining pipelined responses too, which are probably of similar size.
         let size = 384 + value.byteCount + headers.byteCount + body.byteCount

@@ -40,7 +40,6 @@ package final class ClientServer: EventHandler, LoopObserver {
     private var cleanup: (turn: Int, microseconds: UInt64) = (0, 0)
     var report = Fanout.FlushReport()
     var head = ResponseHeadWriter()
-    var heads = HeadCache()
     /// The queue of connections whose input was deferred, each with the start time of the iteration that deferred it.
     var yielding: [(id: ConnectionID, turn: UInt64)] = []
     /// The connection from the `yielding` queue whose input is being processed now. If `isFirst` is set, it may process
@@ -81,9 +80,10 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     /// Records a response for `onResponses`, batching consecutive similar ones.
     func countResponse(_ connection: ClientConnection, status: UInt16) {
-        if (responses.route, responses.status, responses.since) != (connection.route, status, connection.requestedAt) {
+        let (route, since) = connection.pipeline.removeFirst() ?? (connection.route, connection.requestedAt)
+        if (responses.route, responses.status, responses.since) != (route, status, since) {
             reportResponses()
-            responses = (connection.route, status, connection.requestedAt, 0)
+            responses = (route, status, since, 0)
         }
         responses.count &+= 1
     }
@@ -98,24 +98,16 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Sets the label under which `onResponses` reports the connection's current request.
     package func setMetricsLabel(_ id: ConnectionID, _ route: UInt8) { connection(id)?.route = route }
 
-    /// Allows further requests with the same request line and headers to reach the handler before this one has its
-    /// response. The handler must then respond to them in order. Also sets the metrics label.
-    ///
-    /// Returns false and does nothing if the connection uses TLS, has no account, is beyond the limit, or differs
-    /// from `isLocal` in whether it comes from loopback. Handling such a request depends on the connection and not only
-    /// on the headers.
-    package func allowPipelining(_ id: ConnectionID, _ head: HTTPRequestHead, label: UInt8, isLocal: Bool) -> Bool {
-        guard let connection = connection(id), connection.isVerified, !connection.isSpare, !connection.isSecured,
-            connection.isLocal == isLocal
-        else { return false }
-        // Do not pipeline chunked requests, because an error in their body is detected too late.
-        connection.orderedHead = head.flags.contains(.chunked) ? 0 : head.serial
-        connection.route = label
-        return true
+    /// Lets the connection's next request reach `ClientHandler.pipelined` before the current one has its response.
+    /// `heldBytes` is the size of that response's body. Call it again for each request.
+    package func allowPipelining(_ id: ConnectionID, heldBytes: Int) {
+        guard let connection = connection(id), connection.isWaiting else { return }
+        connection.pipeline.isOpen = !connection.isHead && !connection.isHTTP10 && connection.originLines.isEmpty
+        connection.pipeline.heldBytes += heldBytes
     }
 
-    /// Revokes every `allowPipelining`, so that the next request on each connection waits for the earlier responses.
-    package func clearHeadCache() { heads.removeAll() }
+    /// The number of the connection's requests that await their responses.
+    package func pendingRequests(of id: ConnectionID) -> Int { connection(id)?.waiting ?? 0 }
 
     /// Starts accepting clients, and returns the bound address, which has the assigned port if `address` has port 0.
     ///

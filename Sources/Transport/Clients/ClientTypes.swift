@@ -9,7 +9,8 @@ package struct ConnectionID: Hashable, Comparable, Sendable {
 
     /// Packs a 40-bit serial number and a 24-bit slot, from most to least significant.
     init(serial: UInt64, slot: Int) { rawValue = serial << 24 | UInt64(slot) }
-    var slot: Int { Int(rawValue & 0xff_ffff) }
+    /// A small number that no other open connection has, for use as an index.
+    package var slot: Int { Int(rawValue & 0xff_ffff) }
 }
 
 /// A group of connections that receive the same broadcasts: either all WebSockets or all event streams. The caller
@@ -40,6 +41,10 @@ package protocol ClientHandler: AnyObject {
     /// The connection's next request is held back until then, unless `allowPipelining` was called. The ranges in `head`
     /// refer to `bytes`. Both spans are valid only during this call.
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan)
+    /// Like `request`, while earlier requests await their responses (`ClientServer.allowPipelining`). The only way to
+    /// complete it is `respond`, after the earlier ones. Return false, without any response, to get the request through
+    /// `request` once they all have theirs.
+    func pipelined(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) -> Bool
     /// The client disconnected before it received its response.
     func abandoned(_ connection: ConnectionID)
     /// The client has half-closed the connection while waiting for a response. This usually means that it is gone.
@@ -78,6 +83,8 @@ package protocol ClientHandler: AnyObject {
 
 extension ClientHandler {
     package func writable(_ connection: ConnectionID) {}
+    package func pipelined(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) -> Bool
+    { false }
     package func closing(_ connection: ConnectionID) {}
     package func passedWaitingRequests() {}
     package func greeting(_ remote: SocketAddress?, isSecured: Bool) -> [UInt8] { [] }
@@ -215,9 +222,7 @@ final class ClientConnection {
     /// The number of requests that await a response from the handler. This exceeds 1 only after `allowPipelining`.
     var waiting = 0
     var isWaiting: Bool { waiting > 0 }
-    /// Identifies the request line and headers (by `HTTPRequestHead.serial`) that further requests must repeat in order
-    /// to be handled before the earlier ones have their responses. 0 if pipelining is not allowed.
-    var orderedHead: UInt64 = 0
+    var pipeline = Pipeline()
     /// The route of the current request as a label for metrics, or 0 if the handler has not set one.
     var route: UInt8 = 0
     /// The start of the iteration in which the request became complete, in microseconds of the loop's clock.

@@ -79,14 +79,11 @@ public struct HTTPParser: Sendable {
     /// The size of the whole request, if it is known yet.
     var expectedBytes: Int? { hasHead && !isChunked ? bodyRange.upperBound : nil }
 
-    /// Skips parsing the head by using one from the `HeadCache`. Requires `isAtStart`.
+    /// Starts a request again with its parsed head. Call it after ``reset()``.
     mutating func begin(with head: HTTPRequestHead) {
         self.head = head
         hasHead = true
     }
-
-    /// Whether nothing of a request was read yet.
-    var isAtStart: Bool { !hasHead && scanned == 0 }
 
     /// Prepares for the next request on the same connection.
     public mutating func reset() {
@@ -152,7 +149,7 @@ public struct HTTPParser: Sendable {
                     }
                     head = HTTPRequestHead()
                     do throws(HTTPRequestError) {
-                        try HeadReader.read(base, to: feed - 1, into: &head)
+                        try HeadReader(base: base, readable: all.count).read(to: feed - 1, into: &head)
                     } catch {
                         failure = error
                         return false
@@ -170,22 +167,21 @@ public struct HTTPParser: Sendable {
     }
 }
 
-/// Parses the request line and headers once they have arrived in full. It keeps no state, so its raw pointers never
-/// outlive a call.
-private enum HeadReader {
+/// Parses the request line and headers once they have arrived in full. It lives only for one call, like its pointer.
+private struct HeadReader {
+    let base: ByteScan.Base
+    /// The size of the buffer. Searches use it as their limit, because each stops at the CR of its line anyway.
+    let readable: Int
+
     /// `end` is the offset of the empty line. The caller has checked that all earlier lines end with CR LF.
-    static func read(_ base: ByteScan.Base, to end: Int, into head: inout HTTPRequestHead) throws(HTTPRequestError) {
+    func read(to end: Int, into head: inout HTTPRequestHead) throws(HTTPRequestError) {
         var at = 0
         while at + 1 < end, base[at] == 13, base[at + 1] == 10 { at += 2 }
         guard let firstFeed = ByteScan.find(10, base, at, end) else { throw .badVersion }
-        try requestLine(base, at..<firstFeed - 1, into: &head)
+        try requestLine(at..<firstFeed - 1, into: &head)
         at = firstFeed + 1
         head.lines = HeadSlice(at..<end)
-        while at < end {
-            let feed = ByteScan.find(10, base, at, end) ?? end
-            try headerLine(base, at..<feed - 1, into: &head)
-            at = feed + 1
-        }
+        while at < end { at = try headerLine(at: at, into: &head) }
         let flags = head.flags
         if !flags.contains(.hasHost), !flags.contains(.http10) { throw .missingHost }
         if flags.contains(.hasTransferEncoding) {
@@ -199,27 +195,28 @@ private enum HeadReader {
     }
 
     @inline(__always)
-    private static func requestLine(
-        _ base: ByteScan.Base, _ line: Range<Int>, into head: inout HTTPRequestHead
+    private func requestLine(
+        _ line: Range<Int>, into head: inout HTTPRequestHead
     ) throws(HTTPRequestError) {
-        var at = line.lowerBound
-        while at < line.upperBound, ByteScan.isToken(base[at]) { at += 1 }
+        let at = ByteScan.endOfToken(base, line.lowerBound, readable)
         let method = line.lowerBound..<at
         guard at < line.upperBound, base[at] == 32, !method.isEmpty, method.count <= 32 else { throw .badMethod }
         head.methodName = HeadSlice(method)
-        head.method = methodNamed(base, method)
+        head.method = methodNamed(method)
         let target = at + 1
         // Search from the end, so that a space in the target is reported as a bad target and not as a bad version.
         var space = line.upperBound - 1
         while space > target, base[space] != 32 { space -= 1 }
         guard space > target else { throw space == target && base[target] == 32 ? .badTarget : .badVersion }
-        try version(base, space + 1..<line.upperBound, into: &head)
-        try self.target(base, target..<space, into: &head)
+        try version(space + 1..<line.upperBound, into: &head)
+        try self.target(target..<space, into: &head)
     }
 
     @inline(__always)
-    private static func methodNamed(_ base: ByteScan.Base, _ range: Range<Int>) -> HTTPMethod {
-        func matches(_ text: StaticString) -> Bool { memcmp(base + range.lowerBound, text.utf8Start, range.count) == 0 }
+    private func methodNamed(_ range: Range<Int>) -> HTTPMethod {
+        @inline(__always) func matches(_ text: StaticString) -> Bool {
+            memcmp(base + range.lowerBound, text.utf8Start, text.utf8CodeUnitCount) == 0
+        }
         switch range.count {
         case 3: return matches("GET") ? .get : matches("PUT") ? .put : .other
         case 4: return matches("POST") ? .post : matches("HEAD") ? .head : .other
@@ -231,8 +228,8 @@ private enum HeadReader {
     }
 
     @inline(__always)
-    private static func version(
-        _ base: ByteScan.Base, _ range: Range<Int>, into head: inout HTTPRequestHead
+    private func version(
+        _ range: Range<Int>, into head: inout HTTPRequestHead
     ) throws(HTTPRequestError) {
         let start = base + range.lowerBound
         let prefix: StaticString = "HTTP/"
@@ -245,8 +242,8 @@ private enum HeadReader {
 
     /// Reads a path, an absolute URL (whose host is ignored in favour of `Host`), or `*`.
     @inline(__always)
-    private static func target(
-        _ base: ByteScan.Base, _ range: Range<Int>, into head: inout HTTPRequestHead
+    private func target(
+        _ range: Range<Int>, into head: inout HTTPRequestHead
     ) throws(HTTPRequestError) {
         var start = range.lowerBound
         let end = range.upperBound
@@ -261,36 +258,39 @@ private enum HeadReader {
             else { throw .badTarget }
             start = slash
         }
-        var queryStart = end
-        var at = start
-        while at < end {
-            let byte = base[at]
-            if byte <= 32 || byte >= 127 || byte == 35 { throw .badTarget }
-            if byte == 63, queryStart == end { queryStart = at }
-            at += 1
+        // The target ends with a space, and must have no other invalid byte and no `#`.
+        guard ByteScan.find(base, start, readable, where: { ~$0.has(33, through: 126) | $0.has(35) }) == end else {
+            throw .badTarget
         }
+        let queryStart = ByteScan.find(63, base, start, end) ?? end
         head.path = HeadSlice(start..<queryStart)
         head.query = HeadSlice(min(queryStart + 1, end)..<end)
     }
 
+    /// Returns the offset of the next line.
     @inline(__always)
-    private static func headerLine(
-        _ base: ByteScan.Base, _ line: Range<Int>, into head: inout HTTPRequestHead
-    ) throws(HTTPRequestError) {
-        var at = line.lowerBound
-        if base[at] == 32 || base[at] == 9 { throw .foldedHeader }
-        while at < line.upperBound, ByteScan.isToken(base[at]) { at += 1 }
-        let name = line.lowerBound..<at
-        guard !name.isEmpty, at < line.upperBound, base[at] == 58 else { throw .badHeaderName }
-        let value = ByteScan.trimmed(base, at + 1..<line.upperBound)
-        if ByteScan.hasControl(base, value) { throw .badHeaderValue }
-        head.nameLengths |= HTTPRequestHead.lengthBit(name.count)
-        func isNamed(_ text: StaticString) -> Bool { ByteScan.equalsIgnoringCase(base, name, text) }
+    private func headerLine(at start: Int, into head: inout HTTPRequestHead) throws(HTTPRequestError) -> Int {
+        let colon = ByteScan.endOfToken(base, start, readable)
+        guard colon > start, base[colon] == 58 else {
+            throw base[start] == 32 || base[start] == 9 ? .foldedHeader : .badHeaderName
+        }
+        let end = ByteScan.findControl(base, colon &+ 1, readable)
+        guard base[end] == 13, base[end &+ 1] == 10 else { throw .badHeaderValue }
+        try header(start..<colon, value: ByteScan.trimmed(base, colon &+ 1..<end), into: &head)
+        return end &+ 2
+    }
+
+    @inline(__always)
+    private func header(_ name: Range<Int>, value: Range<Int>, into head: inout HTTPRequestHead)
+        throws(HTTPRequestError)
+    {
+        head.nameFilter.insert(UnsafeBufferPointer(start: base + name.lowerBound, count: name.count))
+        @inline(__always) func isNamed(_ text: StaticString) -> Bool { ByteScan.equalsIgnoringCase(base, name, text) }
         switch name.count {
-        case 4 where isNamed("host"): try host(base, value, into: &head)
+        case 4 where isNamed("host"): try host(value, into: &head)
         case 6 where isNamed("expect"):
             guard ByteScan.equalsIgnoringCase(base, value, "100-continue") else { throw .unknownExpectation }
-            head.flags.formUnion([.expectsContinue, .hasExpectation])
+            head.flags.insert(.expectsContinue)
         case 7 where isNamed("upgrade"):
             ByteScan.forEachListItem(base, value) {
                 if ByteScan.equalsIgnoringCase(base, $0, "websocket") { head.flags.insert(.upgradeWebSocket) }
@@ -305,7 +305,7 @@ private enum HeadReader {
             if head.flags.contains(.hasContentType) { throw .repeatedHeader }
             head.flags.insert(.hasContentType)
             head.contentType = HeadSlice(value)
-        case 14 where isNamed("content-length"): try contentLength(base, value, into: &head)
+        case 14 where isNamed("content-length"): try contentLength(value, into: &head)
         case 17 where isNamed("transfer-encoding"):
             // Accept only a single `Transfer-Encoding: chunked`. Servers and proxies disagree on how to interpret
             // several codings, which allows request smuggling.
@@ -322,11 +322,15 @@ private enum HeadReader {
         }
     }
 
-    private static func host(
-        _ base: ByteScan.Base, _ value: Range<Int>, into head: inout HTTPRequestHead
+    private func host(
+        _ value: Range<Int>, into head: inout HTTPRequestHead
     ) throws(HTTPRequestError) {
         if head.flags.contains(.hasHost) { throw .badHost }
-        for at in value {
+        // Skip the usual characters: letters, digits, `-`, `.` and `:`.
+        let unusual = ByteScan.find(base, value.lowerBound, readable) {
+            ~($0.letters | $0.has(45, through: 46) | $0.has(48, through: 58))
+        }
+        for at in min(unusual, value.upperBound)..<value.upperBound {
             switch base[at] {
             case 32, 9, 34, 35, 44, 47, 60, 62, 63, 64, 92, 127...: throw .badHost
             default: break
@@ -336,8 +340,8 @@ private enum HeadReader {
         head.host = HeadSlice(value)
     }
 
-    private static func contentLength(
-        _ base: ByteScan.Base, _ value: Range<Int>, into head: inout HTTPRequestHead
+    private func contentLength(
+        _ value: Range<Int>, into head: inout HTTPRequestHead
     ) throws(HTTPRequestError) {
         guard !head.flags.contains(.hasLength), !value.isEmpty, value.count <= 18 else { throw .badContentLength }
         var length = 0
@@ -346,7 +350,6 @@ private enum HeadReader {
             length = length * 10 + Int(base[at] - 48)
         }
         head.flags.insert(.hasLength)
-        head.lengthDigits = HeadSlice(value)
         // Clamp the length to 32 bits. A larger value exceeds any practical body limit, so the request is rejected
         // either way.
         head.contentLength = UInt32(clamping: length)

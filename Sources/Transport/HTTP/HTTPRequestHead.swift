@@ -61,14 +61,7 @@ public struct HTTPRequestHead: Sendable {
     var end: UInt16 = 0
     /// The value of `Content-Length`, or 0 if there is none.
     var contentLength: UInt32 = 0
-    /// Identifies a head in the `HeadCache`; 0 if it did not come from there. Heads with the same serial differ only in
-    /// `Content-Length`.
-    package internal(set) var serial: UInt64 = 0
-    /// The digits of `Content-Length`. Empty if there is no such header.
-    var lengthDigits = HeadSlice()
-    /// A bitmap of the lengths of all header names, with bit 31 for 31 or more. Most lookups of absent headers stop
-    /// here without a scan.
-    var nameLengths: UInt32 = 0
+    var nameFilter = HeaderNameFilter()
     var flags = Flags()
 
     struct Flags: OptionSet, Sendable {
@@ -85,7 +78,6 @@ public struct HTTPRequestHead: Sendable {
         static let hasTransferEncoding = Flags(rawValue: 512)
         static let hasContentType = Flags(rawValue: 1_024)
         static let hasKey = Flags(rawValue: 2_048)
-        static let hasExpectation = Flags(rawValue: 4_096)
     }
 
     /// Whether the connection should stay open after the response (RFC 9112, section 9.3).
@@ -100,11 +92,18 @@ public struct HTTPRequestHead: Sendable {
         method == .get && flags.contains([.connectionUpgrade, .upgradeWebSocket]) && !flags.contains(.http10)
     }
 
+    /// Whether the request can share a connection's pipeline. The responses to `HEAD` and to HTTP/1.0 have their own
+    /// form, `100 Continue` would overtake earlier responses, and chunks cannot be parsed twice.
+    var mayPipeline: Bool { method != .head && flags.isDisjoint(with: [.http10, .expectsContinue, .chunked]) }
+
     /// Returns the range of the value of the first header called `name`, or nil. Pass `name` in lower case.
-    public func header(_ name: StaticString, in bytes: RawSpan) -> Range<Int>? {
-        guard mayHave(name) else { return nil }
+    @inline(__always) public func header(_ name: StaticString, in bytes: RawSpan) -> Range<Int>? {
+        nameFilter.mayContain(name.bytes) ? firstValue(of: name, in: bytes) : nil
+    }
+
+    @inline(never) func firstValue(of name: StaticString, in bytes: RawSpan) -> Range<Int>? {
         var found: Range<Int>?
-        eachValue(of: name, bytes) { _, value in
+        eachValue(of: name.bytes, bytes) { _, value in
             found = value
             return false
         }
@@ -113,9 +112,12 @@ public struct HTTPRequestHead: Sendable {
 
     /// Calls `item` for each non-empty element of the comma-separated lists in all headers called `name` (RFC 9110,
     /// sections 5.3 and 5.6.1). Pass `name` in lower case.
-    public func eachListItem(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
-        guard mayHave(name) else { return }
-        eachValue(of: name, bytes) { base, value in
+    @inline(__always) public func eachListItem(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
+        if nameFilter.mayContain(name.bytes) { findListItems(of: name, in: bytes, item) }
+    }
+
+    @inline(never) func findListItems(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
+        eachValue(of: name.bytes, bytes) { base, value in
             ByteScan.forEachListItem(base, value, item)
             return true
         }
@@ -124,9 +126,9 @@ public struct HTTPRequestHead: Sendable {
     /// Returns the values of all headers called `name`, joined with commas (RFC 9110, section 5.3), or nil if there are
     /// none. Unlike ``header(_:in:)``, this accepts a dynamic name, in any case.
     public func values(of name: String, in bytes: RawSpan) -> String? {
-        guard nameLengths & Self.lengthBit(name.utf8.count) != 0 else { return nil }
         var found: String?
         name.utf8.span.withUnsafeBufferPointer { name in
+            guard nameFilter.mayContain(name) else { return }
             eachValue(of: name, bytes) { base, range in
                 let value = String(
                     decoding: UnsafeBufferPointer(start: base + range.lowerBound, count: range.count), as: UTF8.self)
@@ -140,49 +142,51 @@ public struct HTTPRequestHead: Sendable {
     /// Returns the names of all headers that start with `prefix`, in lower case. Pass `prefix` in lower case.
     package func names(startingWith prefix: StaticString, in bytes: RawSpan) -> [String] {
         var found: [String] = []
-        bytes.withUnsafeBytes { all in
-            let base = all.baseAddress!.assumingMemoryBound(to: UInt8.self)
-            var at = lines.range.lowerBound
-            let end = min(lines.range.upperBound, all.count)
-            while at < end {
-                let line = ByteScan.find(10, base, at, end) ?? end
-                if ByteScan.equalsIgnoringCase(base, at..<min(line, at + prefix.utf8CodeUnitCount), prefix) {
-                    let colon = ByteScan.find(58, base, at, line) ?? line
-                    found.append(String(decoding: all[at..<colon], as: UTF8.self).lowercased())
-                }
-                at = line + 1
-            }
-        }
+        eachName(startingWith: prefix, in: bytes) { found.append(bytes.text($0).lowercased()) }
         return found
     }
 
-    static func lengthBit(_ length: Int) -> UInt32 { 1 << UInt32(min(length, 31)) }
-
-    @inline(__always)
-    private func mayHave(_ name: StaticString) -> Bool { nameLengths & Self.lengthBit(name.utf8CodeUnitCount) != 0 }
-
-    /// Calls `body` for the value of each header of this name, until it returns false.
-    private func eachValue(of name: StaticString, _ bytes: RawSpan, _ body: (ByteScan.Base, Range<Int>) -> Bool) {
-        eachValue(of: UnsafeBufferPointer(start: name.utf8Start, count: name.utf8CodeUnitCount), bytes, body)
+    /// Calls `body` with the range of each header name that starts with `prefix`. Pass `prefix` in lower case.
+    @inline(__always) package func eachName(
+        startingWith prefix: StaticString, in bytes: RawSpan, _ body: (Range<Int>) -> Void
+    ) {
+        if nameFilter.mayContain(prefix: prefix.bytes) { findNames(startingWith: prefix, in: bytes, body) }
     }
 
-    private func eachValue(
+    @inline(never) func findNames(startingWith prefix: StaticString, in bytes: RawSpan, _ body: (Range<Int>) -> Void) {
+        eachLine(startingWith: prefix.bytes, bytes) { base, line in
+            body(line.lowerBound..<(ByteScan.find(58, base, line.lowerBound, line.upperBound) ?? line.upperBound))
+            return true
+        }
+    }
+
+    /// Calls `body` for the value of each header of this name, until it returns false.
+    @inline(__always) private func eachValue(
         of name: UnsafeBufferPointer<UInt8>, _ bytes: RawSpan, _ body: (ByteScan.Base, Range<Int>) -> Bool
+    ) {
+        eachLine(startingWith: name, bytes) { base, line in
+            let colon = line.lowerBound + name.count
+            guard colon < line.upperBound, base[colon] == 58 else { return true }
+            return body(base, ByteScan.trimmed(base, colon + 1..<line.upperBound))
+        }
+    }
+
+    /// Calls `body` for each header line with this prefix, without its line end, until it returns false.
+    @inline(__always) private func eachLine(
+        startingWith prefix: UnsafeBufferPointer<UInt8>, _ bytes: RawSpan, _ body: (ByteScan.Base, Range<Int>) -> Bool
     ) {
         bytes.withUnsafeBytes { all in
             let base = all.baseAddress!.assumingMemoryBound(to: UInt8.self)
             var at = lines.range.lowerBound
             let end = min(lines.range.upperBound, all.count)
-            while at < end {
-                let line = ByteScan.find(10, base, at, end) ?? end
-                let colon = at + name.count
-                if colon < line, base[colon] == 58,
-                    name.indices.allSatisfy({ base[at + $0] | 0x20 == name[$0] | 0x20 }),
-                    !body(base, ByteScan.trimmed(base, colon + 1..<max(colon + 1, line - 1)))
+            while let feed = ByteScan.find(10, base, at, end) {
+                let afterPrefix = at + prefix.count
+                if afterPrefix < feed, ByteScan.equalsIgnoringCase(base, at..<afterPrefix, prefix),
+                    !body(base, at..<feed - 1)
                 {
                     return
                 }
-                at = line + 1
+                at = feed + 1
             }
         }
     }

@@ -1,4 +1,4 @@
-"""Pipelined posts with an acknowledgement level are written in bursts, and get their responses in request order."""
+"""Pipelined posts with an acknowledgement level are written in batches, and get their responses in request order."""
 
 import json
 import uuid
@@ -14,7 +14,6 @@ LEVELS = {"query": ("/api/events?ack=2", ()), "header": ("/api/events", ("Hypha-
 
 
 def events(count: int) -> list[dict]:
-    """Events of equal length. The node pipelines only posts whose Content-Length has the same number of digits."""
     return [event(id=str(uuid.uuid4()), payload={"action": f"p{number:04}"}) for number in range(count)]
 
 
@@ -27,10 +26,9 @@ def invalid() -> dict:
 
 
 def connect(node, path: str = "/api/events?ack=2", headers=()) -> Wire:
-    """Opens a connection and repeats a request head until the node has cached it, so that later posts are pipelined."""
+    """Opens a connection that the node has verified, so that it reads many posts at once."""
     wire = Wire(node.host, node.http, seconds=30)
-    for body in events(3):
-        assert wire.send(post(body, path, headers)).response().status == 201
+    assert wire.send(post(events(1)[0], path, headers)).response().status == 201
     return wire
 
 

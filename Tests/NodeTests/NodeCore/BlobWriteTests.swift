@@ -37,13 +37,8 @@ struct BlobWriteTests {
         return #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s","data":{"file":\#(file)}}"#
     }
 
-    private mutating func burst(_ posts: [(connection: UInt64, body: String)]) {
-        var bytes: [UInt8] = []
-        let items = posts.map { post in
-            bytes += post.body.utf8
-            return (id: RequestID(post.connection), body: bytes.count - post.body.utf8.count..<bytes.count)
-        }
-        world.feed(.burst(.postEvent, by: .local, items), bytes, to: 1)
+    private mutating func batch(_ posts: [(connection: UInt64, body: String)]) {
+        world.feed(batch: posts.map { (.request(RequestID($0.connection), .postEvent, by: .local), $0.body) }, to: 1)
     }
 
     private func statuses(_ connection: UInt64 = 7) -> [UInt16] { world.responses(1, to: connection).map(\.status) }
@@ -64,9 +59,9 @@ struct BlobWriteTests {
         #expect(!world.sent[1].contains { $0.text.contains(#""type":"error""#) })
     }
 
-    @Test("A burst delays only the connections that need a blob, and keeps their order")
-    mutating func bursts() {
-        burst([(7, event(1, blob: 1)), (8, event(2)), (7, "{"), (7, event(3, blob: 9)), (7, event(4))])
+    @Test("A batch delays only the connections that need a blob, and keeps their order")
+    mutating func batches() {
+        batch([(7, event(1, blob: 1)), (8, event(2)), (7, "{"), (7, event(3, blob: 9)), (7, event(4))])
         #expect([statuses(7), statuses(8)] == [[], [201]])
         finishTransfers()
         #expect(statuses() == [201, 400, 422, 201])
@@ -79,20 +74,20 @@ struct BlobWriteTests {
                 input: .tick, bytes: Array(repeating: 0, count: 1 << 20), since: world.now, missing: [])
             world.tamper(1) { _ = $0.gate.hold(held, of: .request(RequestID(connection)), for: .operator) }
         }
-        burst([(7, event(1, blob: 1))])
+        batch([(7, event(1, blob: 1))])
         #expect(statuses() == [503])
     }
 
     @Test("Overlapping writes all learn that a blob is unknown, but a later one does not rely on that")
     mutating func unknownBlob() {
         for connection: UInt64 in [7, 8] {
-            burst([(connection, event(1, blob: 9))])
+            batch([(connection, event(1, blob: 9))])
             world.run(milliseconds: 10)
         }
         finishTransfers()
         #expect(statuses(7) + statuses(8) == [422, 422])
         world.nodes[1].blobs.isStalled = true
-        burst([(9, event(1, blob: 9))])
+        batch([(9, event(1, blob: 9))])
         world.run(milliseconds: 31_000)
         #expect(statuses(9) == [503])
     }

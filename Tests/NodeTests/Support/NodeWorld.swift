@@ -397,6 +397,21 @@ struct NodeWorld {
         return carryOut(effects, of: i)
     }
 
+    /// Passes inputs to a node as one batch, and executes the effects. Returns the progress of each.
+    @discardableResult
+    mutating func feed(batch: [(input: NodeCore.Input, text: String)], to i: Int) -> [NodeCore.Progress] {
+        var (effects, progress) = (Effects(), [NodeCore.Progress]())
+        for (input, text) in batch {
+            nodes[i].note(input, now: now)
+            // The responses of one connection may belong to different routes, so none is checked against a schema.
+            if case .request(let id, _, _, _, _) = input { requests[i]?[id] = nil }
+            progress.append(nodes[i].core.add(input, Array(text.utf8).span.bytes, now: now, into: &effects))
+        }
+        carryOut(effects, of: i)
+        feed(.backgroundWork, [], to: i)
+        return progress
+    }
+
     /// Runs `body` on a node's core outside any request, and executes the effects.
     mutating func act(_ i: Int, _ body: (inout NodeCore, inout Reaction) throws -> Void) rethrows {
         var effects = Effects()

@@ -100,48 +100,58 @@ struct ClientServerTests {
         #expect(world.handler.requests == (0..<50).map { "GET /\($0)" })
     }
 
-    @Test("A request whose head is evicted from the cache while its body arrives waits for the earlier responses")
-    func evictedHead() throws {
+    @Test(
+        "A request that cannot be pipelined waits for the earlier responses, and is counted once",
+        arguments: [
+            "GET /alone HTTP/1.1\r\nHost: a\r\n\r\n", "HEAD /c HTTP/1.1\r\nHost: a\r\n\r\n", "GET /c HTTP/1.0\r\n\r\n",
+            "POST /c HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n",
+            "POST /c HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\nx",
+            "GET /alone HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
+        ])
+    func ordered(last: String) throws {
         let world = try ServerWorld()
         (world.handler.isOrdered, world.handler.holds) = (true, true)
         let peer = world.connect()
-        let head = "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n"
-        peer.send(head + "11" + head + "22" + head + "3")
-        world.world.turn { world.handler.held.count == 1 }
-        world.handler.respond(world.handler.held[0], "<1>")
+        peer.send(get("/a") + "POST /b HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx" + last)
         world.world.turn { world.handler.held.count == 2 }
-        world.server.clearHeadCache()
-        let before = world.server.counters.bytesIn
-        peer.send("3")
-        world.world.turn { world.server.counters.bytesIn > before }
-        #expect(world.handler.bodies == [2, 2])
+        world.handler.respond(world.handler.held[0], "<1>")
+        world.world.settle()
+        #expect(world.handler.requests == ["GET /a", "POST /b"])
         world.handler.respond(world.handler.held[1], "<2>")
         world.world.turn { world.handler.held.count == 3 }
-        #expect(world.handler.bodies == [2, 2, 2])
+        let responses = world.receive(peer) { $0.hasSuffix("<2>") }
+        #expect(responses.contains("<1>HTTP/1.1 200") && !responses.contains("Connection:"))
+        #expect(world.server.counters.requests == 3)
     }
 
-    @Test("A handler that allows pipelining gets requests with the same head together, and other requests afterwards")
-    func ordered() throws {
-        let world = try ServerWorld { $0.request.body = 100 }
+    @Test("Pipelining pauses at the limits on requests and on the size of held responses", arguments: [0, 400_000])
+    func pipelineLimits(heldBytes: Int) throws {
+        let world = try ServerWorld()
+        (world.handler.isOrdered, world.handler.holds, world.handler.heldBytes) = (true, true, heldBytes)
+        let (peer, limit) = (world.connect(), heldBytes == 0 ? 256 : 3)
+        peer.send(String(repeating: get("/a"), count: limit + 1))
+        world.world.turn { world.handler.held.count == limit }
+        world.world.settle()
+        #expect(world.handler.held.count == limit)
+        for id in world.handler.held { world.handler.respond(id, "<>") }
+        world.world.turn { world.handler.held.count == limit + 1 }
+    }
+
+    @Test("Each pipelined response is counted under the label of its own request")
+    func pipelinedLabels() throws {
+        let world = try ServerWorld()
         (world.handler.isOrdered, world.handler.holds) = (true, true)
+        var labels: [UInt8] = []
+        world.server.onResponses = { label, _, _, _ in labels.append(label) }
         let peer = world.connect()
-        func post(_ body: String) -> String {
-            "POST /a HTTP/1.1\r\nHost: a\r\nContent-Length: \(body.utf8.count)\r\n\r\n\(body)"
+        for label: UInt8 in 1...3 {
+            peer.send(get("/a"))
+            world.world.turn { world.handler.held.count == label }
+            world.server.setMetricsLabel(world.handler.held[0], label)
         }
-        // The first request puts the head into the cache.
-        peer.send((0..<5).map { post("\($0)") }.joined() + get("/b") + post(String(repeating: "x", count: 101)))
-        world.world.turn { world.handler.held.count == 1 }
-        for count in [4, 1] {
-            let held = world.handler.held
-            world.handler.held = []
-            for id in held { world.handler.respond(id, "<\(world.handler.requests.count)>") }
-            world.world.turn { world.handler.held.count == count }
-        }
-        #expect(world.handler.requests == Array(repeating: "POST /a", count: 5) + ["GET /b"])
-        world.handler.respond(world.handler.held[0], "<6>")
-        let responses = world.receiveAll(peer)
-        #expect(responses.ranges(of: "HTTP/1.1 200").count == 6)
-        #expect(responses.contains("<6>HTTP/1.1 413 "), "the error response follows the earlier responses")
+        for id in world.handler.held { world.handler.respond(id, "<>") }
+        world.server.reportResponses()
+        #expect(labels == [1, 2, 3])
     }
 
     @Test(
@@ -162,7 +172,7 @@ struct ClientServerTests {
         #expect(world.handler.held.count == 1)
     }
 
-    @Test("An error response follows the responses to earlier requests with the same head")
+    @Test("An error response follows the responses to earlier pipelined requests")
     func orderedRefusal() throws {
         let world = try ServerWorld { $0.request.body = 100 }
         let peer = world.connect()

@@ -135,6 +135,8 @@ final class RecordingHandler: ClientHandler {
     var holds = false
     /// Whether to call `allowPipelining` for each request.
     var isOrdered = false
+    /// The size that it reports for each response that it holds.
+    var heldBytes = 0
     var sockets: [ConnectionID] = []
     var streams: [ConnectionID] = []
     /// Called for a connection that overran, before it is closed with code 1013.
@@ -165,7 +167,7 @@ final class RecordingHandler: ClientHandler {
         let path = bytes.text(head.path.range)
         requests.append(bytes.text(head.methodName.range) + " " + path)
         assign(connection, head, bytes)
-        if isOrdered { _ = server.allowPipelining(connection, head, label: 0, isLocal: true) }
+        if isOrdered { server.allowPipelining(connection, heldBytes: heldBytes) }
         bodies.append(body.byteCount)
         if path == "/ws" {
             if server.upgrade(connection, head, bytes) { sockets.append(connection) }
@@ -182,6 +184,12 @@ final class RecordingHandler: ClientHandler {
         } else {
             body.withUnsafeBytes { respond(connection, "<" + path + ":" + String(decoding: $0, as: UTF8.self) + ">") }
         }
+    }
+
+    func pipelined(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) -> Bool {
+        guard !bytes.equals(head.path.range, "/alone") else { return false }
+        request(connection, head, bytes, body: body)
+        return true
     }
 
     func respond(_ connection: ConnectionID, _ text: String) {

@@ -46,8 +46,6 @@ package struct AckWaits: Sendable {
         package let goal: Goal
         package let since: Instant
         package let deadline: Instant
-        /// For a post of a burst: the place of its reply in `PipelinedReplies`.
-        let place: Int?
         /// The position of the write in the local log; nil if the waiter needs several logs, or its entry is gone.
         let position: Int?
         /// The commit with which everything that the response reveals is on this node's disk.
@@ -57,12 +55,11 @@ package struct AckWaits: Sendable {
 
         init(
             client: Client, owner: Owner, entries: VersionVector, events: RequiredEvents, goal: Goal, since: Instant,
-            deadline: Instant, place: Int?, position: Int?, commit: CommitBarrier.Commit, blobs: BlobTicket?
+            deadline: Instant, position: Int?, commit: CommitBarrier.Commit, blobs: BlobTicket?
         ) {
             (self.client, self.owner, self.entries, self.events, self.goal) = (client, owner, entries, events, goal)
             (self.since, self.deadline, self.position) = (since, deadline, position)
             (self.commit, self.blobs) = (commit, blobs)
-            self.place = place
         }
 
         var heldBytes: Int {

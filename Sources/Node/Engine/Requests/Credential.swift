@@ -5,8 +5,10 @@ import JSON
 /// it and turns it into a `Caller`.
 package struct Credential: Hashable, Sendable {
     /// The agent that the client wants to act as, from `Hypha-Agent` or `?agent=`.
-    package var agent: Name?
+    package var agent: Name? { didSet { verified = nil } }
     package var identity: Identity
+    /// The result of an earlier verification of this credential, which spares `Access` the next one while it is current.
+    package var verified: VerifiedCaller?
     /// Whether an adapter makes the request on behalf of a stream that was already admitted. The credential's audience
     /// was checked then, and does not limit the adapter to its own routes.
     package var isForStream = false
@@ -54,6 +56,30 @@ package struct Credential: Hashable, Sendable {
             }
         }
     }
+}
+
+/// The caller for a credential, as a connection keeps it between requests.
+///
+/// It is current until the caller's rights expire or the `Access` service that made it begins a new generation, which it
+/// does when any token, role, key or signer changes. Generations are compared by identity, so the core of one tenant never
+/// accepts the result of another.
+package final class VerifiedCaller: Hashable, Sendable {
+    package final class Generation: Sendable {
+        package init() {}
+    }
+
+    package let caller: Caller
+    private let generation: Generation
+
+    package init(_ caller: Caller, in generation: Generation) { (self.caller, self.generation) = (caller, generation) }
+
+    /// `nowMs` is in milliseconds since the Unix epoch.
+    @inline(__always) package func isCurrent(in current: Generation, nowMs: @autoclosure () -> UInt64) -> Bool {
+        generation === current && (caller.rights.untilMs == .max || caller.rights.untilMs > nowMs())
+    }
+
+    package static func == (a: VerifiedCaller, b: VerifiedCaller) -> Bool { a === b }
+    package func hash(into hasher: inout Hasher) { hasher.combine(ObjectIdentifier(self)) }
 }
 
 /// A source of keys whose signatures identify clients.

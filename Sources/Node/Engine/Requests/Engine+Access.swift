@@ -5,6 +5,11 @@ import JSON
 /// Access control. For every kind of request, events and documents pass these checks on their way into or out of the
 /// log.
 extension Engine {
+    /// Whether a caller that was verified earlier is still valid. A node that may lack tokens or revocations verifies each
+    /// request.
+    package func isCurrent(_ verified: VerifiedCaller, in generation: VerifiedCaller.Generation, now: Instant) -> Bool {
+        verified.isCurrent(in: generation, nowMs: cluster.nowMs(now)) && !isIn(.joining) && !mayLackRevocations
+    }
 
     /// Whether the current caller has a grant for a name.
     func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
@@ -58,17 +63,19 @@ extension Engine {
     /// Refuses a request that the caller has no grant for.
     package func check(_ needs: [Need]) throws(NodeError) {
         try checkIsKnown()
-        for need in needs {
-            // Managing a cluster that has keys requires a credential.
-            if need.isManagement, !currentRequest.caller.isAuthenticated, cluster.hasKeys { throw .needsKey }
-            guard let grants = currentRequest.caller.grants else { continue }
-            if let pattern = need.pattern {
-                try check(need.verb, need.kind, all: pattern)
-            } else if let name = need.name {
-                try check(need.verb, need.kind, name.text)
-            } else if !grants.allowsSome(need.verb, need.kind) {
-                throw lacking("\(need.verb) \(need.kind)")
-            }
+        for need in needs { try check(need) }
+    }
+
+    private func check(_ need: Need) throws(NodeError) {
+        // Managing a cluster that has keys requires a credential.
+        if !currentRequest.caller.isAuthenticated, need.isManagement, cluster.hasKeys { throw .needsKey }
+        guard let grants = currentRequest.caller.grants else { return }
+        if let pattern = need.pattern {
+            try check(need.verb, need.kind, all: pattern)
+        } else if let name = need.name {
+            try check(need.verb, need.kind, name.text)
+        } else if !grants.allowsSome(need.verb, need.kind) {
+            throw lacking("\(need.verb) \(need.kind)")
         }
     }
 

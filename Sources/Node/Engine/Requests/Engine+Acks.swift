@@ -32,30 +32,15 @@ extension Engine {
     /// A write waits longer by the time that its blobs take at this rate, 5 MB/s.
     private static let blobBytesPerMs = 5_000
 
-    // MARK: - Bursts
+    // MARK: - Pipelining
 
-    /// Like `beginBurst`, for posts that all have the same level above `.local`. Call `keepInOrder` after each post.
-    package mutating func beginAckBurst() {
-        beginBurst()
-        isInAckBurst = true
-    }
+    /// The number of replies to a connection that wait for their level, or for an earlier reply.
+    package func heldReplies(to id: RequestID) -> Int { pipelinedReplies.count(of: id) }
 
-    /// Holds back a post's immediate reply, such as a refusal, if earlier posts of its connection are still waiting.
-    /// `start` is the number of effects before the post.
-    package mutating func keepInOrder(_ id: RequestID, from start: Int, _ reaction: inout Reaction) {
-        guard let at = reaction.effects[start...].lastIndex(where: { $0.answers(id) }), pipelinedReplies.isWaiting(id)
-        else { return }
-        let reply = reaction.effects.remove(at: at)
-        reaction.effects.append(reply)
-        // The queue exists, and keeps its owner.
-        let place = pipelinedReplies.reserve(id, for: .anonymous)
-        pipelinedReplies.complete(place, &acks.pool, &reaction)
-    }
-
-    /// Sends the burst's confirmation request and its entries to the peers.
-    package mutating func endAckBurst(_ reaction: inout Reaction) {
-        isInAckBurst = false
-        endBurst(&reaction)
+    /// Holds back those replies from the effect `start` on that would overtake one that waits for its level, and adds
+    /// those whose turn has come. Call it at the end of each input.
+    package mutating func orderReplies(from start: Int, _ reaction: inout Reaction) {
+        if !pipelinedReplies.isEmpty { pipelinedReplies.order(from: start, &acks.pool, &reaction) }
     }
 
     // MARK: - Before the write
@@ -145,6 +130,7 @@ extension Engine {
         saved.reserveCapacity(reply.tokens.range.count + body.count)
         saved.append(copying: reaction.bytes.span.bytes.extracting(reply.tokens.range))
         saved.append(copying: reaction.bytes.span.bytes.extracting(body))
+        reply.place = pipelinedReplies.reserve(id, for: owner)
         hold(.request(id, reply, bytes: saved), goal, entries, events, for: owner, &reaction)
     }
 
@@ -185,8 +171,6 @@ extension Engine {
         for owner: Owner, _ reaction: inout Reaction
     ) {
         counters.ackWaits += 1
-        var place: Int?
-        if isInAckBurst, case .request(let id, _, _) = client { place = pipelinedReplies.reserve(id, for: owner) }
         // The entries of one request share a block, so the position of the last one is enough.
         var position: Int?
         if entries.entries.count == 1, let entry = entries.entries.first {
@@ -197,7 +181,7 @@ extension Engine {
         acks.add(
             AckWaits.Waiter(
                 client: client, owner: owner, entries: entries, events: events, goal: goal, since: reaction.now,
-                deadline: deadline, place: place, position: position, commit: store.barrier.nextCommit, blobs: ticket))
+                deadline: deadline, position: position, commit: store.barrier.nextCommit, blobs: ticket))
         cluster.requestConfirmation(
             for: entries, durableOnly: goal.countsDisks, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
@@ -269,7 +253,6 @@ extension Engine {
             reaction.bytes.append(copying: saved.span.bytes)
             reply.tokens.move(to: start)
             reaction.effects.append(.reply(id, reply, body: reply.tokens.range.upperBound..<reaction.bytes.count))
-            if let place = waiter.place { pipelinedReplies.complete(place, &acks.pool, &reaction) }
         case .session(let session, let ref, let event):
             sendPublished(session, ref: ref, event, reached, &reaction)
         }
@@ -330,7 +313,6 @@ extension Engine {
                 }
                 out.close(into: &bytes)
             }
-            if let place = waiter.place { pipelinedReplies.complete(place, &acks.pool, &reaction) }
         case .session(let session, let ref, let event):
             send("error", to: session, ref: ref, &reaction) { out in
                 out.append(constant: ",\"id\":\"")

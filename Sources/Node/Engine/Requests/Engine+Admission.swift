@@ -73,6 +73,9 @@ extension Engine {
         case refused
     }
 
+    /// Whether the version vector shows that this node has applied the writes that a token names. If not, `admit` decides.
+    package func hasApplied(_ token: CompactVector) -> Bool { token.isCovered(by: cluster.log.vector) }
+
     /// Admits a request, makes it wait for the entries in its token, or refuses it.
     package mutating func admit(
         _ id: RequestID, _ traits: RequestTraits, after token: CompactVector?, _ ack: AckLevel, bodyBytes: Int,

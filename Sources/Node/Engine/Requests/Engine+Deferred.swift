@@ -43,7 +43,7 @@ extension Engine {
     package func caller(of id: RequestID) -> Caller { deferrals[id]?.caller ?? .nobody }
 
     /// The caller of a session with its current rights; `Caller.nobody` if the session has ended.
-    package func caller(of session: SessionID) -> Caller { sessions[session]?.caller ?? .nobody }
+    package func caller(of session: SessionID) -> Caller { sessions.caller(of: session) ?? .nobody }
 
     /// The caller of a waiting client, with its current rights.
     package func caller(of client: Call.Client) -> Caller {

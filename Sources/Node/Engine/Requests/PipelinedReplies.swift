@@ -1,12 +1,13 @@
-/// Keeps the replies to pipelined posts in request order while some of the posts wait for their ack level.
+/// Keeps the replies to pipelined requests in request order while some of the requests wait for their ack level.
 ///
-/// The posts of one connection share a `RequestID`, so the client can match replies only by order. But a reply can be
-/// ready before an earlier one: its post was refused, or repeats an event that the peers already have. Each waiting post
-/// therefore reserves a numbered place in its connection's queue, and a reply is stored here until all earlier places
+/// The requests of one connection share a `RequestID`, so the client can match replies only by order. But a reply can be
+/// ready before an earlier one: its write was refused, or repeats an event that the peers already have. Each waiting
+/// write therefore reserves a numbered place in its connection's queue. Any other reply takes the next place when it
+/// appears, because no request follows one that is still unanswered. A reply is stored here until all earlier places
 /// have been sent.
 ///
-/// The server limits the number of pipelined posts per connection. Stored replies count towards
-/// `AckWaits.maximumBytes`, so at that limit only short refusals are added.
+/// The server limits the number of pipelined requests per connection, so the numbers can wrap around. Stored replies
+/// count towards `AckWaits.maximumBytes`, so at that limit only short refusals are added.
 struct PipelinedReplies: Sendable {
     private struct Stored: Sendable {
         let reply: Reply
@@ -18,35 +19,50 @@ struct PipelinedReplies: Sendable {
 
     private struct Queue: Sendable {
         let owner: Owner
-        var reserved = 0
-        var sent = 0
+        var reserved: UInt16 = 0
+        var sent: UInt16 = 0
         /// The replies that are ready early, by place.
-        var stored: [Int: Stored] = [:]
+        var stored: [UInt16: Stored] = [:]
     }
 
     /// Has a queue only for connections with an unsent reply.
     private var queues: [RequestID: Queue] = [:]
 
-    func isWaiting(_ id: RequestID) -> Bool { queues[id] != nil }
+    var isEmpty: Bool { queues.isEmpty }
 
-    /// Returns the next place in a connection's queue. Every place must be passed to `complete`, unless the queue is
-    /// removed.
-    mutating func reserve(_ id: RequestID, for owner: Owner) -> Int {
+    func count(of id: RequestID) -> Int { isEmpty ? 0 : queues[id].map { Int($0.reserved &- $0.sent) } ?? 0 }
+
+    /// Returns the next place in a connection's queue. A reply with that place must follow, unless the queue is removed.
+    mutating func reserve(_ id: RequestID, for owner: Owner) -> UInt16 {
         let place = queues[id]?.reserved ?? 0
-        queues[id, default: Queue(owner: owner)].reserved = place + 1
+        queues[id, default: Queue(owner: owner)].reserved = place &+ 1
         return place
+    }
+
+    /// Puts the replies among the effects from `start` on in order.
+    mutating func order(from start: Int, _ pool: inout RequestPool, _ reaction: inout Reaction) {
+        guard let first = reaction.effects[start...].firstIndex(where: { if case .reply = $0 { true } else { false } })
+        else { return }
+        let effects = Array(reaction.effects[first...])
+        reaction.effects.removeSubrange(first...)
+        for effect in effects {
+            reaction.effects.append(effect)
+            guard case .reply(let id, let reply, _) = effect, queues[id] != nil else { continue }
+            // The queue exists, and keeps its owner.
+            complete(reply.place ?? reserve(id, for: .anonymous), &pool, &reaction)
+        }
     }
 
     /// Assigns the last effect, which must be a reply, to its place. If it is next in order, the stored replies that
     /// waited for it are appended. Otherwise it is removed from the effects and stored.
-    mutating func complete(_ place: Int, _ pool: inout RequestPool, _ reaction: inout Reaction) {
+    private mutating func complete(_ place: UInt16, _ pool: inout RequestPool, _ reaction: inout Reaction) {
         guard case .reply(let id, let reply, let body)? = reaction.effects.last,
             var queue = queues.removeValue(forKey: id)
         else { return assertionFailure("a place is completed without a reply or without a queue") }
         if place == queue.sent {
-            queue.sent += 1
+            queue.sent &+= 1
             while let next = queue.stored.removeValue(forKey: queue.sent) {
-                queue.sent += 1
+                queue.sent &+= 1
                 pool.add(0, bytes: -next.byteCount, to: queue.owner)
                 Engine.give(id, next.reply, tokens: next.tokens, &reaction) { $0 += next.body }
             }
@@ -57,7 +73,7 @@ struct PipelinedReplies: Sendable {
             pool.add(0, bytes: early.byteCount, to: queue.owner)
             queue.stored[place] = early
         }
-        if queue.sent < queue.reserved { queues[id] = queue }
+        if queue.sent != queue.reserved { queues[id] = queue }
     }
 
     /// Drops the queue of a client that is gone.

@@ -7,6 +7,8 @@ import CRDT
     package var content: Content
     /// Whether everything that the reply reveals is known to be on the disk, so that it need not wait for later writes.
     var isSynced = false
+    /// For a reply that has waited for its ack level: its place in `PipelinedReplies`.
+    var place: UInt16?
     /// The causal token headers.
     package var tokens = Tokens()
     private var box = Box.none

@@ -93,6 +93,9 @@ package struct Sessions: Sendable {
     /// Unlike the subscript, it does not copy the session.
     func form(of id: SessionID) -> Form? { sessions.index(forKey: id).map { sessions.values[$0].form } }
 
+    /// A session's caller, without a copy of the session.
+    package func caller(of id: SessionID) -> Caller? { sessions.index(forKey: id).map { sessions.values[$0].caller } }
+
     /// Whether any client has identified its agent.
     package var hasAgents: Bool { !agents.isEmpty }
     /// The agents that are connected to this node, sorted.

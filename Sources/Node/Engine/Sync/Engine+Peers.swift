@@ -58,6 +58,7 @@ extension Engine {
 
     /// Sends a frame to all linked peers.
     mutating func broadcast(_ type: Frame.FrameType, _ body: [UInt8], _ reaction: inout Reaction) {
+        cluster.pushBurst(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         cluster.broadcast(type, body, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
     }
@@ -67,6 +68,7 @@ extension Engine {
     package mutating func send(
         _ type: Frame.FrameType, to peer: ReplicaID, _ reaction: inout Reaction, _ body: (inout [UInt8]) -> Void
     ) -> Bool {
+        cluster.pushBurst(now: reaction.now, into: &clusterEffects, &reaction.bytes)
         let isSent = cluster.send(type, to: peer, into: &clusterEffects, &reaction.bytes, body)
         flushCluster(RawSpan(), &reaction)
         return isSent

@@ -21,6 +21,9 @@ package final class Endpoint: Sendable {
     package let target: Target
     /// The index in `Router.labels` under which its requests are counted.
     package let label: UInt8
+    /// Whether a client can pipeline requests to this route: the core responds with one reply, in order. That excludes
+    /// streams, transfers, model calls, and the node's status, which does not wait for the disk.
+    package let mayPipeline: Bool
     /// The route's identifier in forwarded requests, such as `POST /api/tasks/{id}/claim`.
     let key: String
     let pathNames: [String]
@@ -46,6 +49,13 @@ package final class Endpoint: Sendable {
 
     init(_ operation: Operation, _ target: Target, label: UInt8) {
         (self.operation, self.target, self.label) = (operation, target, label)
+        switch target {
+        case .service, .node:
+            mayPipeline =
+                [.read, .write].contains(operation.traits.kind) && operation.transfer == nil
+                && !operation.tag.dialect.readsModelKey
+        case .exchange, .server: mayPipeline = false
+        }
         (key, pathNames) = ("\(operation.method.rawValue) \(operation.path)", Operation.names(in: operation.path))
         let common = Reference.parameters.filter { operation.commonParameters.contains($0.key) }.map(\.parameter)
         queryParameters = (operation.parameters + common).filter { $0.place == .query }

@@ -62,9 +62,6 @@ package final class Request: Sendable, CustomStringConvertible {
     /// Whether the core itself responds: health, metrics, members, keys and presence.
     package var isForCore: Bool { if case .node? = endpoint?.target { true } else { false } }
 
-    /// Whether this is `POST /api/events` without an `Idempotency-Key`.
-    package var isEventPost: Bool { directHandler != nil && endpoint?.key == "POST /api/events" }
-
     var dialect: Dialect {
         switch route {
         case .success(let endpoint): endpoint.operation.tag.dialect

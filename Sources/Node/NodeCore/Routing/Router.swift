@@ -10,11 +10,16 @@ package final class Router: Sendable {
     package static let standard = Router(Services.all)
 
     /// A command on `/ws`.
-    final class CommandEntry: Sendable {
+    package final class CommandEntry: Sendable {
         let signature: CommandSignature
         let handler: Handler
+        /// Whether the handler has no access to a service's state.
+        let isDirect: Bool
 
-        init(signature: CommandSignature, handler: Handler) { (self.signature, self.handler) = (signature, handler) }
+        init(signature: CommandSignature, handler: Handler) {
+            (self.signature, self.handler) = (signature, handler)
+            isDirect = if case .direct = handler { true } else { false }
+        }
 
         /// The command's identifier in forwarded requests.
         var key: String { "\(signature.type) \(signature.selector.map { "\($0)" } ?? "")" }
@@ -50,7 +55,7 @@ package final class Router: Sendable {
             Owner.commands.map { CommandEntry(signature: $0.signature, handler: $0.handler) }
         }
         func rank(_ command: CommandEntry) -> Int {
-            if case .direct = command.handler { 0 } else { command.signature.selector == nil ? 2 : 1 }
+            command.isDirect ? 0 : command.signature.selector == nil ? 2 : 1
         }
         var labels = ["other", "preflight"]
         endpoints = (services.flatMap { routes(of: $0) } + Services.coreRoutes + extra).map { operation, target in
@@ -177,14 +182,18 @@ package final class Router: Sendable {
     }
 
     /// Finds the command that a message on `/ws` names.
-    func command(for message: RawSpan) throws(NodeError) -> CommandEntry {
-        let type = CommandEnvelope.field("type", in: message)
-        if let type, type.kind == .string {
-            for command in commands where JSONText.matches(type, command.signature.type, message) {
-                let selector = command.signature.selector
-                if selector.map({ CommandEnvelope.field($0, in: message) != nil }) ?? true { return command }
-            }
+    package func command(for message: RawSpan) -> CommandEntry? {
+        guard let type = CommandEnvelope.field("type", in: message), type.kind == .string else { return nil }
+        for command in commands where JSONText.matches(type, command.signature.type, message) {
+            let selector = command.signature.selector
+            if selector.map({ CommandEnvelope.field($0, in: message) != nil }) ?? true { return command }
         }
+        return nil
+    }
+
+    /// Like `command(for:)`, but explains why a message names none.
+    func requireCommand(for message: RawSpan) throws(NodeError) -> CommandEntry {
+        if let command = command(for: message) { return command }
         let json = try JSONValue(request: message)
         guard case .object = json else { throw .invalid("a message must be one JSON object, not \(json.phrase)") }
         let known = "one of " + Set(commands.map { "\($0.signature.type)" }).sorted().joined(separator: ", ")

@@ -8,7 +8,8 @@ import Transport
 /// of its tenant.
 ///
 /// The time is measured around all work for a client, including parsing and sending, so it does not depend on any
-/// handler's use of the `Meter`.
+/// handler's use of the `Meter`. The work at the end of a batch is charged to its last caller. If a caller leaves work to
+/// the services, the batch therefore ends before the input of another.
 final class ClientAccounts {
     /// Consecutive measurements of one account are added up to this many microseconds before they are reported.
     private static let reportMicroseconds = 1_000
@@ -16,6 +17,7 @@ final class ClientAccounts {
     private unowned let shell: Shell
     private var stopwatch = ProcessorStopwatch()
     private var unreported = (account: ClientAccount.unverified, microseconds: 0)
+    private var lastInBatch = ClientAccount.unverified
 
     init(_ shell: Shell) { self.shell = shell }
 
@@ -26,6 +28,17 @@ final class ClientAccounts {
         let (instance, plain) = shell.tenants.resolve(identity) ?? (shell.own!, identity)
         guard let owner = instance.core.owner(of: plain, now: now) else { return .unverified }
         return ClientAccount(owner.isOperator ? .operator : .caller, tenant: instance.realm, name: owner.key.text)
+    }
+
+    /// Verifies a credential at the core of its tenant; nil if that refuses it.
+    func verify(_ credential: Credential) -> VerifiedCaller? {
+        let (instance, plain) = shell.tenants.resolve(credential.identity) ?? (shell.own!, credential.identity)
+        return instance.core.verify(Credential(credential.agent, plain), now: now)
+    }
+
+    /// Whether the core that has verified the caller of an account still stands by that.
+    func isCurrent(_ verified: VerifiedCaller, of account: ClientAccount) -> Bool {
+        instance(of: account)?.core.isCurrent(verified, now: now) ?? false
     }
 
     /// Records the refusal of a credential that has no account, and returns the error for its client.
@@ -76,6 +89,29 @@ final class ClientAccounts {
 
     /// Runs work for an account, and charges its time. Calls must not be nested.
     @inline(__always) func measure<Result>(for account: ClientAccount, _ work: () -> Result) -> Result {
+        if account != lastInBatch { beginInputs(of: account) }
+        return charge(account, work)
+    }
+
+    /// Ends the open batches of all cores. Call it when no more input is ready.
+    func endBatch() {
+        endBatch(of: shell.own)
+        if !shell.tenants.isEmpty { for tenant in shell.tenants.instances.values { endBatch(of: tenant) } }
+    }
+
+    private func endBatch(of instance: Instance) {
+        guard instance.core.hasOpenBatch else { return }
+        charge(instance.realm == lastInBatch.tenant ? lastInBatch : .unverified) {
+            shell.feed(.backgroundWork, to: instance)
+        }
+    }
+
+    @inline(never) private func beginInputs(of account: ClientAccount) {
+        if let instance = instance(of: lastInBatch), instance.core.hasDueWork(now: now) { endBatch(of: instance) }
+        lastInBatch = account
+    }
+
+    @inline(__always) private func charge<Result>(_ account: ClientAccount, _ work: () -> Result) -> Result {
         guard account.kind == .caller || !account.tenant.isEmpty else { return work() }
         start(account)
         defer { stop() }

@@ -9,8 +9,55 @@ extension ClientSide {
     /// Charges a connection to the holder of a credential, and returns that account.
     @discardableResult func assign(_ connection: ConnectionID, to identity: Credential.Identity) -> ClientAccount {
         let account = accounts.account(of: identity)
+        callers.remove(connection)
         server.assign(connection, to: account)
         return account
+    }
+
+    /// Like `assign`, but refuses the request if the connection remains beyond the connection limit.
+    func assign(_ connection: ConnectionID, to identity: Credential.Identity, for request: Request) throws(Refusal)
+        -> ClientAccount
+    {
+        // A spare connection is enough for the node's status, so a health check closes nobody's connection.
+        if request.isForCore, server.isSpare(connection) { return accounts.account(of: identity) }
+        let account = assign(connection, to: identity)
+        guard server.isSpare(connection) else { return account }
+        failures.abandoned(connection)
+        throw Self.connectionLimit
+    }
+
+    /// The caller of the connection's previous request, if this one has the same credential. It is verified again if it
+    /// names another agent, or if a token, role or key has changed; nil if that fails.
+    func keptCaller(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, agent: Name?)
+        -> ConnectionCaller?
+    {
+        guard let caller = callers.caller(of: connection, head, bytes) else { return nil }
+        if credentialReader.webTokens.areUsed, caller.checkedTurn != loop.now {
+            guard credentialReader.isStillValid(caller.credential.identity) else { return nil }
+            caller.checkedTurn = loop.now
+        }
+        if caller.credential.agent == agent, let verified = caller.credential.verified,
+            accounts.isCurrent(verified, of: caller.account)
+        {
+            return caller
+        }
+        let identity = caller.credential.identity
+        let again = verify(Credential(agent, identity), assign(connection, to: identity), connection, head, bytes)
+        again.awaitsAck = caller.awaitsAck
+        return again.credential.verified == nil ? nil : again
+    }
+
+    /// Lets the core verify a credential, and keeps the result for the connection's next request.
+    func verify(
+        _ credential: Credential, _ account: ClientAccount, _ connection: ConnectionID, _ head: HTTPRequestHead,
+        _ bytes: RawSpan
+    ) -> ConnectionCaller {
+        var credential = credential
+        // Each use of an invalid credential must count as a failure of its host, so that one is not kept.
+        if account.kind != .unverified { credential.verified = accounts.verify(credential) }
+        let caller = ConnectionCaller(connection, credential, account)
+        if credential.verified != nil { callers.keep(caller, head, bytes) }
+        return caller
     }
 
     /// Refuses a request before its body is read, unless it has a route and a valid credential.
@@ -20,14 +67,18 @@ extension ClientSide {
         do throws(Refusal) {
             _ = try passGate(connection, head, bytes)
             let (_, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
+            let readsModelKey = endpoint.operation.tag.dialect.readsModelKey
+            let kept = readsModelKey ? nil : keptCaller(connection, head, bytes, agent: agent)
             let identity =
-                if endpoint.operation.tag.dialect.readsModelKey {
+                if let kept {
+                    kept.credential.identity
+                } else if readsModelKey {
                     try modelCaller(connection, head, bytes, named: agent).0.identity
                 } else {
                     try authenticatedIdentity(connection, head, bytes, isStream: false)
                 }
             dialect = endpoint.operation.tag.dialect
-            let account = assign(connection, to: identity)
+            let account = kept?.account ?? assign(connection, to: identity)
             if account.kind == .unverified { throw Refusal(error: accounts.refuse(identity)) }
             if server.isSpare(connection) { throw Self.connectionLimit }
             // An adapter parses its body before the core can refuse the request.

@@ -1,4 +1,5 @@
 import CLISupport
+import CRDT
 import Engine
 import Gossip
 import JSON
@@ -24,10 +25,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private(set) var server: ClientServer!
     let loop: EventLoop
     let accounts: ClientAccounts
-    /// Passes an input to the core. The bytes are valid only during the call.
-    var feed: (NodeCore.Input, RawSpan) -> Void = { _, _ in }
-    /// The maximum number of posts that are batched into one input.
-    private static let postsPerBurst = 256
+    private unowned let shell: Shell
     /// Called after `drain`, when the last client has gone.
     var onDrained: () -> Void = {}
     /// The addresses of the cluster's nodes. Web pages that they serve may send requests to this node.
@@ -57,7 +55,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private var requestSockets: RequestSockets!
     private let node: NodeProperties
     let router: Router
-    private var posts = PlainPosts()
+    var callers = ConnectionCallers()
     /// The exchanges that run beside open streams, or are about to (`Operation.companion`).
     private var companions: [ConnectionID: (exchange: Exchange, identity: Credential.Identity)] = [:]
     /// The connections to `/ws/echo`, which the core does not know.
@@ -72,10 +70,10 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     /// Creates the server without starting to listen.
     init(
-        _ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ accounts: ClientAccounts,
-        _ node: NodeProperties
+        _ loop: EventLoop, _ settings: ClientSettings, gate: BrowserGate, _ shell: Shell, _ node: NodeProperties
     ) {
-        (self.loop, self.gate, self.accounts, self.node) = (loop, gate, accounts, node)
+        (self.loop, self.gate, self.shell, self.node) = (loop, gate, shell, node)
+        accounts = ClientAccounts(shell)
         router = node.hasEcho ? .withEcho : .standard
         http = HTTPMetrics(labels: router.labels)
         loop.add(self)
@@ -92,21 +90,14 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// Changes the accepted credentials, and discards results cached from earlier requests.
     func updateCredentialReader(_ change: (inout CredentialReader) throws -> Void) rethrows {
         try change(&credentialReader)
-        routeAgain()
+        callers.removeAll()
     }
 
     /// Changes the hosts and origins that browsers may use.
-    func use(_ gate: BrowserGate) {
-        self.gate = gate
-        routeAgain()
-    }
+    func use(_ gate: BrowserGate) { self.gate = gate }
 
-    /// Clears the cache of routed and authenticated request heads, so that later `POST /api/events` requests are routed
-    /// and checked again. Responses to earlier requests still come first.
-    func routeAgain() {
-        posts.clearHeadCache()
-        server.clearHeadCache()
-    }
+    /// Passes an input to the core, and executes its effects. The bytes are valid only during the call.
+    func feed(_ input: NodeCore.Input, _ bytes: RawSpan) { _ = shell.take(input, bytes) }
 
     /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
     func authenticatedIdentity(
@@ -171,7 +162,8 @@ final class ClientSide: ClientHandler, LoopObserver {
         if let problem = credentialReader.problem.take() { node.log(.error, problem) }
         guard credentialReader.webTokens.signers != reportedSigners else { return }
         reportedSigners = credentialReader.webTokens.signers
-        feed(.signers(.webTokens, reportedSigners), RawSpan())
+        callers.removeAll()
+        shell.trust(reportedSigners, from: .webTokens)
     }
 
     // When to check the JWKS file again. Polling ensures that removing a key ends its connections even if no request
@@ -204,32 +196,49 @@ final class ClientSide: ClientHandler, LoopObserver {
     // MARK: - In
 
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
-        if let (label, isLocal) = posts.head(head.serial),
-            server.allowPipelining(connection, head, label: label, isLocal: isLocal)
-        {
-            if !posts.fits(head.serial, bodyBytes: body.byteCount) { passPosts() }
-            posts.add(RequestID(connection.rawValue), head: head.serial, body)
-            if posts.count == Self.postsPerBurst { passPosts() }
-        } else {
-            // Pass on the batched `POST /api/events` requests first. Some may be from this connection, and HTTP
-            // responses must keep the order of their requests.
-            passPosts()
-            route(connection, head, bytes, body: body)
+        do throws(Refusal) {
+            try route(connection, head, bytes, body: body)
+        } catch var error {
+            error.dialect = router.modelDialect(head, bytes) ?? error.dialect
+            let (status, body) = error.response
+            respond(connection, status, "application/json", error.headers, body)
         }
     }
 
-    /// Passes the batched `POST /api/events` requests to the core as one input. Call it after all ready sockets have
-    /// been read.
-    func passPosts() {
-        guard let (input, bodies, route) = posts.take() else { return }
-        // A token that was unknown when its head was cached may have arrived since.
-        accounts.measure(
-            for: route.account.kind == .unverified ? accounts.account(of: route.credential.identity) : route.account
-        ) { feed(input, bodies.span.bytes) }
-        posts.reuse(bodies)
+    /// Only a core keeps responses in order. A request therefore waits if the server would respond to it or refuse it, or
+    /// if it has another credential, which may be that of another tenant.
+    func pipelined(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) -> Bool {
+        do throws(Refusal) {
+            guard try cause(connection, head, bytes) == .own, head.method != .options else { return false }
+            let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
+            let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
+            guard endpoint.mayPipeline, let caller = keptCaller(connection, head, bytes, agent: agent) else {
+                return false
+            }
+            // The core would hold any response behind one that waits for its level, but it limits only those of such writes.
+            guard !caller.awaitsAck || ack != .local && request.traits.isWrite else { return false }
+            server.setMetricsLabel(connection, endpoint.label)
+            submit(request, by: caller, after: token, ack: ack, body)
+            return true
+        } catch {
+            return false
+        }
     }
 
-    func passedWaitingRequests() { passPosts() }
+    func passedWaitingRequests() { accounts.endBatch() }
+
+    /// Passes a request to the core, and lets the next one follow if the core has answered it.
+    @inline(__always) private func submit(
+        _ request: Request, by caller: ConnectionCaller, after token: CompactVector?, ack: AckLevel, _ body: RawSpan
+    ) {
+        let id = RequestID(caller.connection.rawValue)
+        let progress = accounts.measure(for: caller.account) {
+            shell.take(.request(id, request, by: caller.credential, after: token, ack: ack), body)
+        }
+        guard request.endpoint?.mayPipeline == true, case .answered(let bytes) = progress else { return }
+        caller.awaitsAck = ack != .local && request.traits.isWrite
+        server.allowPipelining(caller.connection, heldBytes: bytes)
+    }
 
     /// The port is that of the `Host` header, as with virtual hosts. All routes have the same guards on every port.
     func mount(of head: HTTPRequestHead, _ bytes: RawSpan) -> String {
@@ -241,7 +250,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     func passGate(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal)
         -> BrowserGate.Cause
     {
-        let cause = try gate.admit(head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
+        let cause = try cause(connection, head, bytes)
         switch cause {
         case .own: break
         case .page(let origin): server.allowOrigin(connection, bytes.extracting(origin))
@@ -250,95 +259,87 @@ final class ClientSide: ClientHandler, LoopObserver {
         return cause
     }
 
-    /// Like `assign`, but refuses the request if the connection remains beyond the connection limit.
-    private func assign(_ connection: ConnectionID, to identity: Credential.Identity, for request: Request)
-        throws(Refusal)
-        -> ClientAccount
+    private func cause(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) throws(Refusal)
+        -> BrowserGate.Cause
     {
-        // A spare connection is enough for the node's status, so a health check closes nobody's connection.
-        if request.isForCore, server.isSpare(connection) { return accounts.account(of: identity) }
-        let account = assign(connection, to: identity)
-        guard server.isSpare(connection) else { return account }
-        failures.abandoned(connection)
-        throw Self.connectionLimit
+        try gate.admit(head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
     }
 
-    @inline(never) private func route(
-        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
-    ) {
-        do throws(Refusal) {
-            let cause = try passGate(connection, head, bytes)
-            guard head.method != .options else {
-                server.setMetricsLabel(connection, Router.preflightLabel)
-                if server.isSpare(connection) { throw Self.connectionLimit }
-                return respond(connection, 204, nil, HTTPHeaderLines.preflight, [])
+    private func route(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan)
+        throws(Refusal)
+    {
+        let cause = try passGate(connection, head, bytes)
+        guard head.method != .options else {
+            server.setMetricsLabel(connection, Router.preflightLabel)
+            if server.isSpare(connection) { throw Self.connectionLimit }
+            return respond(connection, 204, nil, HTTPHeaderLines.preflight, [])
+        }
+        let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
+        server.setMetricsLabel(connection, endpoint.label)
+        guard endpoint.mayPipeline else {
+            return try begin(request, endpoint, agent: agent, cause, connection, head, bytes, body: body)
+        }
+        let caller = try caller(of: request, agent: agent, connection, head, bytes)
+        let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
+        submit(request, by: caller, after: token, ack: ack, body)
+    }
+
+    /// Authenticates a request, unless its connection has kept the caller, and charges the connection to it.
+    @inline(__always) private func caller(
+        of request: Request, agent: Name?, _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan
+    ) throws(Refusal) -> ConnectionCaller {
+        if let kept = keptCaller(connection, head, bytes, agent: agent) { return kept }
+        let identity = try authenticatedIdentity(connection, head, bytes, isStream: false)
+        let account = try assign(connection, to: identity, for: request)
+        return verify(Credential(agent, identity), account, connection, head, bytes)
+    }
+
+    /// Starts a request that has its connection to itself until it ends.
+    @inline(never) private func begin(
+        _ request: Request, _ endpoint: Endpoint, agent: Name?, _ cause: BrowserGate.Cause, _ connection: ConnectionID,
+        _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
+    ) throws(Refusal) {
+        let id = RequestID(connection.rawValue)
+        switch endpoint.target {
+        case .service where endpoint.operation.tag.dialect.readsModelKey:
+            let (credential, task) = try modelCaller(connection, head, bytes, named: agent)
+            let request = task.map(request.attaching) ?? request
+            let token = try head.causalToken(bytes)
+            let account = try assign(connection, to: credential.identity, for: request)
+            submit(request, by: ConnectionCaller(connection, credential, account), after: token, ack: .local, body)
+        case .service where request.traits.kind == .stream, .node where request.traits.kind == .stream:
+            let credential = Credential(agent, try authenticatedIdentity(connection, head, bytes, isStream: true))
+            guard cause != .unnamed else {
+                throw Refusal(
+                    .forbidden,
+                    "a browser may open a stream only from a page served by this node; use that page or another client")
             }
-            let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
-            server.setMetricsLabel(connection, endpoint.label)
-            switch endpoint.target {
-            case .service where endpoint.operation.tag.dialect.readsModelKey:
-                let (credential, task) = try modelCaller(
-                    connection, head, bytes, named: agent)
-                let request = task.map(request.attaching) ?? request
-                let token = try head.causalToken(bytes)
-                accounts.measure(for: try assign(connection, to: credential.identity, for: request)) {
-                    feed(.request(RequestID(connection.rawValue), request, by: credential, after: token), body)
-                }
-            case .service, .node:
-                let isStream = request.traits.kind == .stream
-                let credential = Credential(
-                    agent, try authenticatedIdentity(connection, head, bytes, isStream: isStream))
-                if isStream, cause == .unnamed {
-                    throw Refusal(
-                        .forbidden,
-                        "a browser may open a stream only from a page served by this node; use that page or another "
-                            + "client")
-                }
-                let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-                let account = try assign(connection, to: credential.identity, for: request)
-                if head.serial != 0, cause == .own, token == nil,
-                    request === Request.postEvent || (request.isEventPost && head.parameter("ack", bytes) != nil),
-                    !server.isSecured(connection), !credentialReader.mayChange(credential.identity)
-                {
-                    posts.remember(
-                        head: head.serial, request, by: credential, account, ack: ack, label: endpoint.label,
-                        isLocal: server.isLocal(connection))
-                    if ack != .local {
-                        // Earlier posts of this connection may still be waiting, if another client has replaced the
-                        // cached head. The core keeps responses in order only for posts that arrive in bursts.
-                        posts.add(RequestID(connection.rawValue), head: head.serial, body)
-                        return passPosts()
-                    }
-                }
-                if let direction = endpoint.operation.transfer {
-                    let call = ClientTransfer.Call(
-                        id: RequestID(connection.rawValue), client: .http(head.method), request: request,
-                        credential: credential,
-                        clock: token, ack: ack)
-                    return accounts.measure(for: account) { transfers.begin(direction, call, body: body) }
-                }
-                if isStream, let exchange = endpoint.operation.companion?(request.parameters) {
-                    companions[connection] = (exchange, credential.identity)
-                }
-                accounts.measure(for: account) {
-                    feed(
-                        .request(RequestID(connection.rawValue), request, by: credential, after: token, ack: ack), body)
-                }
-            case .exchange(let route):
-                let credential = Credential(agent, try authenticatedIdentity(connection, head, bytes, isStream: false))
-                let (token, ack) = (try head.causalToken(bytes), try head.ackLevel(bytes))
-                accounts.measure(for: try assign(connection, to: credential.identity, for: request)) {
-                    let exchange = route.begin(
-                        call(of: route, connection, head, bytes, body: body, credential), request.parameters)
-                    exchanges.begin(
-                        exchange, connection, credential.identity, bytes: body.byteCount, after: token, ack: ack)
-                }
-            case .server(let route): try serve(route, request, connection, head, bytes)
+            let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
+            let account = try assign(connection, to: credential.identity, for: request)
+            if let exchange = endpoint.operation.companion?(request.parameters) {
+                companions[connection] = (exchange, credential.identity)
             }
-        } catch var error {
-            error.dialect = router.modelDialect(head, bytes) ?? error.dialect
-            let (status, body) = error.response
-            respond(connection, status, "application/json", error.headers, body)
+            submit(request, by: ConnectionCaller(connection, credential, account), after: token, ack: ack, body)
+        case .service, .node:
+            let caller = try caller(of: request, agent: agent, connection, head, bytes)
+            let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
+            guard let direction = endpoint.operation.transfer else {
+                return submit(request, by: caller, after: token, ack: ack, body)
+            }
+            let call = ClientTransfer.Call(
+                id: id, client: .http(head.method), request: request, credential: caller.credential, clock: token,
+                ack: ack)
+            accounts.measure(for: caller.account) { transfers.begin(direction, call, body: body) }
+        case .exchange(let route):
+            let caller = try caller(of: request, agent: agent, connection, head, bytes)
+            let (token, ack) = (try head.causalToken(bytes), try head.ackLevel(bytes))
+            accounts.measure(for: caller.account) {
+                let exchange = route.begin(
+                    call(of: route, connection, head, bytes, body: body, caller.credential), request.parameters)
+                exchanges.begin(
+                    exchange, connection, caller.credential.identity, bytes: body.byteCount, after: token, ack: ack)
+            }
+        case .server(let route): try serve(route, request, connection, head, bytes)
         }
     }
 
@@ -472,14 +473,16 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     func message(_ connection: ConnectionID, _ kind: WebSocketMessage, _ bytes: RawSpan) {
-        if echoes.contains(connection) { return server.send(connection, kind, bytes) }
+        if !echoes.isEmpty, echoes.contains(connection) { return server.send(connection, kind, bytes) }
         if requestSockets.has(connection) {
             return accounts.measure(for: server.account(of: connection)) { requestSockets.received(connection, bytes) }
         }
-        guard kind == .text else { return feed(.sessionBinary(SessionID(connection.rawValue)), bytes) }
+        let session = SessionID(connection.rawValue)
+        guard kind == .text else { return feed(.sessionBinary(session), bytes) }
         accounts.measure(for: server.account(of: connection)) {
-            if bytes.contains("authenticate"), authenticate(connection, bytes) { return }
-            feed(.sessionText(SessionID(connection.rawValue)), bytes)
+            let command = router.command(for: bytes)
+            if command == nil, authenticate(connection, bytes) { return }
+            feed(.sessionText(session, command), bytes)
         }
     }
 
@@ -515,6 +518,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         guard !relays.contains(connection) else { return endRelay(connection, isComplete: false) }
         guard !nats.has(connection) else { return nats.overran(connection) }
         // Messages to the session were dropped until now. The core's further messages follow the gap.
+        accounts.endBatch()
         server.resumeSending(connection)
         feed(.sessionOverran(SessionID(connection.rawValue), mark: mark), RawSpan())
     }

@@ -12,7 +12,8 @@ import Transport
 final class RequestSockets {
     fileprivate final class Socket {
         let connection: ConnectionID
-        let identity: Credential.Identity
+        /// The credential of the handshake, with the agent and the verification of the latest request.
+        var credential: Credential
         var requestCount = 0
         /// The number of requests that have no response yet.
         var pendingCount = 0
@@ -20,7 +21,7 @@ final class RequestSockets {
         var clock = CompactVector()
 
         init(_ connection: ConnectionID, _ identity: Credential.Identity) {
-            (self.connection, self.identity) = (connection, identity)
+            (self.connection, credential) = (connection, Credential(nil, identity))
         }
     }
 
@@ -101,9 +102,19 @@ final class RequestSockets {
         let (ack, clock) = (try head.ackLevel(message), try head.causalToken(message))
         let id = RequestID(side.server.makeConnectionID().rawValue)
         pending[id] = request
-        side.feed(
-            .request(id, routed, by: Credential(agent, request.socket.identity), after: clock, ack: ack),
-            message.extracting(body))
+        let credential = credential(of: request.socket, as: agent)
+        side.feed(.request(id, routed, by: credential, after: clock, ack: ack), message.extracting(body))
+    }
+
+    private func credential(of socket: Socket, as agent: Name?) -> Credential {
+        if socket.credential.agent == agent, let verified = socket.credential.verified,
+            side.accounts.isCurrent(verified, of: side.server.account(of: socket.connection))
+        {
+            return socket.credential
+        }
+        socket.credential.agent = agent
+        socket.credential.verified = side.accounts.verify(socket.credential)
+        return socket.credential
     }
 
     private static func parse(_ message: RawSpan) throws(Refusal) -> (head: HTTPRequestHead, body: Range<Int>) {

@@ -83,14 +83,14 @@ struct CredentialReader {
     }
 
     /// Whether a cached credential can become invalid. A JSON Web Token does when its signing key is no longer trusted.
-    func mayChange(_ identity: Credential.Identity?) -> Bool {
+    private func mayChange(_ identity: Credential.Identity?) -> Bool {
         switch identity {
         case .statement, .tenant(_, .statement, _): true
         default: false
         }
     }
 
-    private func isStillValid(_ identity: Credential.Identity) -> Bool { !mayChange(identity) || !webTokens.hasChanged }
+    func isStillValid(_ identity: Credential.Identity) -> Bool { !mayChange(identity) || !webTokens.hasChanged }
 
     private mutating func note(_ header: [UInt8], _ token: String) throws(Refusal) -> Credential.Identity {
         let found = try check(token)
@@ -156,5 +156,25 @@ struct CredentialReader {
         }
         token.modelKey = (key.text, try digest(key.secret))
         return token
+    }
+}
+
+extension HTTPRequestHead {
+    /// Appends the headers that determine a request's identity on its connection: those that `CredentialReader` reads,
+    /// and those that show a proxy (`forwardedHost`).
+    @inline(__always) func appendCredentialHeaders(_ bytes: RawSpan, to out: inout [UInt8]) {
+        @inline(__always) func append(_ name: StaticString, tag: UInt8) {
+            guard let value = header(name, in: bytes) else { return }
+            // The tag is a control character, which no value contains.
+            out.append(tag)
+            out.append(copying: bytes.extracting(value))
+        }
+        append("authorization", tag: 0)
+        append("x-api-key", tag: 1)
+        append("x-identity-admin-key", tag: 2)
+        append("hypha-tenant", tag: 3)
+        append("forwarded", tag: 4)
+        append("x-forwarded-for", tag: 5)
+        append("x-real-ip", tag: 6)
     }
 }

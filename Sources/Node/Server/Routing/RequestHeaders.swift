@@ -10,20 +10,28 @@ extension HTTPRequestHead {
 
     /// Refuses a misspelt `Hypha-…` header, and a second value for a header that takes one. Both would have no effect.
     func checkOwnHeaders(_ bytes: RawSpan) throws(Refusal) {
-        var seen: [String] = []
-        for name in names(startingWith: "hypha-", in: bytes) + names(startingWith: "idempotency-key", in: bytes) {
-            guard let known = (Self.knownHeaders + ["Idempotency-Key"]).first(where: { $0.lowercased() == name }) else {
-                guard name.hasPrefix("hypha-") else { continue }
-                let message = "\(name.prefix(64)): unknown header; the known ones are "
-                throw Refusal(
-                    .invalidRequest, message + Self.knownHeaders.joined(separator: ", "), field: String(name.prefix(64))
-                )
-            }
-            guard !seen.contains(known) else {
-                throw Refusal(.invalidRequest, "\(known): the header is sent twice; send one value", field: known)
-            }
-            if known != "Hypha-Clock" { seen.append(known) }
+        var (seen, refusal) = (UInt8(0), Refusal?.none)
+        func once(_ name: String, bit: UInt8) {
+            defer { seen |= bit }
+            guard seen & bit != 0, refusal == nil else { return }
+            refusal = Refusal(.invalidRequest, "\(name): the header is sent twice; send one value", field: name)
         }
+        eachName(startingWith: "hypha-", in: bytes) { name in
+            if bytes.equalsIgnoringCase(name, "hypha-clock") { return }
+            if bytes.equalsIgnoringCase(name, "hypha-agent") { return once("Hypha-Agent", bit: 1) }
+            if bytes.equalsIgnoringCase(name, "hypha-ack") { return once("Hypha-Ack", bit: 2) }
+            if bytes.equalsIgnoringCase(name, "hypha-tenant") { return once("Hypha-Tenant", bit: 4) }
+            refusal = refusal ?? Self.unknownHeader(String(bytes.text(name).lowercased().prefix(64)))
+        }
+        eachName(startingWith: "idempotency-key", in: bytes) { name in
+            if bytes.equalsIgnoringCase(name, "idempotency-key") { once("Idempotency-Key", bit: 8) }
+        }
+        if let refusal { throw refusal }
+    }
+
+    private static func unknownHeader(_ name: String) -> Refusal {
+        let known = knownHeaders.joined(separator: ", ")
+        return Refusal(.invalidRequest, "\(name): unknown header; the known ones are \(known)", field: name)
     }
 
     func checkEncoding(_ bytes: RawSpan) throws(Refusal) {

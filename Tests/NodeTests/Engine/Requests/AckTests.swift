@@ -181,7 +181,7 @@ struct AckTests {
         #expect(world.write(1, .post("/api/graph/nodes"), level, #"{"type":"x"}"#)?.status == 503)
         #expect(world.write(1, level, after: CompactVector(ReplicaID(0xa1), sequence: 9))?.status == 503)
         let (body, ack) = (Array(anyEvent.utf8), try #require(AckLevel(level)))
-        world.feed(.burst(.postEvent, by: .local, [(id: RequestID(9), body: 0..<body.count)], ack: ack), body, to: 1)
+        world.feed(.request(RequestID(9), .postEvent, by: .local, ack: ack), body, to: 1)
         #expect(world.responses(1, to: 9).map(\.status) == [503])
         #expect(world.send(1, .delete("/api/cluster/members/n7")).status == 503)
         world.open(1, at: 1)

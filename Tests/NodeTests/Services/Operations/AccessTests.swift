@@ -118,6 +118,31 @@ struct AccessTests {
         "{\"topic\":\"\(topic)\",\"type\":\"t\",\"source\":\"\(source)\"}"
     }
 
+    @Test("A kept verification counts only at its own core, and only until the token expires or is revoked")
+    func keptCaller() throws {
+        var world = NodeWorld(clocksAheadMs: [0, 0])
+        #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"]}"#).status == 201)
+        var credential = Credential(nil, token)
+        credential.verified = world.nodes[0].core.verify(credential, now: world.now)
+        let verified = try #require(credential.verified)
+        let post = (
+            input: NodeCore.Input.request(RequestID(7), .postEvent, by: credential), text: event("a", by: "ada")
+        )
+        world.feed(batch: [post], to: 1)
+        #expect(world.responses(1).map(\.status) == [401])
+
+        let revocation = NodeCore.Input.request(RequestID(8), .delete("/api/access/tokens/t1"), by: .local)
+        world.feed(batch: [post, post, (revocation, ""), post], to: 0)
+        #expect(world.responses(0).suffix(3).map(\.status) == [201, 201, 401])
+        let isCurrent = world.nodes[0].core.isCurrent(verified, now: world.now)
+        #expect(!isCurrent)
+
+        let generation = VerifiedCaller.Generation()
+        let rights = Rights(operator: "ada", isAuthenticated: true, untilMs: 100)
+        let expiring = VerifiedCaller(Caller(nil, identity: token, rights: rights), in: generation)
+        #expect([99, 100].map { expiring.isCurrent(in: generation, nowMs: $0) } == [true, false])
+    }
+
     @Test(
         "A token works at every node until it is revoked, even if a snapshot with its document arrives later")
     func everywhere() {

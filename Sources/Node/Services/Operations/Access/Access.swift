@@ -17,6 +17,8 @@ package struct Access: Service, ~Copyable {
 
     /// Caches the rights of verified credentials. It is cleared when a token, role or key changes.
     private var known = Cache<Credential.Identity, Rights>(maximumCount: maximumKnown)
+    /// Replaced whenever `known` or `due` is cleared, which outdates the callers that connections keep.
+    package private(set) var generation = VerifiedCaller.Generation()
     /// Caches the rights of anonymous clients, by role and agent name.
     private var anonymous: [AnonymousRole: Cache<Name, Rights>] = [:]
     /// The subjects of all tokens, loaded on demand. Anonymous clients may not use these names.
@@ -98,6 +100,15 @@ package struct Access: Service, ~Copyable {
         defer { counters = before }
         guard let rights = try? rights(of: Credential(nil, identity), tx) else { return nil }
         return rights.grants?.all.isEmpty == true ? nil : rights.owner
+    }
+
+    /// The caller of a credential that `admit` accepts. A refusal is not counted, because the request's own follows.
+    package mutating func verify(_ credential: Credential, _ tx: borrowing Transaction) -> VerifiedCaller? {
+        let before = counters
+        defer { counters = before }
+        guard let caller = try? admit(credential, tx) else { return nil }
+        watchExpiry(of: caller, tx)
+        return VerifiedCaller(caller, in: generation)
     }
 
     private mutating func rights(of credential: Credential, _ tx: borrowing Transaction) throws(NodeError) -> Rights {
@@ -228,6 +239,7 @@ package struct Access: Service, ~Copyable {
 
     private mutating func forgetRights() {
         known.removeAll()
+        generation = VerifiedCaller.Generation()
         anonymous.removeAll()
         tokenHolders = nil
         isStale = true
@@ -253,7 +265,7 @@ package struct Access: Service, ~Copyable {
     /// too.
     package mutating func checkConnections(_ tx: inout Transaction) {
         if isStale { announceTenants(&tx) }
-        (isStale, due) = (false, nil)
+        (isStale, due, generation) = (false, nil, VerifiedCaller.Generation())
         for session in tx.clients.sessions.ids {
             guard let caller = tx.clients.sessions[session]?.caller else { continue }
             do throws(NodeError) {

@@ -82,12 +82,13 @@ package struct RateLimiter: Sendable {
         if let error = tenantRefusal(of: owner, now) { throw error }
         guard !rights.isOperator else { return }
         let key = key(owner, now)
-        var account = accounts[key] ?? Account()
+        let index = accounts.index(forKey: key)
+        var account = index.map { accounts.values[$0] } ?? Account()
         if let limit = account.count(requests: requests, bytes: bytes, under: limits, now: now) {
             throw refusal(owner.name.shown, limit, account.windowEnd.milliseconds(since: now))
         }
         if let ms = account.time.debtMs(now) { throw refusal(owner.name.shown, "processor time", ms) }
-        accounts[key] = account
+        if let index { accounts.values[index] = account } else { accounts[key] = account }
     }
 
     /// Counts a run of a schedule as a request of its author. Runs leave the last quarter of the requests to the author, who
