@@ -176,7 +176,9 @@ extension Engine {
                 "healed: \(report.returned.map(\.name).joined(separator: ", ")) back; "
                     + "\(conflicts.count + report.excess) conflicts"))
         do throws(NodeError) {
-            try publish(topic: SystemTopic.cluster, "cluster.healed", source: settings.name, fields, &reaction)
+            try publish(
+                topic: SystemTopic.cluster, "cluster.healed", source: settings.name,
+                data: JSONValue.object(fields).encoded(), &reaction)
         } catch {
             reaction.effects.append(
                 .log(.warning, "cannot publish the report of a healed partition (\(error.message))"))

@@ -46,8 +46,10 @@ final class SkillCache: @unchecked Sendable {
 }
 
 extension DocumentMap {
+    private static let gatewayField = "\(SkillField.capability)\(AgentDirectory.gatewaySkill)"
+
     fileprivate func isGateway(_ agent: Name) -> Bool {
-        value(of: "\(SkillField.capability)\(AgentDirectory.gatewaySkill)", in: DocumentKind.agent.name(agent)) != nil
+        value(of: Self.gatewayField, in: DocumentKind.agent.name(agent)) != nil
     }
 }
 

@@ -164,20 +164,23 @@ package struct Connections: ~Copyable, EngineView {
 
     /// Sends the JSON of the event at a position on some channels. Channels with the same form share a frame.
     package mutating func broadcast(privateEvent json: [UInt8], at position: Int, on channels: [ChannelID]) {
-        var frames: [Sessions.Subscription: Frame] = [:]
+        var frames: [(form: Sessions.Form, wantsCursors: Bool, frame: Frame)] = []
         for channel in channels.sorted() {
-            var form = engine.sessions.subscription(of: channel)
-            (form.filters, form.agent, form.grants) = ([], nil, nil)
-            if frames[form] == nil {
-                let cursor = form.form != .webSocket || form.wantsCursors ? engine.cursorText(through: position) : nil
-                frames[form] = frame { out, _ in
-                    let start = out.count
-                    EventFrame.open(form.form, cursor ?? [], into: &out)
-                    out += json
-                    EventFrame.close(form.form, from: start, cursor: cursor, into: &out)
-                }
+            let subscription = engine.sessions.subscription(of: channel)
+            let (form, wantsCursors) = (subscription.form, subscription.wantsCursors)
+            if let known = frames.first(where: { $0.form == form && $0.wantsCursors == wantsCursors }) {
+                broadcast(known.frame, on: channel, position: position)
+                continue
             }
-            if let frame = frames[form] { broadcast(frame, on: channel, position: position) }
+            let cursor = form != .webSocket || wantsCursors ? engine.cursorText(through: position) : nil
+            let new = frame { out, _ in
+                let start = out.count
+                EventFrame.open(form, cursor ?? [], into: &out)
+                out += json
+                EventFrame.close(form, from: start, cursor: cursor, into: &out)
+            }
+            frames.append((form, wantsCursors, new))
+            broadcast(new, on: channel, position: position)
         }
     }
 

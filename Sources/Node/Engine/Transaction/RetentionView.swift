@@ -144,7 +144,8 @@ package struct RetentionView: ~Copyable, EngineView {
     package mutating func announceDrop(of count: Int, kind: String, name: Name) throws(NodeError) {
         try engine.publish(
             topic: SystemTopic.cluster, "events.dropped", source: engine.settings.name,
-            [("kind", .string(kind)), ("name", .name(name)), ("count", .number(count))], &reaction)
+            data: (["kind": .string(kind), "name": .name(name), "count": .number(count)] as JSONValue).encoded(),
+            &reaction)
         engine.counters.pendingDropped += count
     }
 }

@@ -158,12 +158,15 @@ package struct Transaction: ~Copyable {
         topic: String, _ type: String, source: Name, correlation: Name? = nil, replies: String? = nil,
         id: UUID? = nil, subject: Name? = nil, as purpose: EventPurpose = .notification, _ data: some JSONRepresentable
     ) throws(NodeError) -> EntryName? {
-        guard case .object(let fields) = data as? JSONValue ?? data.json else {
+        var json: [UInt8] = []
+        json.reserveCapacity(960)
+        data.appendJSON(to: &json)
+        guard json.first == UInt8(ascii: "{") else {
             throw NodeError(.internalError, "the data of the event \(type) is not an object")
         }
         return try engine.publish(
             topic: topic, type, source: source.text, correlation: correlation?.text, replies: replies, id: id,
-            subject: subject?.text, as: purpose, fields, &reaction)
+            subject: subject?.text, as: purpose, data: json, &reaction)
     }
 
     /// Publishes an event on the topic `hypha.audit`. `source` defaults to the caller.

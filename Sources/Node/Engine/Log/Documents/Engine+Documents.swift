@@ -113,7 +113,7 @@ extension Engine {
         }
         guard growth > 0 else { return }
         var (size, fields) = (growth, 0)
-        documents.readFields(of: Array(document.utf8).span.bytes, inOrder: false) { name, value, _ in
+        documents.readFields(of: document.utf8.span.bytes, inOrder: false) { name, value, _ in
             size += name.byteCount + value.byteCount
             fields += 1
         }

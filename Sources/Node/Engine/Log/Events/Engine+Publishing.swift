@@ -14,26 +14,38 @@ package enum EventPurpose: Sendable {
 extension Engine {
     /// Publishes a notification from this node as a bus event.
     ///
-    /// `source` is the agent that caused it. `fields` become the event's `data`.
+    /// `source` is the agent that caused it. `data` is a JSON object.
     /// `correlation` groups related events, `replies` is the topic on which this node expects a response, and `subject`
     /// is described at `Report.Subject.field`.
     @discardableResult mutating func publish(
         topic: String, _ type: String, source: String, correlation: String? = nil, replies: String? = nil,
         id: UUID? = nil, subject: String? = nil, as purpose: EventPurpose = .notification,
-        _ fields: [(key: String, value: JSONValue)], _ reaction: inout Reaction
+        data: [UInt8], _ reaction: inout Reaction
     ) throws(NodeError) -> EntryName? {
         let id = id ?? newID()
-        var data = JSONValue.object(fields)
-        if purpose == .notification, data.hasBlobReference { data = data.describingBlobs }
-        let more: [(key: String, value: JSONValue)] =
-            (subject.map { [("subject", .string($0))] } ?? []) + [("data", data)]
-        let event = JSONValue.object(
-            [
-                ("id", .string(id.text)), ("topic", .string(topic)), ("type", .string(type)),
-                ("source", .string(source)),
-            ] + (correlation.map { [("correlation_id", .string($0))] } ?? [])
-                + (replies.map { [("response_topic", .string($0))] } ?? []) + more
-        ).encoded()
+        var data = data
+        if purpose == .notification, BlobDigest.mayOccur(in: data.span.bytes), let value = try? JSONValue(data) {
+            data = value.describingBlobs.encoded()
+        }
+        var event: [UInt8] = []
+        event.reserveCapacity(data.count + 256)
+        event.append(constant: "{\"id\":\"")
+        id.write(into: &event)
+        event.append(UInt8(ascii: "\""))
+        func add(_ key: StaticString, _ text: String?) {
+            guard let text else { return }
+            event.append(key: key)
+            event.append(json: text)
+        }
+        add("topic", topic)
+        add("type", type)
+        add("source", source)
+        add("correlation_id", correlation)
+        add("response_topic", replies)
+        add("subject", subject)
+        event.append(key: "data")
+        event += data
+        event.append(UInt8(ascii: "}"))
         if purpose == .content {
             let keeper = currentRequest.blobKeeper ?? currentRequest.caller.owner
             try checkShare(of: keeper, toKeepResult: BlobDigest.references(in: event.span.bytes))

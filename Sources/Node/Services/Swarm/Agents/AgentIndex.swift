@@ -73,13 +73,20 @@ struct AgentIndex: Sendable {
     }
 
     private mutating func read(_ key: [UInt8], _ documents: borrowing DocumentMap) {
-        let name = Array(DocumentKind.agent.prefix.utf8) + key
-        var (found, presence, seenMs) = (Set<UInt32>(), PresenceRecord(), UInt64(0))
-        let created = documents.readFields(of: name.span.bytes, inOrder: false) { name, value, _ in
+        let agent = Name(bytes: key)
+        let name = DocumentKind.agent.name(agent)
+        var (found, presence, seenMs) = ([UInt32](), PresenceRecord(), UInt64(0))
+        var term: [UInt8] = []
+        found.reserveCapacity(16)
+        term.reserveCapacity(56)
+        let created = documents.readFields(of: name.utf8.span.bytes, inOrder: false) { name, value, _ in
             guard let field = AgentField(name) else { return }
             func add(_ kind: AgentTerm, _ text: [UInt8]) {
-                let key = [kind.rawValue] + text
-                found.insert(UInt32(terms.index(of: key.span.bytes, default: OrderedNumbers())))
+                term.removeAll(keepingCapacity: true)
+                term.append(kind.rawValue)
+                term += text
+                let number = UInt32(terms.index(of: term.span.bytes, default: OrderedNumbers()))
+                if !found.holds(number) { found.insert(number, at: found.partitionPoint { $0 > number }) }
             }
             func add(_ events: AgentEvents) {
                 for event in events.consumed { add(.consumed, event.bytes) }
@@ -119,8 +126,8 @@ struct AgentIndex: Sendable {
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }
         let number = UInt32(entries.index(of: key.span.bytes, default: Entry()))
         presence.aliveMs = max(presence.aliveMs, created.map(documents.leads.wallMs(of:)) ?? 0)
-        presence.hasPrompt = documents.exists(DocumentKind.prompt.name(Name(bytes: key)))
-        let new = Entry(terms: found.sorted(), presence: presence, seenMs: seenMs, exists: created != nil)
+        presence.hasPrompt = documents.exists(DocumentKind.prompt.name(agent))
+        let new = Entry(terms: found, presence: presence, seenMs: seenMs, exists: created != nil)
         let old = entries.values[Int(number)]
         entries.values[Int(number)] = new
         promptCount += (presence.hasPrompt ? 1 : 0) - (old.presence.hasPrompt ? 1 : 0)
@@ -129,11 +136,11 @@ struct AgentIndex: Sendable {
         func isBefore(_ a: UInt32, _ b: UInt32) -> Bool { ids[Int(a)].lexicographicallyPrecedes(ids[Int(b)]) }
         if new.exists, !old.exists { all.insert(number, isBefore) }
         if !new.exists, old.exists { all.remove(number, isBefore) }
-        for term in found.subtracting(old.terms) {
+        for term in found where !old.terms.holds(term) {
             if terms.values[Int(term)].isEmpty { usedTerms += 1 }
             terms.values[Int(term)].insert(number, isBefore)
         }
-        for term in Set(old.terms).subtracting(found) {
+        for term in old.terms where !found.holds(term) {
             terms.values[Int(term)].remove(number, isBefore)
             if terms.values[Int(term)].isEmpty { usedTerms -= 1 }
         }
@@ -170,5 +177,13 @@ struct AgentIndex: Sendable {
 
     func has(_ number: UInt32, _ term: UInt32?) -> Bool {
         term.map { entries.values[Int(number)].terms.contains($0) } ?? false
+    }
+}
+
+extension [UInt32] {
+    /// Whether an ascending array contains a number.
+    fileprivate func holds(_ number: UInt32) -> Bool {
+        let at = partitionPoint { $0 >= number }
+        return at < count && self[at] == number
     }
 }

@@ -26,7 +26,10 @@ struct Profile: JSONView {
 struct ManifestView: JSONView {
     private let profile: Profile, rooms: [Name], focus: Name?
     private var agent: AgentView { profile.agent }
-    private var lastSeenMs: UInt64? { [agent.number(.lastSeen), agent.number(.heartbeat)].compactMap { $0 }.max() }
+    private var lastSeenMs: UInt64? {
+        let (seenMs, heartbeatMs) = (agent.number(.lastSeen), agent.number(.heartbeat))
+        return seenMs.map { max($0, heartbeatMs ?? 0) } ?? heartbeatMs
+    }
 
     static let schemaName: String? = "Manifest"
     static let fields: [JSONField<Self>] = [

@@ -14,24 +14,27 @@ package struct AgentView: Sendable {
     package let createdMs: UInt64
     /// When the agent was last changed, in milliseconds since the Unix epoch. Heartbeats do not count.
     let updatedMs: UInt64
-    private let values: [AgentField: [UInt8]]
-    private let members: [AgentField: [Member]]
+    /// Both are indexed by `AgentField.index`.
+    private let values: [[UInt8]?]
+    private let members: [[Member]]
 
     /// Reads an agent's document; nil if it does not exist.
     package init?(_ id: Name, _ documents: borrowing DocumentMap) {
-        var (updatedMs, values, members) = (UInt64(0), [AgentField: [UInt8]](), [AgentField: [Member]]())
-        let name = Array(DocumentKind.agent.name(id).utf8)
-        let leads = documents.leads
-        let created = documents.readFields(of: name.span.bytes) { name, value, stamp in
+        var values = [[UInt8]?](repeating: nil, count: AgentField.valueCount)
+        var members = [[Member]](repeating: [], count: AgentField.allCases.count - AgentField.valueCount)
+        var updatedMs: UInt64 = 0
+        let (name, leads) = (DocumentKind.agent.name(id), documents.leads)
+        let created = documents.readFields(of: name.utf8.span.bytes, inOrder: false) { name, value, stamp in
             guard let field = AgentField(name) else { return }
             if field.hasMembers {
-                let member = name.extracting(field.prefixBytes..<name.byteCount)
-                members[field, default: []].append((Name(bytes: member.array), value.array))
+                let member = Name(name.extracting(droppingFirst: field.prefixBytes).string)
+                members[field.index].append((member, value.array))
             } else {
-                values[field] = value.array
+                values[field.index] = value.array
             }
             if !field.isSignOfLife { updatedMs = max(updatedMs, leads.wallMs(of: stamp)) }
         }
+        for index in members.indices where members[index].count > 1 { members[index].sort { $0.name < $1.name } }
         guard let created else { return nil }
         (self.id, createdMs) = (id, leads.wallMs(of: created))
         self.updatedMs = max(updatedMs, createdMs)
@@ -47,16 +50,16 @@ package struct AgentView: Sendable {
     // MARK: - Fields
 
     /// The elements of a set or the fields of an object, sorted by name.
-    package subscript(field: AgentField) -> [Member] { members[field] ?? [] }
+    package subscript(field: AgentField) -> [Member] { field.hasMembers ? members[field.index] : [] }
     /// The value of a field, as JSON.
-    package func value(_ field: AgentField) -> [UInt8]? { values[field] }
+    package func value(_ field: AgentField) -> [UInt8]? { field.hasMembers ? nil : values[field.index] }
     package func text(_ field: AgentField) -> String? {
-        values[field].flatMap { $0.span.bytes.jsonText }.map { String(decoding: $0, as: UTF8.self) }
+        value(field).flatMap { $0.span.bytes.jsonText }.map { String(decoding: $0, as: UTF8.self) }
     }
-    package func number(_ field: AgentField) -> UInt64? { values[field].flatMap { $0.span.bytes.jsonNumber } }
+    package func number(_ field: AgentField) -> UInt64? { value(field).flatMap { $0.span.bytes.jsonNumber } }
 
     /// The estimated CPU cost of reading and rendering the agent, in the steps that `Meter` counts.
-    var steps: Int { members.values.reduce(200) { $0 + 8 * $1.count } }
+    var steps: Int { members.reduce(200) { $0 + 8 * $1.count } }
 
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent was last known to be alive, in milliseconds since the Unix epoch: the latest of its creation, its

@@ -34,7 +34,7 @@ import JSON
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
 /// | `connected` | `true`: it has connected since its last registration or heartbeat (`ConnectionMarks`) |
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
-package enum AgentField: CaseIterable, Sendable {
+package enum AgentField: Int, CaseIterable, Sendable {
     case status, type, description, price, clusterConcurrency, definition, registered, heartbeat, lastSeen, updated
     case connected
     case activity, room, resource, capability, profile, metadata
@@ -62,27 +62,31 @@ package enum AgentField: CaseIterable, Sendable {
         }
     }
 
+    private static let words = allCases.map { (field: $0, text: Array("\($0.word)".utf8), isPrefix: $0.hasMembers) }
+
     /// The length of the prefix before an element's name.
     var prefixBytes: Int { word.utf8CodeUnitCount }
     /// Whether this is a set or an object, stored as one document field per element.
-    var hasMembers: Bool { word.utf8Start[prefixBytes - 1] == UInt8(ascii: "/") }
+    var hasMembers: Bool { rawValue >= Self.valueCount }
+    /// The number of fields with a single value. They are declared before those with members.
+    static var valueCount: Int { activity.rawValue }
+    /// The field's position among the fields of its kind.
+    var index: Int { hasMembers ? rawValue - Self.valueCount : rawValue }
 
     /// Whether the field only records that the agent was alive, and is no part of its manifest.
     var isSignOfLife: Bool { self == .registered || self == .heartbeat || self == .lastSeen || self == .connected }
 
     /// The name of the document field, or of the field for one element.
-    func name(_ member: Name = "") -> String { "\(word)\(member)" }
+    func name(_ member: Name = "") -> String { word.description + member.text }
 
     /// The field of this name; nil for fields that this version does not know.
     init?(_ name: RawSpan) {
-        let found = name.withUnsafeBytes { name in
-            Self.allCases.first { field in
-                let word = UnsafeBufferPointer(start: field.word.utf8Start, count: field.prefixBytes)
-                return (name.count == word.count || field.hasMembers) && name.starts(with: word)
-            }
+        for (field, text, isPrefix) in Self.words where isPrefix || name.byteCount == text.count {
+            guard name.starts(with: text.span.bytes) else { continue }
+            self = field
+            return
         }
-        guard let found else { return nil }
-        self = found
+        return nil
     }
 }
 
@@ -97,6 +101,8 @@ package struct AgentChanges {
     package static let maximumSetMembers = 1_000
     private static let maximumMembers = 256
     private static let maximumChanges = 4_000
+
+    private static let gatewayField = AgentField.capability.name(AgentDirectory.gatewaySkill)
 
     let agent: Name
     /// The stored state; nil for a new agent.
@@ -126,7 +132,7 @@ package struct AgentChanges {
 
     /// Whether the agent is a model gateway after these changes.
     func resultsInGateway(_ tx: borrowing Transaction) -> Bool {
-        let capability = AgentField.capability.name(AgentDirectory.gatewaySkill)
+        let capability = Self.gatewayField
         var isGateway = tx.agents.isGateway(agent)
         for change in list {
             if case .set(let field, _) = change, field == capability { isGateway = true }

@@ -101,9 +101,15 @@ struct ChatDraft: EventDraft {
     }
 
     init(_ bytes: RawSpan, to destination: MessageDestination, _ tx: borrowing Transaction) throws(NodeError) {
+        try self.init(ChatFields(bytes), bytes, to: destination, tx)
+    }
+
+    init(
+        _ fields: ChatFields, _ bytes: RawSpan, to destination: MessageDestination, _ tx: borrowing Transaction
+    ) throws(NodeError) {
         let chat = destination.id
         trace = destination.trace
-        fields = try ChatFields(bytes)
+        self.fields = fields
         if let key = fields.extras.first?.key { throw ChatFields.unknown(JSONText.text(key, bytes)) }
         if let kind = fields[.metadata]?.kind, kind != .null, kind != .object {
             throw .invalid(field: "metadata", "expected an object, found \(kind.phrase)")
@@ -229,7 +235,12 @@ extension Encoded<ChatMessage> {
         stored json: [UInt8], in chat: ChatIdentity?, status: ChatProgress.Status = .sent, isAfterRemoval: Bool = false
     ) {
         let json = chat?.showing(json) ?? json
-        let late = isAfterRemoval ? ",\"after_removal\":true" : ""
-        self.init(bytes: json.dropLast() + Array(",\"status\":\"\(status.rawValue)\"\(late)}".utf8))
+        var out: [UInt8] = []
+        out.reserveCapacity(json.count + 48)
+        out.append(copying: json.span.bytes.extracting(droppingLast: 1))
+        out.append(key: "status")
+        out.append(json: status.rawValue)
+        out.append(constant: isAfterRemoval ? ",\"after_removal\":true}" : "}")
+        self.init(bytes: out)
     }
 }

@@ -27,7 +27,7 @@ struct ChatGenerations: Equatable, Sendable {
     /// Writes the field of a message. It must follow `chat_id`, where `read` finds it without parsing.
     static func write(_ generation: UInt64, tag: UInt64, into out: inout [UInt8]) {
         guard generation != unknown else { return }
-        out += opening.dropFirst()
+        out.append(copying: opening.span.bytes.extracting(droppingFirst: 1))
         out.append(hex: generation, digits: digits)
         if tag != 0 { out.append(hex: tag, digits: digits) }
         out.append(UInt8(ascii: "\""))
@@ -47,6 +47,6 @@ struct ChatGenerations: Equatable, Sendable {
         guard range.upperBound <= json.byteCount,
             json.extracting(view.address.upperBound..<value).isEqual(to: opening)
         else { return nil }
-        return UInt64(String(decoding: json.extracting(range).array, as: UTF8.self), radix: 16)
+        return ChatKey.number(hex: json.extracting(range))
     }
 }

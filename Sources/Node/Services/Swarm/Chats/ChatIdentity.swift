@@ -47,12 +47,17 @@ package struct ChatIdentity: Equatable, Sendable {
             guard creation.seal == nil, creation.key != address else { return creation.key }
             return (creations.first { $0.seal?.contains(creation.key) == true } ?? firstOpen ?? creation).key
         }
-        let hosts = creations.filter { host(of: $0) == $0.key }
-        let holder = hosts.first { !$0.isMarkedAsRenamed }
-        return hosts.map { first in
-            let merged = creations.filter { $0.key != first.key && host(of: $0) == first.key }.map(\.key)
-            return ChatIdentity(key: first.key, address: address, merged: merged, isRenamed: first.key != holder?.key)
+        var (chats, hasHolder) = ([ChatIdentity](), false)
+        for first in creations where host(of: first) == first.key {
+            var merged: [Name] = []
+            for other in creations where other.key != first.key && host(of: other) == first.key {
+                merged.append(other.key)
+            }
+            let isRenamed = hasHolder || first.isMarkedAsRenamed
+            chats.append(ChatIdentity(key: first.key, address: address, merged: merged, isRenamed: isRenamed))
+            if !isRenamed { hasHolder = true }
         }
+        return chats
     }
 
     /// The chat that has an id; nil if there is none. A tagged key always names its own chat.
@@ -123,9 +128,13 @@ private struct Creation {
 
     /// The one without a tag comes first. It is never merged or renamed, because its id was not free to choose.
     static func all(at address: Name, in documents: borrowing DocumentMap) -> [Creation] {
-        let listed = documents.fields(of: DocumentKind.chatID.name(address)).sorted { $0.stamp < $1.stamp }
+        let ids = DocumentKind.chatID.name(address)
+        var listed = [(key: address, stamp: HybridTimestamp.never)]
+        documents.readFields(of: ids.utf8.span.bytes) { key, _, stamp in
+            listed.insert((Name(key.string), stamp), at: listed.partitionPoint { stamp < $0.stamp })
+        }
         var creations: [Creation] = []
-        for key in [address] + listed.map({ Name($0.name) }) {
+        for (key, _) in listed {
             let document = DocumentKind.chat.name(key)
             guard documents.exists(document) else { continue }
             let seal = documents.field(Chat.Field.seal.name, of: document)

@@ -50,9 +50,9 @@ struct ChatIndex: Sendable {
     /// The number of the chat that has a creation's messages, even if it was deleted. This alone assigns a message to a
     /// chat, because several chats can have one address.
     private func host(of key: Name) -> Int? {
-        guard let own = all.index(of: key.bytes.span.bytes) else { return nil }
+        guard let own = all.index(of: key.text.utf8.span.bytes) else { return nil }
         guard let host = all.values[own].host else { return own }
-        return all.index(of: host.bytes.span.bytes)
+        return all.index(of: host.text.utf8.span.bytes)
     }
 
     /// The chats in which an agent's membership is active.

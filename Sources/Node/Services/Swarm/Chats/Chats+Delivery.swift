@@ -50,6 +50,13 @@ extension Chats {
         return channels.keys.compactMap { index[chat].participant($0) }
     }
 
+    /// The keys in the `data` of a message's event, and the fields of the message that they repeat.
+    private static let eventFields: [(key: StaticString, field: ChatField)] = [
+        ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content), ("message_type", .messageType),
+        ("is_private", .isPrivate), ("langchain_context", .langchainContext), ("metadata", .metadata),
+        ("messageId", .id), ("chatId", .chatID), ("timestamp", .timestamp),
+    ]
+
     /// A message as an event on the topic `Messages`.
     private func json(of message: FoundEvent, _ entry: ChatTimeline.Entry, in chat: Int, _ tx: borrowing Transaction)
         -> [UInt8]
@@ -58,17 +65,14 @@ extension Chats {
         let chatID = index.id(of: chat).canonical
         tx.events.read(message, for: .node) { json in
             guard let fields = try? ChatFields(json), let id = fields[.id], let from = fields[.from] else { return }
+            out.reserveCapacity(json.byteCount + 384)
             out.append(constant: "{\"id\":")
             JSONText.compact(id, json, into: &out)
             out.append(constant: ",\"topic\":\"Messages\",\"type\":\"MessageSent\"")
             out.append(member: "source", from, json)
             out.append(constant: ",\"data\":{\"message_id\":")
             JSONText.compact(id, json, into: &out)
-            for (name, field) in [
-                ("from", .from), ("to", .to), ("chat_id", .chatID), ("content", .content),
-                ("message_type", .messageType), ("is_private", .isPrivate), ("langchain_context", .langchainContext),
-                ("metadata", .metadata), ("messageId", .id), ("chatId", .chatID), ("timestamp", .timestamp),
-            ] as [(StaticString, ChatField)] {
+            for (name, field) in Self.eventFields {
                 if field == .chatID {
                     _ = out.append(member: name, canonical: chatID)
                 } else if let value = fields[field] {

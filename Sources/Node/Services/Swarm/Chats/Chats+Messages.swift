@@ -62,10 +62,9 @@ extension Chats {
     mutating func post(_ destination: MessageDestination, _ bytes: RawSpan, _ tx: inout Transaction) throws(NodeError)
         -> Posted
     {
-        if let respelled = try ChatFields(bytes).respelled(bytes) {
-            return try post(destination, respelled.span.bytes, &tx)
-        }
-        let (id, draft) = (destination.id, try ChatDraft(bytes, to: destination, tx))
+        let fields = try ChatFields(bytes)
+        if let respelled = try fields.respelled(bytes) { return try post(destination, respelled.span.bytes, &tx) }
+        let (id, draft) = (destination.id, try ChatDraft(fields, bytes, to: destination, tx))
         let processor = draft.isPrivate ? nil : chat(of: draft).flatMap { index[$0].processor }
         guard let known = draft.original(bytes, tx) else {
             try checkMaySend(draft, id, bytes, tx)

@@ -50,9 +50,13 @@ package struct Turns: Service, ~Copyable {
     static func checkTurn(
         _ agent: Name, _ role: ChatRole, in chat: ChatIdentity, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) {
-        // Load only the grants and the rules. The queue may be long, and is not needed here.
-        var state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat.key), prefix: grantPrefix))
-        state.rules = try TurnState.rulesField.value(of: chat.key, tx) ?? state.rules
+        var state = TurnState()
+        let document = DocumentKind.turn.name(chat.key)
+        if tx.documents.exists(document) {
+            // Load only the grants and the rules. The queue may be long, and is not needed here.
+            state = try TurnState(tx.documents.fields(of: document, prefix: grantPrefix))
+            state.rules = try TurnState.rulesField.value(of: chat.key, tx) ?? state.rules
+        }
         if let proposal = state.proposal {
             throw NodeError(
                 .noMajority,
