@@ -22,6 +22,26 @@ private struct Order: JSONRecord, Equatable {
     ]
 }
 
+/// Every field can be left out, and `doubled` is not a stored property.
+private struct Sparse: JSONRecord {
+    var first: JSONValue?, limits = Limits(), half = 0
+    var doubled: Int {
+        get { 2 * half }
+        set { half = newValue / 2 }
+    }
+
+    static let fields: [JSONField<Self>] = [
+        .ifSet("first", \.first, .json), .inline(\.limits).omitting(json: "0"),
+        .field("doubled", \.doubled, .count).omitting(json: "0"),
+    ]
+}
+
+private struct Wrapper<Inner: JSONRecord>: JSONRecord {
+    var inner = Inner()
+
+    static var fields: [JSONField<Self>] { [.inline(\.inner)] }
+}
+
 private func order(_ text: String, _ strictness: Strictness = .strict) throws -> Order {
     try Order(json: JSONValue(Array(text.utf8)), strictness)
 }
@@ -63,6 +83,23 @@ struct RecordTests {
         #expect(try order(#"{"id":"a","later":1,"least":11}"#, .stored).limits.least == 11)
         let error = #expect(throws: NodeError.self) { try Order.jsonType.read(stored: Array("[]".utf8), at: "terms") }
         #expect(error?.code == .unreadableValue)
+    }
+
+    @Test(
+        "An omitted field leaves no key and no comma, wherever it is",
+        arguments: [
+            #"{"most":0}"#: "{}", #"{"first":null,"most":0,"doubled":4}"#: #"{"doubled":4}"#,
+            #"{"first":[],"least":0}"#: #"{"first":[],"most":10}"#,
+        ])
+    func omitted(text: String, written: String) throws {
+        #expect(try Sparse(json: JSONValue(Array(text.utf8))).encoded() == Array(written.utf8))
+        #expect(Sparse(first: .some(.null)).encoded() == Array(#"{"most":10}"#.utf8))
+    }
+
+    @Test("Each specialization of a generic record has its own fields")
+    func genericRecords() {
+        #expect(Wrapper<Limits>().encoded() == Limits().encoded())
+        #expect(Wrapper<Order>().encoded() == Order().encoded())
     }
 
     @Test("Parameters are read from their text, and the body cannot override them")

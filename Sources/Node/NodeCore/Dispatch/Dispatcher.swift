@@ -142,7 +142,6 @@ struct Dispatcher: Sendable {
     mutating func settle(
         _ outcome: Outcome, _ job: Job, _ body: RawSpan, _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) -> Decision? {
-        var job = job
         switch outcome {
         case .reply(let head, let body): return Decision(head, body: body)
         case .sent: return nil
@@ -153,6 +152,7 @@ struct Dispatcher: Sendable {
             parked.add(ParkedRequests.Entry(job: job, body: body.array, keys: [], isLongPoll: false, due: due))
             return nil
         case .wait(let wait):
+            var job = job
             let deadline = job.call.startedAt.advanced(milliseconds: UInt64(max(wait.ms, 0)))
             guard reaction.now < deadline, !(job.call.isClosing && wait.isLongPoll), job.call.client != .none else {
                 if wait.ms > 0 { counters.waitTimeouts += 1 }

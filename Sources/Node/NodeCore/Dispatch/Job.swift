@@ -22,15 +22,18 @@ struct Job: Sendable {
     var hasWritten = false
     var hasWaited = false
 
+    private static let notAJob = NodeError.notFound("this request cannot wait or be forwarded")
+
     init(_ source: Source, _ call: Call, body: RawSpan) throws(NodeError) {
-        var (handler, parameters) = (Handler?.none, RequestParameters())
         switch source {
-        case .route(let endpoint, let given):
-            if case .service(let own, _) = endpoint.target { (handler, parameters) = (own, given) }
-        case .command(let command): handler = command.handler
+        case .route(let endpoint, let parameters):
+            guard case .service(.parsed(let read), _) = endpoint.target else { throw Self.notAJob }
+            invocation = try read(parameters, body)
+        case .command(let command):
+            guard case .parsed(let read) = command.handler else { throw Self.notAJob }
+            invocation = try read(RequestParameters(), body)
         }
-        guard case .parsed(let read)? = handler else { throw .notFound("this request cannot wait or be forwarded") }
-        (self.source, self.call, invocation) = (source, call, try read(parameters, body))
+        (self.source, self.call) = (source, call)
         // Reject a missing body. It would otherwise be read as `{}`, and a `PUT` that lost its body would remove
         // everything.
         if body.byteCount == 0, case .route(let endpoint, _) = source, endpoint.requiresBody {
@@ -43,8 +46,10 @@ struct Job: Sendable {
         invocation = Continuation(next: next)
     }
 
-    private struct Continuation: Invocation {
+    private final class Continuation: Invocation {
         let next: @Sendable (inout Transaction) throws(NodeError) -> Outcome
+
+        init(next: @escaping @Sendable (inout Transaction) throws(NodeError) -> Outcome) { self.next = next }
 
         var isCoordinated: Bool { false }
         func coordinator(_ tx: inout Transaction) -> Coordinator? { nil }

@@ -12,7 +12,7 @@ package final class Endpoint: Sendable {
         /// The core itself, for requests about the whole node.
         case node(@Sendable (inout NodeCore, Request, _ body: RawSpan, inout Reaction) throws(NodeError) -> Outcome)
         /// An adapter, whose steps the server carries out.
-        case exchange(ExchangeRoute)
+        indirect case exchange(ExchangeRoute)
         /// The server, because the response needs sockets or secrets.
         case server(ServerRoute)
     }

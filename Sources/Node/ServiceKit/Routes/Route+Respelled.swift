@@ -82,9 +82,13 @@ package struct OffsetPage: JSONView {
 }
 
 /// A handler whose responses are changed by `rewrite`.
-private struct Rewritten: Invocation {
+private final class Rewritten: Invocation {
     let native: any Invocation
     let rewrite: @Sendable (JSONValue, inout Reply) -> JSONValue
+
+    init(native: any Invocation, rewrite: @escaping @Sendable (JSONValue, inout Reply) -> JSONValue) {
+        (self.native, self.rewrite) = (native, rewrite)
+    }
 
     var isCoordinated: Bool { native.isCoordinated }
 
@@ -109,8 +113,8 @@ private struct Rewritten: Invocation {
             let rewritten = rewrite(json, &head)
             return .reply(head, body: rewritten.encoded())
         case .wait(var wait):
-            wait.timeout = { [timeout = wait.timeout] in try convert(timeout(), meter) }
-            if let next = wait.next { wait.next = { (tx) throws(NodeError) in try convert(next(&tx), tx.meter) } }
+            wait.timeout = { [timeout = wait.timeout] in try self.convert(timeout(), meter) }
+            if let next = wait.next { wait.next = { (tx) throws(NodeError) in try self.convert(next(&tx), tx.meter) } }
             return .wait(wait)
         case .reply, .sent, .proposed, .restart: return outcome
         }

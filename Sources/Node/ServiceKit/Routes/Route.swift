@@ -25,8 +25,9 @@ package struct Route<Owner: Service & ~Copyable>: Sendable {
         operation = Operation(
             method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
             audit: audit, input: layout, output: Output.self)
+        let strictness = tag.dialect.strictness
         self.handler = .parsed { (parameters, body) throws(NodeError) in
-            let input = try layout.read(parameters, body: body, tag.dialect.strictness)
+            let input = try layout.read(parameters, body: body, strictness)
             return BoundHandler<Owner, Input, Output>(input: input, coordination: coordinated) {
                 service, input, _, tx in
                 guard let audit else { return try handler(&service, input, &tx) }
@@ -49,8 +50,9 @@ package struct Route<Owner: Service & ~Copyable>: Sendable {
             method, path, summary, about: about, tag: tag, needs: needs, traits: traits, statuses: statuses,
             audit: audit, input: layout, output: Output.self)
         operation.body = Operation.Body(schema: Body.jsonType.schema(.request))
+        let strictness = tag.dialect.strictness
         self.handler = .parsed { (parameters, _) throws(NodeError) in
-            let input = try layout.read(parameters, body: RawSpan(), tag.dialect.strictness)
+            let input = try layout.read(parameters, body: RawSpan(), strictness)
             return BoundHandler<Owner, Input, Output>(input: input, coordination: coordinated) {
                 service, input, body, tx in
                 Response(
@@ -270,18 +272,27 @@ package enum Handler: Sendable {
     case direct(DirectHandler)
 }
 
-/// A handler that is bound to the parsed input of one request.
-package protocol Invocation: Sendable {
+/// A handler that is bound to the parsed input of one request. It is a class, because a `Job` with any other existential
+/// is copied by the Swift runtime.
+package protocol Invocation: AnyObject, Sendable {
     var isCoordinated: Bool { get }
     func coordinator(_ tx: inout Transaction) throws(NodeError) -> Coordinator?
     func run(_ body: RawSpan, _ tx: inout Transaction) throws(NodeError) -> Outcome
     func confirm(_ proposal: JSONValue, _ tx: inout Transaction) throws(NodeError) -> Outcome?
 }
 
-private struct BoundHandler<Owner: Service & ~Copyable, Input: JSONRecord, Output: JSONRepresentable>: Invocation {
+private final class BoundHandler<Owner: Service & ~Copyable, Input: JSONRecord, Output: JSONRepresentable>: Invocation {
+    typealias Run = @Sendable (inout Owner, Input, RawSpan, inout Transaction) throws -> Response<Output>
+
     let input: Input
     let coordination: Coordination<Owner, Input, Output>?
-    let handler: @Sendable (inout Owner, Input, RawSpan, inout Transaction) throws -> Response<Output>
+    let handler: Run
+
+    init(input: Input, coordination: Coordination<Owner, Input, Output>?, handler: @escaping Run) {
+        self.input = input
+        self.coordination = coordination
+        self.handler = handler
+    }
 
     var isCoordinated: Bool { coordination != nil }
 
