@@ -43,7 +43,11 @@ struct CompactVectorTests {
     @Test("has the same text if it is encoded directly from a version vector", arguments: [0, 1, 2, 3, 320, 2_000])
     func direct(logs: Int) {
         // Neighbours share seven bytes, and the sequence numbers are long, so the entries have their maximum size.
-        let long = vector((0..<UInt64(logs)).map { (($0 / 2 + 1) << 40 | $0 % 2, 1 << 62 - $0) })
+        var long = VersionVector()
+        for number in 0..<UInt64(logs) {
+            let pair: UInt64 = number / 2 + 1
+            long.advance(ReplicaID(pair << 40 | number & 1), to: UInt64(1 << 62) - number)
+        }
         var out: [UInt8] = []
         CompactVector.encode(long, into: &out)
         #expect(String(decoding: out, as: UTF8.self) == text(CompactVector(long)))
