@@ -267,7 +267,7 @@ final class Cluster {
         let work = node.core!.engine.meter.total
         let wasVoter = node.core!.engine.admission == .voter
         if input.joinsBatch {
-            if node.core!.hasOpenBatch { statistics.add(.batchedInputs) }
+            if node.core?.hasOpenBatch == true { statistics.add(.batchedInputs) }
             var input = input
             if case .sessionText(let id, nil) = input {
                 input = .sessionText(id, Router.standard.command(for: bytes.span.bytes))
