@@ -138,3 +138,19 @@ def test_a_task_for_a_worker_reaches_only_that_worker(cluster):
     assert node.post("/api/tasks", {"description": mark, "created_by": "coder.team.one", "assigned_to": ["coder.team.one"]}).status_code == 201
     assert mark.encode() in worker.until(b"}\r\n")
     assert eve.exchange("") == DONE
+
+
+def test_a_change_of_a_role_applies_to_an_open_connection(cluster):
+    def set_grants(*grants: str):
+        assert cluster[0].request("PUT", "/api/access/roles/changing", json={"grants": ["act agent own", *grants]}).ok
+
+    set_grants("write topic changing")
+    wire = Wire(cluster[0].nats, token(cluster.token("own", "--role", "changing")) | {"name": "label"})
+    wire.exchange("")
+    set_grants("write topic changing", "act agent label")
+    assert wire.exchange(publish("changing")) == DONE
+    set_grants("act agent label")
+    assert REFUSED in wire.exchange(publish("changing"))
+    set_grants("write topic changing", "act agent label")
+    assert wire.exchange(publish("changing")) == DONE
+    assert [it["source"] for it in cluster[0].get("/api/events/topic/changing").json()] == ["label"] * 2

@@ -351,6 +351,25 @@ def test_jetstream_is_not_announced_and_has_no_responders(node, subject):
     assert node.metric("hypha_nats_stored_total") == stored
 
 
+def test_messages_of_all_forms_arrive_unchanged_from_one_batch(node):
+    subject, client = 'forms."é\\', Wire(node.nats)
+    payloads = [b'{"timestamp": "x", "nats": {}}', b"", b'text "\\\n', b"\xff\x00", b"\x01" * 20_000, "e".encode() + "\u0301".encode() * 100, b"7"]
+    blocks = [b"", b"NATS/1.0\r\nce-type: t\r\nA: 1\r\n\r\n", b"NATS/1.0\r\nA:1\r\n\r\n"]
+    messages = [(block, payload) for payload in payloads for block in blocks]
+    client.send(f"SUB {subject} 1\r\n".encode() + b"".join(Wire.publication(subject, payload, headers=block) for block, payload in messages))
+    assert [client.message() for _ in messages] == messages
+
+
+def test_an_event_of_another_client_is_described_by_headers(node):
+    client = Wire(node.nats)
+    client.exchange("SUB described 1\r\n")
+    event = node.emit({"topic": "described", "type": "a\nb", "source": "ada", "correlation_id": "c", "data": 1, "cloudevent": {"id": "own"},
+                       "headers": {"CE-Type": "forged", "ce-id": "forged", "A": ["1", "2"]}})
+    lines = ["NATS/1.0", "ce-specversion: 1.0", "ce-type: a b", "ce-source: ada", "ce-correlationid: c", f"ce-time: {event['timestamp']}",
+             "ce-id: own", "A: 1", "A: 2", "", ""]
+    assert client.message() == ("\r\n".join(lines).encode(), b"1")
+
+
 def test_a_forged_layout_cannot_change_the_data_of_an_event(node):
     client = Wire(node.nats)
     client.exchange("SUB layout 1\r\n")

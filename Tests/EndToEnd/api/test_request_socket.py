@@ -1,6 +1,7 @@
 """HTTP requests on the WebSocket /ws/requests (docs/reference/websocket.md)."""
 
 import json
+import random
 import signal
 
 import pytest
@@ -82,6 +83,23 @@ def test_an_unsuitable_message_is_refused_and_the_connection_continues(one, text
     with Requests(one) as socket:
         assert socket.frame(BINARY, text).next_response().status == status
         assert socket.ask("GET", "/health").headers["Hypha-Request"] == "2"
+
+
+def test_every_damaged_request_gets_one_response(one):
+    generator = random.Random(1)
+    valid = request("POST", "/api/events?ack=local", json.dumps(event("damaged")).encode(), ("Hypha-Agent: ada", "Hypha-Clock: AQ"))
+    with Requests(one) as socket:
+        for number in range(1, 1_001):
+            text = bytearray(valid)
+            start = generator.randrange(len(text))
+            text[start:start + generator.choice([0, 1, 1, 4, 1_000])] = generator.choices(b"\r\n\0\xff :%/?&019aZ", k=generator.randrange(3))
+            response = socket.frame(BINARY, bytes(text)).next_response()
+            assert (response.headers["Hypha-Request"], response.status == 500) == (str(number), False), text
+
+
+def test_a_page_of_another_site_cannot_connect(one):
+    with Wire(one.host, one.http) as wire:
+        assert wire.send(request("GET", "/ws/requests", headers=(*UPGRADE, "Origin: http://evil.example"))).response().status == 403
 
 
 def test_pending_requests_are_limited(one):
