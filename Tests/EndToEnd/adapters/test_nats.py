@@ -353,7 +353,7 @@ def test_jetstream_is_not_announced_and_has_no_responders(node, subject):
 
 def test_messages_of_all_forms_arrive_unchanged_from_one_batch(node):
     subject, client = 'forms."é\\', Wire(node.nats)
-    payloads = [b'{"timestamp": "x", "nats": {}}', b"", b'text "\\\n', b"\xff\x00", b"\x01" * 20_000, "e".encode() + "\u0301".encode() * 100, b"7"]
+    payloads = [b'{"timestamp": "x", "nats": {}}', b"", b'text "\\\n', b"\xff\x00", b"\x01" * 20_000, ("e" + "\u0301" * 100).encode(), b"7"]
     blocks = [b"", b"NATS/1.0\r\nce-type: t\r\nA: 1\r\n\r\n", b"NATS/1.0\r\nA:1\r\n\r\n"]
     messages = [(block, payload) for payload in payloads for block in blocks]
     client.send(f"SUB {subject} 1\r\n".encode() + b"".join(Wire.publication(subject, payload, headers=block) for block, payload in messages))
