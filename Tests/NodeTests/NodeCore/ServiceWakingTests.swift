@@ -112,6 +112,7 @@ struct ServiceWakingTests {
                 world.tick(0)
             }
         }
-        #expect(String(decoding: result?.standardErrorContent ?? [], as: UTF8.self).contains("Forgetful was asleep"))
+        let errors = String(decoding: result?.standardErrorContent ?? [], as: UTF8.self)
+        #expect(errors.contains("Forgetful was asleep"))
     }
 }
