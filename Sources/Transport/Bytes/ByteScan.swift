@@ -136,19 +136,6 @@ extension StaticString {
 }
 
 extension RawSpan {
-    /// Returns whether the bytes contain `text`, which must not be empty.
-    package func contains(_ text: StaticString) -> Bool {
-        withUnsafeBytes { bytes in
-            guard var at = bytes.baseAddress else { return false }
-            let (end, count) = (at + bytes.count, text.utf8CodeUnitCount)
-            while end - at >= count, let found = memchr(at, Int32(text.utf8Start[0]), end - at - count + 1) {
-                if memcmp(found, text.utf8Start, count) == 0 { return true }
-                at = UnsafeRawPointer(found) + 1
-            }
-            return false
-        }
-    }
-
     /// Whether the bytes in `range` are the lower-case HTTP token `text`, in any case. They must be a token too.
     package func equalsIgnoringCase(_ range: Range<Int>, _ text: StaticString) -> Bool {
         extracting(range).withUnsafeBytes { name in

@@ -4,6 +4,8 @@ public enum PercentEncoding {
     ///
     /// Set `plusIsSpace` for query parameters, where HTML forms encode a space as `+`.
     public static func decode(_ bytes: RawSpan, _ range: Range<Int>, plusIsSpace: Bool = false) -> String? {
+        let isPlain = range.allSatisfy { bytes.byte($0) < 128 && bytes.byte($0) != 37 && bytes.byte($0) != 43 }
+        if isPlain { return bytes.text(range) }
         var decoded: [UInt8] = []
         decoded.reserveCapacity(range.count)
         var at = range.lowerBound
