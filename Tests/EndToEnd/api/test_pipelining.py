@@ -63,7 +63,7 @@ def test_the_responses_of_the_server_itself_keep_their_place(secured):
         (call(ada, "GET", "/health"), 200), (call(ada, "GET", "/nowhere"), 404), (call(ada, "OPTIONS", "/api/events"), 204),
         (post(ada, None, "Hypha-Clock: !"), 400), (post(ada, None, "Origin: https://evil.example"), 403),
         (post(Client(cluster[0], "nonsense")), 401), (post(cluster.nobody), 401), (call(ada, "GET", "/clients/hypha.mjs"), 200),
-        (post(ada, None, "Hypha-Agent: bob"), 403),
+        (call(ada, "PUT", "/api/context/global/k", {"value": 1}, "Hypha-Agent: bob"), 403),
     ]
     with connect(ada) as wire:
         wire.send(b"".join(post(ada) * 2 + other for other, _ in others))
