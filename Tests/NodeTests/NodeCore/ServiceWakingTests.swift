@@ -105,6 +105,8 @@ struct ServiceWakingTests {
     func missedWakeUp() async {
         let result = await #expect(processExitsWith: .failure, observing: [\.standardErrorContent]) {
             var world = NodeWorld(router: .adding(Forgetful.self))
+            // The first tick reports the members, which wakes every service.
+            world.tick(0)
             world.put(DocumentKind.ignored.name("first"), [.create], at: 0)
             world.put(DocumentKind.ignored.name("trigger"), [.create], at: 0)
             for round in 0..<ServiceMask.capacity {
