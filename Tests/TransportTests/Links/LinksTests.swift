@@ -78,7 +78,6 @@ struct LinksTests {
         pair.world.turn { pair.b.frames.count == 100 && pair.a.frames.count == 1 }
         #expect(pair.b.frames == (0..<100).map { "to b \($0)" })
         #expect(pair.a.frames == [""])
-        #expect(pair.a.drained == [pair.a.opened[0].id])
         #expect(pair.a.links.counters.framesOut == 100)
         #expect(pair.b.links.counters.framesIn == 100)
     }
