@@ -172,7 +172,7 @@ final class RequestSockets {
         response += headers.bytes
         response.append(constant: "\r\n")
         body.withUnsafeBytes { response += $0 }
-        side.server.send(socket.connection, .binary, response.span.bytes)
+        response.withUnsafeBytes { side.server.send(socket.connection, .binary, $0.bytes) }
 
         side.countResponse(label: request.metricsLabel, status: status, since: request.receivedAt)
         socket.pendingCount -= 1
