@@ -150,7 +150,7 @@ struct ClientBatchTests {
     func refusedAtFullLog() {
         var world = NodeWorld(logBytes: 4 << 10)
         Self.post((1...100).map { Self.event($0) }, in: &world)
-        Self.post(["{"], in: &world)
+        Self.post(["{", "{"], in: &world)
         #expect(world.nodes[0].engine.cluster.log.start > 0)
         let listed = world.send(0, .get("/api/events/scope/s?limit=1000")).list
         #expect(listed.count == world.nodes[0].engine.entryCount)
