@@ -53,8 +53,6 @@ package struct SignalMap: Sendable {
     private var queue = SignalQueue()
     private var minuteHashes = SignalHashes()
     private var nameBytes = 0
-    /// A value that contains an existential is passed by address, instead of being copied for each call.
-    private let staysInPlace: (any Sendable)? = nil
 
     package init(lambda: Double) { self.lambda = lambda }
 

@@ -172,9 +172,6 @@ import CRDT
     private var retentionDueMs: UInt64?
     /// A scratch buffer for the dependencies of the entry being written.
     private var dependencies: [VersionVector.Entry] = []
-    /// A value that contains an existential is passed by address. Without this field, most calls first copy the log's
-    /// hundreds of bytes, and so do those of the types that contain it.
-    private let staysInPlace: (any Sendable)? = nil
 
     package init(me: ReplicaID, retention: Retention) {
         self.me = me
