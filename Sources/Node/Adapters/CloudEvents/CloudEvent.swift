@@ -158,7 +158,9 @@ struct CloudEvent {
             "cloudevent": attributes.removing("specversion", "source", "type"),
         ]).encoded()
         out.removeLast()
-        EventPayload.append(data.span.bytes, as: form ?? .binary, to: &out)
+        var event = BusEventText(continuing: out)
+        EventPayload.append(data.span.bytes, as: form ?? .binary, to: &event)
+        out = event.bytes
         return out + [UInt8(ascii: "}")]
     }
 

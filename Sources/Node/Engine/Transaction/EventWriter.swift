@@ -19,6 +19,15 @@ package struct EventWriter: ~Copyable, EngineView {
         try engine.accept(json, &reaction)
     }
 
+    /// Accepts an event that an adapter has written. The core has not seen it, so this also checks its references to blobs.
+    package mutating func accept(written event: borrowing BusEventText) throws(NodeError) -> AcceptedEvent {
+        let text = event.bytes
+        let json = text.span.bytes
+        try checkReferences(in: json)
+        try engine.checkWritable()
+        return try engine.accept(draft: try engine.busDraft(event.fields, json), json, &reaction)
+    }
+
     /// Accepts one SEMP or bus event.
     ///
     /// - Returns: 201 and the event, or 200 and the event as it was first stored if its id is known.

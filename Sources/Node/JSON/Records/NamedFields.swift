@@ -28,7 +28,10 @@ public struct NamedFields<Name: FieldName>: Sendable {
     public var extras: [(key: JSONScanner.Value, value: JSONScanner.Value)] = []
 
     /// The position of a field; nil if the event lacks it.
-    @inlinable public subscript(name: Name) -> JSONScanner.Value? { known[name.rawValue] }
+    @inlinable public subscript(name: Name) -> JSONScanner.Value? {
+        get { known[name.rawValue] }
+        set { known[name.rawValue] = newValue }
+    }
 
     /// No fields.
     @inlinable public init() {}

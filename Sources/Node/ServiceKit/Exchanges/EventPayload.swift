@@ -43,8 +43,8 @@ package enum EventPayload {
         bytes.withUnsafeBytes { (try? UTF8Span(validating: $0.assumingMemoryBound(to: UInt8.self).span)) != nil }
     }
 
-    /// Appends the fields for a payload to an event's JSON, each after a comma.
-    package static func append(_ payload: RawSpan, as form: Form = .json, to out: inout [UInt8]) {
+    /// Adds the fields for a payload to an event.
+    package static func append(_ payload: RawSpan, as form: Form = .json, to event: inout BusEventText) {
         guard payload.byteCount > 0 else { return }
         let maximumBytes = max(payload.byteCount * 4 / 3, 16 << 10)
         var scanner = JSONScanner(payload, embeddedAt: 1)
@@ -52,25 +52,25 @@ package enum EventPayload {
             let layout = scanner.skipped == 0 ? nil : Whitespace.layout(of: payload.array)
             // The white space is counted twice, because its escape sequences are up to twice as long.
             if payload.byteCount + (layout?.utf8.count ?? 0) + scanner.skipped <= maximumBytes {
-                out.append(constant: ",\"data\":")
-                out.append(copying: payload.extracting(value.range))
-                guard let layout else { return }
-                out.append(constant: ",\"data_whitespace\":")
-                return out.append(json: layout)
+                event.add(.data, value, payload)
+                if let layout { event.add(extra: "data_whitespace", text: layout) }
+                return
             }
         }
-        if form >= .text, isUTF8(payload), CombiningMarks.areFew(in: payload) {
-            let start = out.count
-            out.append(constant: ",\"datacontenttype\":\"text/plain\",\"data\":")
-            let textStart = out.count
-            out.append(UInt8(ascii: "\""))
-            JSONText.escape(payload, into: &out)
-            out.append(UInt8(ascii: "\""))
-            if out.count - textStart <= maximumBytes { return }
-            out.removeLast(out.count - start)
+        if form >= .text, isUTF8(payload), CombiningMarks.areFew(in: payload), fitsAsText(payload, into: maximumBytes) {
+            event.add(extra: "datacontenttype", text: "text/plain")
+            event.add(.data, text: payload)
+        } else {
+            event.add(extra: "data_base64", text: Base64URL.padded(payload.array))
         }
-        out.append(constant: ",\"data_base64\":")
-        out.append(json: Base64URL.padded(payload.array))
+    }
+
+    private static func fitsAsText(_ text: RawSpan, into maximumBytes: Int) -> Bool {
+        // An escape has at most six bytes.
+        if 6 * text.byteCount + 2 <= maximumBytes { return true }
+        var escaped: [UInt8] = []
+        JSONText.escape(text, into: &escaped)
+        return escaped.count + 2 <= maximumBytes
     }
 
     /// Appends the payload of an event to `out`, and returns its form; nil if the event has none.

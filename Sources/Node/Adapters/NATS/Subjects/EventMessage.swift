@@ -61,7 +61,7 @@ struct EventMessage {
             return false
         }
         // A client chooses the topic of its event, and must not reach these subjects with it.
-        if bytes.starts(with: "$HYPHA.".utf8) || bytes.starts(with: "_INBOX.".utf8) { return false }
+        if bytes.starts(with: Subjects.nodePrefix) || bytes.starts(with: Subjects.inbox) { return false }
         if !appendOriginalHeaders(of: view, fields, json) { appendHeaders(describing: view, fields, json) }
         finish(subject) { EventPayload.restore(fields.payload, json, into: &$0) }
         parts.restriction = view.isChatReview(json) ? .chatReview : view.isDeadLetter(json) ? .deadLetter : nil
@@ -100,27 +100,27 @@ struct EventMessage {
         /// Scans a stored bus event up to its `timestamp`, which follows the client's fields. Returns the parts of its
         /// view that a message needs.
         mutating func scan(_ json: RawSpan) throws(JSONError) -> EventView? {
-            var id: UUID?
-            var (topic, type, source, correlation) = (0..<0, 0..<0, 0..<0, 0..<0)
             var scanner = JSONScanner(json, isStored: true)
+            @inline(__always) func expect(_ key: StaticString) throws(JSONError) -> Range<Int>? {
+                guard scanner.skip(key: key, json) != nil else { return nil }
+                return try scanner.value(json).inner
+            }
             try scanner.enterObject(json)
+            // `BusDraft.render` writes these first, in this order.
+            guard let idText = try expect("id"), let id = UUID(json.extracting(idText)),
+                let topic = try expect("topic"),
+                let type = try expect("type"), let source = try expect("source")
+            else { return nil }
+            let correlation = try expect("correlation_id") ?? 0..<0
             while timestamp.isEmpty, let key = try scanner.nextKey(json) {
                 let value = try scanner.value(json)
                 payload.note(key, value, json)
-                if value.kind == .string {
-                    if JSONText.matches(key, "id", json) { id = UUID(json.extracting(value.inner)) }
-                    if JSONText.matches(key, "topic", json) { topic = value.inner }
-                    if JSONText.matches(key, "type", json) { type = value.inner }
-                    if JSONText.matches(key, "source", json) { source = value.inner }
-                    if JSONText.matches(key, "correlation_id", json) { correlation = value.inner }
-                    if JSONText.matches(key, "timestamp", json) { timestamp = value.inner }
-                } else if value.kind == .object {
-                    if JSONText.matches(key, "nats", json) { nats = value.range }
-                    if JSONText.matches(key, "headers", json) { headers = value.range }
-                    if JSONText.matches(key, "cloudevent", json) { cloudEvent = value.range }
-                }
+                if value.kind == .string, JSONText.matches(key, "timestamp", json) { timestamp = value.inner }
+                guard value.kind == .object else { continue }
+                if JSONText.matches(key, "nats", json) { nats = value.range }
+                if JSONText.matches(key, "headers", json) { headers = value.range }
+                if JSONText.matches(key, "cloudevent", json) { cloudEvent = value.range }
             }
-            guard let id, !topic.isEmpty else { return nil }
             return EventView(
                 id: id, kind: .bus, typeText: type, address: topic, agent: source, correlation: correlation)
         }
@@ -204,9 +204,8 @@ struct EventMessage {
 
     // MARK: - From a client
 
-    /// Appends the JSON of the bus event that a message becomes. The headers `ce-type` and `ce-source` set its type and
-    /// source. The default `source` is canonical text.
-    static func appendEvent(of message: SubjectMessage, _ bytes: RawSpan, source: [UInt8], to out: inout [UInt8])
+    /// Writes the bus event that a message becomes. The headers `ce-type` and `ce-source` set its type and source.
+    static func write(_ message: SubjectMessage, _ bytes: RawSpan, source: String, to event: inout BusEventText)
         throws(NodeError)
     {
         let subject = bytes.extracting(message.subject)
@@ -215,33 +214,22 @@ struct EventMessage {
         var headers = PublishedHeaders()
         if !message.headers.isEmpty { try headers.read(bytes.extracting(message.headers).array) }
 
-        out.append(constant: "{\"topic\":\"")
-        JSONText.escape(subject, into: &out)
-        if let type = headers.type {
-            out.append(constant: "\",\"type\":")
-            out.append(json: type)
-            out.append(constant: ",\"source\":\"")
-        } else {
-            out.append(constant: "\",\"type\":\"message\",\"source\":\"")
+        event.restart()
+        event.add(.topic, text: subject)
+        event.add(.type, text: headers.type ?? "message")
+        event.add(.source, text: headers.source ?? source)
+        if let readable = headers.readable { event.add(extra: "headers") { readable.write(into: &$0) } }
+        EventPayload.append(bytes.extracting(message.payload), to: &event)
+        event.add(extra: "nats") { out in
+            guard let exact = headers.base64 else { return out.append(constant: "{}") }
+            JSONValue.object([("headers_base64", .string(exact))]).write(into: &out)
         }
-        out += headers.source ?? source
-        out.append(UInt8(ascii: "\""))
-        if let readable = headers.readable {
-            out.append(constant: ",\"headers\":")
-            readable.write(into: &out)
-        }
-        EventPayload.append(bytes.extracting(message.payload), to: &out)
-        guard let exact = headers.base64 else { return out.append(constant: ",\"nats\":{}}") }
-        out.append(constant: ",\"nats\":{\"headers_base64\":")
-        out.append(json: exact)
-        out.append(constant: "}}")
+        event.finish()
     }
 
     /// The parts of an event that come from the headers of a client's message.
     private struct PublishedHeaders {
-        var type: String?
-        /// Canonical text.
-        var source: [UInt8]?
+        var type: String?, source: String?
         var readable: JSONValue?
         /// The block, if `readable` does not reproduce it.
         var base64: String?
@@ -252,7 +240,7 @@ struct EventMessage {
             guard sources.allSatisfy({ $0.isSame(as: sources[0]) }) else {
                 throw .invalid("the header ce-source has different values; send one")
             }
-            source = sources.first.map { JSONText.canonical($0) }
+            source = sources.first
             type = parsed.values("ce-type").first { (1...Name.maximumBytes).contains($0.utf8.count) }
             if block.count <= EventMessage.maximumReadableHeaderBytes, !parsed.fields.isEmpty {
                 readable = EventMessage.object(of: parsed)

@@ -43,7 +43,7 @@ extension Subjects {
     private static let maximumUnsent = 8 << 20
     /// How long after startup older events are filtered out. The limit keeps a wrong clock from hiding events forever.
     private static let startupMs: UInt64 = 30_000
-    private static let inbox = Array("_INBOX.".utf8)
+    static let inbox = Array("_INBOX.".utf8)
 
     /// Returns the receivers of a subject, from the cache if possible. Wildcards do not match the first two segments of
     /// `_INBOX.` and `$HYPHA.` subjects, so a subscriber has to name them explicitly.
@@ -306,7 +306,7 @@ extension Subjects {
     /// Delivers an event to local subscribers. Every node has the event in its log, so it is forwarded only for queue
     /// groups, and only the node that accepted the event serves those.
     private mutating func show(_ position: Int, _ message: inout EventMessage, _ tx: inout Transaction) {
-        guard tx.events.holds(position), tx.events.read(at: position, for: .node, { message.read(event: $0) }) == true
+        guard tx.events.read(at: position, for: .node, { message.read(event: $0) }) == true
         else { return }
         show(message, position, &tx)
         guard message.kind == .semp else { return }
@@ -335,11 +335,8 @@ extension Subjects {
     mutating func store(
         _ message: SubjectMessage, _ bytes: RawSpan, from sender: Sender, _ tx: inout Transaction
     ) throws(NodeError) {
-        eventText.removeAll(keepingCapacity: eventText.capacity <= 64 << 10)
-        try EventMessage.appendEvent(of: message, bytes, source: sender.source, to: &eventText)
-        let text = eventText
-        try tx.posting.checkReferences(in: text.span.bytes)
-        let accepted = try tx.posting.accept(text.span.bytes)
+        try EventMessage.write(message, bytes, source: sender.source, to: &eventText)
+        let accepted = try tx.posting.accept(written: eventText)
         counters.stored += 1
         if let session = sender.silent, let position = accepted.position { silent[position] = session }
     }

@@ -42,15 +42,15 @@ package struct Subjects: Service, ~Copyable {
     struct Sender: Sendable {
         let session: SessionID
         let settings: SubjectClient
-        /// The default source of its events, as canonical text.
-        let source: [UInt8]
+        /// The default source of its events.
+        let source: String
 
         /// The client is `tx.caller`.
         init(_ session: SessionID, _ settings: SubjectClient, _ tx: borrowing Transaction) {
             (self.session, self.settings) = (session, settings)
             // To NATS clients the name of a connection is only a label, so it needs no grant.
             let name = settings.name.flatMap { tx.caller.isOperator || tx.may(.act, .agent, Name($0)) ? $0 : nil }
-            source = JSONText.canonical(name ?? tx.caller.agent?.text ?? settings.name ?? "nats")
+            source = name ?? tx.caller.agent?.text ?? settings.name ?? "nats"
         }
 
         /// Its session, if it has turned `echo` off.
@@ -108,8 +108,8 @@ package struct Subjects: Service, ~Copyable {
     var news: [Int] = []
     /// By log position: the publisher of a waiting event, if it has turned echo off.
     var silent: [Int: SessionID] = [:]
-    /// The JSON of the event that is being stored.
-    var eventText: [UInt8] = []
+    /// The buffer for the event that is being stored.
+    var eventText = BusEventText()
     /// The work budget for the commands of the current input.
     private var slice = Meter.Slice.empty
     /// The round-robin counter for queue groups.
