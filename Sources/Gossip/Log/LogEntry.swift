@@ -103,6 +103,11 @@ package struct LogEntry: Sendable {
         return range
     }
 
+    /// The kind of an entry; nil if it is empty. Reads the first byte only.
+    package static func kind(of entry: RawSpan) -> EntryKind? {
+        entry.isEmpty ? nil : EntryKind(rawValue: entry.unsafeLoad(as: UInt8.self) & ~(joinsBit | byBit))
+    }
+
     /// Whether an entry belongs to the same request as the one before it in its log. Reads the first byte only.
     static func joinsPrevious(_ entry: RawSpan) -> Bool {
         entry.byteCount > 0 && entry.unsafeLoad(fromByteOffset: 0, as: UInt8.self) & joinsBit != 0

@@ -156,21 +156,8 @@ final class Shell {
             }
         }
         noteAdmission()
-        loop.onTurnEnd = { [unowned self, isDurable = store != nil] _ in
-            noteAdmission()
-            announcePresence()
-            announceRoster()
-            announcePrices()
-            announceUsage()
-            clients.accounts.endBatch()
-            guard isDurable else { return }
-            feed(.turnEnded)
-            for tenant in tenants.instances.values { feed(.turnEnded, to: tenant) }
-        }
-        loop.add(
-            LateInputs { [unowned self] in
-                own.isUnfinished || !tenants.isEmpty && tenants.instances.values.contains { $0.isUnfinished }
-            })
+        loop.onTurnEnd = { [unowned self] _ in endTurn() }
+        loop.add(LateInputs { [unowned self] in hasUnfinishedCore })
         loop.onWake = { [unowned self] in
             blobResources.connections.startDials(links)
             for instance in instances { takeDiskResults(of: instance) }
@@ -486,6 +473,25 @@ final class Shell {
         if case .tick = input { instance.wake = .max }
         instance.handle(input, bytes, at: loop.now)
         carryOut(instance)
+    }
+
+    /// Ends the cores' batches and commits their writes, after all ready sockets have been read.
+    private func endTurn() {
+        noteAdmission()
+        announcePresence()
+        announceRoster()
+        announcePrices()
+        announceUsage()
+        clients.accounts.endBatch()
+        guard own.store != nil else { return }
+        if own.isInTurn { feed(.turnEnded) }
+        for tenant in tenants.instances.values where tenant.isInTurn { feed(.turnEnded, to: tenant) }
+    }
+
+    private var hasUnfinishedCore: Bool {
+        if own.isUnfinished { return true }
+        for tenant in tenants.instances.values where tenant.isUnfinished { return true }
+        return false
     }
 
     /// Passes a client's input to the core of its tenant, and executes its effects.

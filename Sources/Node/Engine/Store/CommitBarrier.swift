@@ -71,7 +71,7 @@ struct CommitBarrier: Sendable {
             if mayPass(effect), !wouldOvertake(effect, waitingBefore: kept) {
                 reaction.append(effect, waiting.bytes)
             } else {
-                waiting.list[kept] = effect
+                if kept < at { waiting.list[kept] = effect }
                 kept += 1
             }
         }

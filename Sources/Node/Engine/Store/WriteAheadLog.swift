@@ -192,13 +192,14 @@ struct WriteAheadLog: Sendable {
         let start = Record.begin(.head, into: &bytes)
         head.encode(into: &bytes)
         Record.end(start, of: number, base: 0, into: &bytes)
-        append(Commit(number: commits, lastTime: lastTime), base: 0, into: &bytes)
+        Self.append(Commit(number: commits, lastTime: lastTime), to: number, base: 0, into: &bytes)
         base = UInt64(bytes.count)
         opening = bytes
         counters.segments += 1
     }
 
-    private func append(_ commit: Commit, base: UInt64, into bytes: inout [UInt8]) {
+    /// This is static because a method would hold a second reference to `buffer`, which would then be copied.
+    private static func append(_ commit: Commit, to number: UInt64, base: UInt64, into bytes: inout [UInt8]) {
         let start = Record.begin(.commit, into: &bytes)
         commit.encode(into: &bytes)
         Record.end(start, of: number, base: base, into: &bytes)
@@ -244,7 +245,7 @@ struct WriteAheadLog: Sendable {
         }
         self.lastTime = max(self.lastTime, lastTime)
         commits += 1
-        append(Commit(number: commits, lastTime: self.lastTime), base: base, into: &buffer)
+        Self.append(Commit(number: commits, lastTime: self.lastTime), to: number, base: base, into: &buffer)
         let bytes = buffer
         buffer = []
         // Leave room to spare, because a buffer that grows is copied.

@@ -56,7 +56,7 @@ package enum EventKind: UInt8, CaseIterable, BitwiseCopyable, Sendable {
 
     /// Whether an entry of a log holds an event that only some agents may see.
     static func isPrivate(entry: RawSpan) -> Bool {
-        (try? LogEntry(entry)).flatMap { EventKind($0.kind) }?.isPrivate ?? false
+        LogEntry.kind(of: entry).flatMap { EventKind($0) }?.isPrivate ?? false
     }
 
     /// Detects the kind of a stored event from the field that follows the id.
