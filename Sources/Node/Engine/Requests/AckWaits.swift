@@ -176,11 +176,15 @@ package struct AckWaits: Sendable {
         return looked != reportCount
     }
 
-    /// Removes and returns the waiters that have reached their goal. `nodes` counts the nodes that have a write, and
-    /// tells whether one may have skipped it. That node can still count for later writes.
+    /// Removes and returns the waiters that have reached their goal. `holders` returns the nodes that have a write's blobs.
+    ///
+    /// A node that may have skipped a write does not count for it, but can still count for later ones.
     mutating func takeReached(
-        _ count: (Waiter) -> (nodes: Int, maySkip: Bool)
+        by tally: CopyTally, in replication: Replication, holders: (BlobTicket) -> Set<ReplicaID>
     ) -> [(waiter: Waiter, nodes: Int)] {
+        func count(_ waiter: Waiter) -> (nodes: Int, maySkip: Bool) {
+            tally.count(waiter.entries, waiter.events, waiter.goal, among: waiter.blobs.map(holders), in: replication)
+        }
         var reached: [(waiter: Waiter, nodes: Int)] = []
         for i in lanes.indices {
             var isOrdered = lanes[i].log != nil

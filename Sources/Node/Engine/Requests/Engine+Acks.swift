@@ -204,9 +204,8 @@ extension Engine {
         let memberChanges = cluster.memberChanges + (settings.hosts?.version ?? 0)
         if acks.hasChanged(cluster.replication.reportCount + UInt64(memberChanges) + blobs.copies.version) {
             let tally = currentTally()
-            let reached = acks.takeReached { waiter in
-                let eligible = waiter.blobs.map { blobs.holders($0, me: settings.replica) ?? [] }
-                return tally.count(waiter.entries, waiter.events, waiter.goal, among: eligible, in: cluster.replication)
+            let reached = acks.takeReached(by: tally, in: cluster.replication) {
+                blobs.holders($0, me: settings.replica) ?? []
             }
             for (waiter, nodes) in reached {
                 if let ticket = waiter.blobs { blobs.copies.outgoing[ticket] = nil }

@@ -23,6 +23,8 @@ struct PipelinedReplies: Sendable {
         var sent: UInt16 = 0
         /// The replies that are ready early, by place.
         var stored: [UInt16: Stored] = [:]
+
+        mutating func reserve() -> UInt16 { exchange(&reserved, with: reserved &+ 1) }
     }
 
     /// Has a queue only for connections with an unsent reply.
@@ -34,46 +36,51 @@ struct PipelinedReplies: Sendable {
 
     /// Returns the next place in a connection's queue. A reply with that place must follow, unless the queue is removed.
     mutating func reserve(_ id: RequestID, for owner: Owner) -> UInt16 {
-        let place = queues[id]?.reserved ?? 0
-        queues[id, default: Queue(owner: owner)].reserved = place &+ 1
-        return place
+        queues[id, default: Queue(owner: owner)].reserve()
     }
 
-    /// Puts the replies among the effects from `start` on in order.
+    /// Puts the replies among the effects from `start` on in order. One that is early is removed from the effects and
+    /// stored, and returns directly after its predecessor.
     mutating func order(from start: Int, _ pool: inout RequestPool, _ reaction: inout Reaction) {
-        guard let first = reaction.effects[start...].firstIndex(where: { if case .reply = $0 { true } else { false } })
-        else { return }
-        let effects = Array(reaction.effects[first...])
-        reaction.effects.removeSubrange(first...)
-        for effect in effects {
-            reaction.effects.append(effect)
-            guard case .reply(let id, let reply, _) = effect, queues[id] != nil else { continue }
-            // The queue exists, and keeps its owner.
-            complete(reply.place ?? reserve(id, for: .anonymous), &pool, &reaction)
+        var at = start
+        while at < reaction.effects.count {
+            guard case .reply(let id, let reply, let body) = reaction.effects[at], let queue = queues.index(forKey: id)
+            else {
+                at += 1
+                continue
+            }
+            let place = reply.place ?? queues.values[queue].reserve()
+            guard place == queues.values[queue].sent else {
+                reaction.effects.remove(at: at)
+                let early = Stored(
+                    reply: reply, tokens: Array(reaction.bytes[reply.tokens.range]), body: Array(reaction.bytes[body]))
+                pool.add(0, bytes: early.byteCount, to: queues.values[queue].owner)
+                queues.values[queue].stored[place] = early
+                continue
+            }
+            at += 1
+            queues.values[queue].sent &+= 1
+            if !queues.values[queue].stored.isEmpty {
+                let next = Self.takeNext(of: id, from: &queues.values[queue], &pool, &reaction)
+                reaction.effects.insert(contentsOf: next, at: at)
+                at += next.count
+            }
+            if queues.values[queue].sent == queues.values[queue].reserved { queues.remove(at: queue) }
         }
     }
 
-    /// Assigns the last effect, which must be a reply, to its place. If it is next in order, the stored replies that
-    /// waited for it are appended. Otherwise it is removed from the effects and stored.
-    private mutating func complete(_ place: UInt16, _ pool: inout RequestPool, _ reaction: inout Reaction) {
-        guard case .reply(let id, let reply, let body)? = reaction.effects.last,
-            var queue = queues.removeValue(forKey: id)
-        else { return assertionFailure("a place is completed without a reply or without a queue") }
-        if place == queue.sent {
+    /// Removes and returns the stored replies whose turn has come. Their bytes are appended to the reaction.
+    private static func takeNext(
+        of id: RequestID, from queue: inout Queue, _ pool: inout RequestPool, _ reaction: inout Reaction
+    ) -> [Effect] {
+        var replies: [Effect] = []
+        while let next = queue.stored.removeValue(forKey: queue.sent) {
             queue.sent &+= 1
-            while let next = queue.stored.removeValue(forKey: queue.sent) {
-                queue.sent &+= 1
-                pool.add(0, bytes: -next.byteCount, to: queue.owner)
-                Engine.give(id, next.reply, tokens: next.tokens, &reaction) { $0 += next.body }
-            }
-        } else {
-            reaction.effects.removeLast()
-            let early = Stored(
-                reply: reply, tokens: Array(reaction.bytes[reply.tokens.range]), body: Array(reaction.bytes[body]))
-            pool.add(0, bytes: early.byteCount, to: queue.owner)
-            queue.stored[place] = early
+            pool.add(0, bytes: -next.byteCount, to: queue.owner)
+            Engine.give(id, next.reply, tokens: next.tokens, &reaction) { $0 += next.body }
+            replies.append(reaction.effects.removeLast())
         }
-        if queue.sent != queue.reserved { queues[id] = queue }
+        return replies
     }
 
     /// Drops the queue of a client that is gone.

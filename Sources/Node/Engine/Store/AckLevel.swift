@@ -21,22 +21,31 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
 
     /// Parses `local`, `peer`, a positive number, `majority`, or `mem:` followed by a number.
     package init?(_ text: String) {
-        func number(_ digits: Substring) -> Int? {
-            guard digits.utf8.allSatisfy({ (48...57).contains($0) }) else { return nil }
-            return Int(digits).flatMap { (1...Self.maximum).contains($0) ? $0 : nil }
-        }
-        switch text {
-        case "local": self = .local
-        case "peer": self = .peer
-        case "majority": self = .majority
-        default:
-            if text.hasPrefix("mem:"), let count = number(text.dropFirst(4)) {
-                self = .memory(count)
-            } else if let count = number(text[...]) {
-                self = count == 1 ? .local : .disks(count)
-            } else {
-                return nil
+        if let count = Self.count(in: text, after: "mem:") {
+            self = .memory(count)
+        } else if let count = Self.count(in: text, after: "") {
+            self = count == 1 ? .local : .disks(count)
+        } else {
+            switch text {
+            case "local": self = .local
+            case "peer": self = .peer
+            case "majority": self = .majority
+            default: return nil
             }
+        }
+    }
+
+    /// The number of nodes in a text that consists of a prefix and decimal digits.
+    private static func count(in text: String, after prefix: StaticString) -> Int? {
+        var text = text
+        return text.withUTF8 { bytes in
+            guard prefix.withUTF8Buffer({ bytes.starts(with: $0) }) else { return nil }
+            var count = 0
+            for byte in bytes[prefix.utf8CodeUnitCount...] {
+                guard (48...57).contains(byte), count <= maximum else { return nil }
+                count = count * 10 + Int(byte - 48)
+            }
+            return (1...maximum).contains(count) ? count : nil
         }
     }
 
@@ -45,9 +54,9 @@ package enum AckLevel: Equatable, Sendable, CustomStringConvertible {
         switch self {
         case .local: "local"
         case .peer: "peer"
-        case .disks(let count): "\(count)"
+        case .disks(let count): String(count)
         case .majority: "majority"
-        case .memory(let count): "mem:\(count)"
+        case .memory(let count): "mem:" + String(count)
         }
     }
 }

@@ -616,7 +616,7 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     private func add(_ headers: Reply.Headers, for connection: ConnectionID) {
         if headers.namesAccount == true { addAccount(of: connection, to: &lines) }
-        if let ack = headers.ack { lines.add("Hypha-Ack", "\(ack)") }
+        if let ack = headers.ack { lines.add("Hypha-Ack", ack.description) }
         if let tick = headers.tick { lines.add("Hypha-Tick", "\(tick)") }
         if let stamp = headers.stamp { lines.add("Hypha-Stamp", "\(stamp)") }
         if let tag = headers.tag { lines.add("ETag", "\"\(tag)\"") }

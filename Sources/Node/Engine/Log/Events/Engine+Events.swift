@@ -242,8 +242,9 @@ extension Engine {
     {
         let stored = cluster.log.body(at: position, from: 0)
         let entry = stored.span.bytes
-        guard let (view, outcome) = insert(entry, body, at: stamp) else { return }
-        apply(view, entry.extracting(body), at: position, outcome, &reaction)
+        let json = entry.extracting(body)
+        guard let view = EventView(json) else { return skipMalformedEvent() }
+        apply(view, json, at: position, insert(view, entry, body, at: stamp), &reaction)
     }
 
     /// Applies an indexed event to the signals and rankings, delivers it to subscribers, and reports it to the services.
@@ -269,7 +270,9 @@ extension Engine {
     /// of the event, it corrects the signals so that only the canonical copy (the earliest) counts.
     mutating func indexOnly(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         let stored = cluster.log.body(at: position, from: 0)
-        guard let (view, outcome) = insert(stored.span.bytes, body, at: stamp) else { return }
+        let entry = stored.span.bytes
+        guard let view = EventView(entry.extracting(body)) else { return skipMalformedEvent() }
+        let outcome = insert(view, entry, body, at: stamp)
         note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         guard let outcome else { return }
         listCopies(of: position)
@@ -282,23 +285,24 @@ extension Engine {
     mutating func indexAndFold(_ position: Int, _ body: Range<Int>, at stamp: HybridTimestamp) {
         let stored = cluster.log.body(at: position, from: 0)
         let entry = stored.span.bytes
-        guard let (view, outcome) = insert(entry, body, at: stamp) else { return }
-        note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         let json = entry.extracting(body)
+        guard let view = EventView(json) else { return skipMalformedEvent() }
+        let outcome = insert(view, entry, body, at: stamp)
+        note(.event(AppliedEvent(position: position, view: view, isLive: false)))
         if let outcome { settle(outcome, with: position) } else { applyToSignals(view, json, at: position) }
         applyToRankings(view, json, at: position)
     }
 
-    /// Adds the next entry of the log to the index. Returns nil if its `body` is no valid event.
+    private mutating func skipMalformedEvent() {
+        index.skip()
+        counters.malformedEvents += 1
+    }
+
+    /// Adds the next entry of the log, whose `body` is this event, to the index.
     private mutating func insert(
-        _ entry: RawSpan, _ body: Range<Int>, at stamp: HybridTimestamp
-    ) -> (view: EventView, outcome: EventIndex.Outcome?)? {
+        _ view: EventView, _ entry: RawSpan, _ body: Range<Int>, at stamp: HybridTimestamp
+    ) -> EventIndex.Outcome? {
         let (position, json) = (index.end, entry.extracting(body))
-        guard let view = EventView(json) else {
-            index.skip()
-            counters.malformedEvents += 1
-            return nil
-        }
         let hasDeletions = history.rules.lastDeletion > 0
         let deleted = hasDeletions ? history.rules.deletionTime(view.id, view.kind, json.extracting(view.address)) : 0
         if deleted > 0, stamp.time > deleted {
@@ -311,7 +315,7 @@ extension Engine {
             index.delete(position, freesID: false)
         }
         if view.mayReferToBlobs(json) { countReferences(ofEventAt: position) }
-        return (view, outcome)
+        return outcome
     }
 
     /// Corrects the signals after a duplicate event has arrived. Only the copy with the lowest timestamp (the canonical
