@@ -85,14 +85,16 @@ final class CopyTally: Sendable {
         _ entries: VersionVector, _ events: RequiredEvents, _ goal: AckWaits.Goal, among eligible: Set<ReplicaID>?,
         in replication: Replication, _ body: (ReplicaID) -> Void
     ) -> Bool {
-        var maySkip = false
-        func consider(_ node: ReplicaID, isDurable: Bool, _ skipped: SkippedEntries) {
-            guard isDurable || !goal.countsDisks, eligible?.contains(node) ?? true else { return }
-            if events.isAffected(by: skipped, entries) { maySkip = true } else { body(node) }
+        func isEligible(_ node: ReplicaID, isDurable: Bool) -> Bool {
+            (isDurable || !goal.countsDisks) && (eligible?.contains(node) ?? true)
         }
-        consider(me.replica, isDurable: me.isDurable, replication.log.skipped)
+        var maySkip = false
+        if isEligible(me.replica, isDurable: me.isDurable) {
+            if events.isAffected(by: replication.log.skipped, entries) { maySkip = true } else { body(me.replica) }
+        }
         replication.eachReader(of: entries) { reader in
-            if isExpected(reader.peer) { consider(reader.peer, isDurable: reader.isDurable, reader.skipped) }
+            guard isExpected(reader.peer), isEligible(reader.peer, isDurable: reader.isDurable) else { return }
+            if events.isAffected(by: reader.skipped, entries) { maySkip = true } else { body(reader.peer) }
         }
         return maySkip
     }

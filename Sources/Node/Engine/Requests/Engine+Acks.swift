@@ -119,7 +119,10 @@ extension Engine {
         _ goal: AckWaits.Goal, _ entries: VersionVector, _ events: RequiredEvents, for owner: Owner,
         _ reaction: inout Reaction
     ) {
-        guard case .reply(let id, var reply, let body)? = reaction.effects.last, reply.status < 300 else { return }
+        let last = reaction.effects.count - 1
+        guard last >= 0, case .reply(let id, var reply, let body) = reaction.effects[last], reply.status < 300 else {
+            return
+        }
         reaction.effects.removeLast()
         let nodes = countCopies(of: entries, events, goal)
         guard nodes < goal.needed else {
