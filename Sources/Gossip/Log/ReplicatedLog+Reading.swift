@@ -6,9 +6,8 @@ extension ReplicatedLog {
     package func vector(through position: Int) -> VersionVector {
         guard position + 1 < end else { return vector }
         var vector = VersionVector()
-        for entry in self.vector.entries {
-            guard let slot = knownSlot(of: entry.replica) else { continue }
-            vector.advance(entry.replica, to: head(of: slot, through: position))
+        for slot in logs.indices where logs[slot].isNamed {
+            vector.advance(logs[slot].replica, to: head(of: slot, through: position))
         }
         return vector
     }
@@ -61,7 +60,8 @@ extension ReplicatedLog {
         var (low, high) = (positions.start, positions.end)
         guard low < high, positions[high - 1] > position else { return UInt64(high - 1) }
         // Binary search. If all stored entries come after `position`, the result is the last entry that retention has
-        // dropped.
+        // dropped. The cursors of live events are near the end, where few entries can come after `position`.
+        low = max(low, high - (end - position))
         while low < high {
             let middle = (low + high) / 2
             if positions[middle] <= position { low = middle + 1 } else { high = middle }
