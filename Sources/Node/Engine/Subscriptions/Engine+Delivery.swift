@@ -6,7 +6,7 @@ import JSON
 extension Engine {
     /// Sends a newly applied event to the matching subscribers. Events of private kinds are delivered by services.
     mutating func deliver(_ event: EventView, _ json: RawSpan, at position: Int, _ reaction: inout Reaction) {
-        guard fanOut.stoppedAt == nil, holds(position) else { return }
+        guard fanOut.stoppedAt == nil, !index.isDeleted(position) else { return }
         var channels = exchange(&fanOut.channels, with: [])
         let (steps, isReview) = findChannels(for: event, json, into: &channels)
         if fanOut.admit(eventAt: position, bytes: json.byteCount, channels: channels.count, matchingSteps: steps),
@@ -84,7 +84,9 @@ extension Engine {
     }
 
     /// The cursor that covers all entries up to and including a position.
-    mutating func cursorText(through position: Int) -> [UInt8] { cursors.text(through: position, in: cluster.log) }
+    @inline(never) mutating func cursorText(through position: Int) -> [UInt8] {
+        cursors.text(through: position, in: cluster.log)
+    }
 
     /// The cursor of a session: the position of live delivery, or for a resuming session the last event sent to it.
     mutating func cursorText(of session: SessionID) -> [UInt8] {

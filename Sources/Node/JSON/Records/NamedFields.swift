@@ -20,7 +20,7 @@ extension FieldName {
 }
 
 /// The positions of an event's fields in its JSON. Accepting an event and reading it share this scan.
-public struct NamedFields<Name: FieldName>: Sendable {
+@frozen public struct NamedFields<Name: FieldName>: Sendable {
     @usableFromInline var known: InlineArray<16, JSONScanner.Value?> = .init(repeating: nil)
     /// The offset of the key `timestamp`. In an event that a node wrote, the client's fields end there.
     public var timestampKey = 0

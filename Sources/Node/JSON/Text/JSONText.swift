@@ -275,14 +275,18 @@ extension ByteAppender {
     /// Appends a whole number: at most 20 bytes.
     @inlinable public mutating func append(json number: UInt64) {
         var (digits, bound) = (1, UInt64(10))
+        while digits < 16, number >= bound &* 1_000 { (digits, bound) = (digits &+ 4, bound &* 10_000) }
         while digits < 20, number >= bound { (digits, bound) = (digits &+ 1, bound &* 10) }
         append(exactly: digits) { room in
             var (rest, at) = (number, digits)
-            while at > 0 {
-                at &-= 1
-                room.storeBytes(of: UInt8(truncatingIfNeeded: 48 &+ rest % 10), toByteOffset: at, as: UInt8.self)
-                rest /= 10
+            while at > 1 {
+                at &-= 2
+                let pair = UInt16(truncatingIfNeeded: rest % 100)
+                let text = pair / 10 | (pair % 10) << 8 | 0x3030
+                room.storeBytes(of: text.littleEndian, toByteOffset: at, as: UInt16.self)
+                rest /= 100
             }
+            if at == 1 { room.storeBytes(of: UInt8(truncatingIfNeeded: 48 &+ rest), as: UInt8.self) }
         }
     }
 

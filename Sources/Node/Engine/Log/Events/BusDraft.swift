@@ -2,14 +2,17 @@ import CRDT
 import JSON
 
 /// The fields of a bus event.
-package enum BusField: Int, FieldName {
+///
+/// It is public so that every module can inline it. Each module that scans events compiles a copy of `BusFields.read`,
+/// and the linker keeps any one of them.
+public enum BusField: Int, FieldName {
     case id, topic, type, source, correlationID, responseEvent, responseTopic, data
     // The node sets the remaining fields.
     case timestamp, origin, replica, seq, stamp
 
-    package static let subject: StaticString = "an event"
+    @inlinable public static var subject: StaticString { "an event" }
 
-    @inline(__always) package var word: StaticString {
+    @inlinable @inline(__always) public var word: StaticString {
         switch self {
         case .id: "id"
         case .topic: "topic"

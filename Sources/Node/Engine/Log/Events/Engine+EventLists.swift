@@ -149,9 +149,12 @@ extension Engine {
         throws(NodeError)
     {
         let event = bytes.extracting(range)
+        // The other events probably have the size and the kind of the first one.
+        var expected: Int { min(bytes.byteCount / range.count + 1, Self.maximumListedEvents) }
         if fields.isBus {
             let draft = try busDraft(fields.bus, event)
             if draft.id != nil { drafts.hasIDs = true }
+            if drafts.bus.isEmpty { drafts.bus.reserveCapacity(expected) }
             drafts.order.append((true, drafts.bus.count, range))
             return drafts.bus.append(draft)
         }
@@ -165,9 +168,7 @@ extension Engine {
                 drafts.findsSignals = true
             }
         }
-        if drafts.semp.isEmpty {
-            drafts.semp.reserveCapacity(min(bytes.byteCount / range.count + 1, Self.maximumListedEvents))
-        }
+        if drafts.semp.isEmpty { drafts.semp.reserveCapacity(expected) }
         drafts.order.append((false, drafts.semp.count, range))
         drafts.semp.append(draft)
     }
