@@ -130,12 +130,12 @@ package struct TaskAddress: Equatable, Sendable {
     let key: Name
     /// The prefix of its field names; empty for a posted task, unless it has an `WorkIncarnation`.
     let prefix: String
+    /// The name of the document.
+    let document: String
 
     package init(_ kind: DocumentKind, _ key: Name, prefix: String) {
-        (self.kind, self.key, self.prefix) = (kind, key, prefix)
+        (self.kind, self.key, self.prefix, document) = (kind, key, prefix, kind.name(key))
     }
-
-    var document: String { kind.name(key) }
 
     /// Adds the prefix to a write of a `TaskField`.
     func prefixed(_ change: DocumentMap.Change) -> DocumentMap.Change {

@@ -75,9 +75,9 @@ package struct JournalCommit: Equatable, JSONRecord {
 
 extension JournalCommit.ID {
     package init?(text: String) {
-        let parts = text.utf8.split(separator: UInt8(ascii: "."))
-        guard parts.count == 2, let number = UInt32(Substring(parts[0])),
-            let hash = UInt64(Substring(parts[1]), radix: 36)
+        guard let dot = text.utf8.firstIndex(of: UInt8(ascii: ".")),
+            let number = UInt32(String(Substring(text.utf8[..<dot]))),
+            let hash = UInt64(String(Substring(text.utf8[text.utf8.index(after: dot)...])), radix: 36)
         else { return nil }
         self.init(number: Int(number), hash: hash)
     }

@@ -49,7 +49,9 @@ package struct TaskJournal: Equatable, Sendable {
     package mutating func add(_ commit: JournalCommit) {
         var pending = [commit]
         while let commit = pending.popLast() {
-            guard !lines.contains(where: { $0.index(of: commit.id) != nil }), attach(commit) else { continue }
+            guard !lines.indices.contains(where: { lines[$0].index(of: commit.id) != nil }), attach(commit) else {
+                continue
+            }
             pending += orphans.removeValue(forKey: commit.id) ?? []
         }
         if lines.count > 1 { lines.sort { $0.outranks($1) } }
@@ -61,7 +63,7 @@ package struct TaskJournal: Equatable, Sendable {
             lines.append(JournalLine([commit]))
             return true
         }
-        if let leaf = lines.firstIndex(where: { $0.head == parent }) {
+        if let leaf = lines.indices.first(where: { lines[$0].head == parent }) {
             lines[leaf].append(commit)
         } else if var branch = line(endingAt: parent) {
             branch.append(commit)

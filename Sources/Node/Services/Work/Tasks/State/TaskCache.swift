@@ -17,16 +17,16 @@ struct TaskCache: Sendable {
         let hasMoved: Bool
     }
 
-    private var entries = Cache<Name, Box<Entry>>(maximumCount: 4_096, maximumCost: 32 << 20)
+    private var entries = Cache<Name, Entry>(maximumCount: 4_096, maximumCost: 32 << 20)
 
     /// Nil unless this version of the task is cached.
     subscript(task: Name, version: UInt64) -> TaskState? {
-        entries[task].flatMap { $0.value.version == version ? $0.value.state : nil }
+        entries[task].flatMap { $0.version == version ? $0.state : nil }
     }
 
     /// Nil for an unknown task. Throws like `MovedDetails.fields`.
     mutating func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
-        if let known = try updated(task, tx) { return known.value.state }
+        if let known = try updated(task, tx) { return known }
         let name = DocumentKind.task.name(task)
         var position = DocumentMap.ReadPosition()
         guard let version = tx.documents.version(of: name),
@@ -45,19 +45,20 @@ struct TaskCache: Sendable {
     mutating func contains(_ task: Name, _ tx: borrowing Transaction) -> Bool { (try? updated(task, tx)) != nil }
 
     /// Applies the new fields to a cached task. Nil if it has to be read from scratch.
-    private mutating func updated(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Box<Entry>? {
+    private mutating func updated(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         let name = DocumentKind.task.name(task)
         let version = tx.documents.version(of: name)
-        if let known = entries[task], known.value.version == version { return known }
+        if let known = entries[task], known.version == version { return known.state }
         // The entry is removed first, so that its journal grows without being copied.
-        guard var entry = entries.remove(task)?.value, let version,
+        guard var entry = entries.remove(task), let version,
             let fields = tx.documents.fields(of: name, after: &entry.position),
             fields.allSatisfy({ Self.isIncremental($0, prefix: entry.state.address.prefix) })
         else { return nil }
         tx.meter.charge(steps: fields.parseSteps)
         try entry.state.read(fields)
         (entry.version, entry.bytes) = (version, entry.bytes + fields.byteCount)
-        return insert(entry, for: task)
+        insert(entry, for: task)
+        return entry.state
     }
 
     mutating func remove(_ task: Name) { entries.remove(task) }
@@ -83,10 +84,8 @@ struct TaskCache: Sendable {
             && !MovedDetails.isBookkeeping(field.name) && !field.name.hasPrefix(prefix + TaskField.payments.prefix)
     }
 
-    @discardableResult
-    private mutating func insert(_ entry: Entry, for task: Name) -> Box<Entry> {
-        let box = Box(entry)
-        if !entry.hasMoved || !entry.state.status.isFinal { entries.insert(box, for: task, cost: entry.bytes) }
-        return box
+    private mutating func insert(_ entry: Entry, for task: Name) {
+        guard !entry.hasMoved || !entry.state.status.isFinal else { return }
+        entries.insert(entry, for: task, cost: entry.bytes)
     }
 }

@@ -4,6 +4,8 @@ import JSON
 import ServiceKit
 
 /// A task: its terms, the decisions about it, and for a step the conditions of its `WorkSource`.
+///
+/// A request copies it dozens of times, so its large parts are boxed. Changing `record` copies that part.
 package struct TaskState: Equatable, Sendable {
     static let maximumBids = 1_000
 
@@ -13,15 +15,17 @@ package struct TaskState: Equatable, Sendable {
         package var isFinal: Bool { self != .open && self != .claimed && self != .waiting }
     }
 
-    let terms: TaskTerms
-    /// When its document was created, and in whose log.
-    package let created: HybridTimestamp
-    /// When it was posted or offered, in milliseconds since the Unix epoch.
-    let createdMs: UInt64
-    package internal(set) var record: TaskRecord
-    /// Nil for a posted task.
-    package let offer: Offer?
-    package let incarnation: WorkIncarnation?
+    /// The parts that no decision changes.
+    private struct Origin: Equatable, Sendable {
+        let terms: TaskTerms, created: HybridTimestamp, createdMs: UInt64
+        let offer: Offer?, incarnation: WorkIncarnation?
+        let address: TaskAddress, demand: Offer.Demand
+    }
+
+    private static let emptyRecord = Box(TaskRecord())
+
+    private let origin: Box<Origin>
+    private var boxedRecord: Box<TaskRecord>
     /// For a suspended task: whether one of its waits has ended. `Tasks.find` sets it.
     var hasOutcome = false
     /// Whether its cleanup depends on a call that waits for an agent. It is set only when a timer has fired.
@@ -31,8 +35,15 @@ package struct TaskState: Equatable, Sendable {
         _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
         offer: Offer? = nil, incarnation: WorkIncarnation? = nil
     ) {
-        (self.terms, self.created, createdMs) = (terms, created, atMs ?? created.milliseconds)
-        (self.record, self.offer, self.incarnation) = (record, offer, incarnation)
+        let address =
+            offer?.address
+            ?? TaskAddress(
+                .task, terms.id, prefix: incarnation.map { "\(TaskField.incarnationPrefix)\($0.text)/" } ?? "")
+        origin = Box(
+            Origin(
+                terms: terms, created: created, createdMs: atMs ?? created.milliseconds, offer: offer,
+                incarnation: incarnation, address: address, demand: offer?.demand ?? .wanted))
+        boxedRecord = Box(record)
     }
 
     /// Reads the document of a posted task; nil if it has no terms.
@@ -47,6 +58,9 @@ package struct TaskState: Equatable, Sendable {
     /// Applies new fields of a posted task.
     mutating func read(_ fields: [DocumentMap.Field]) throws(NodeError) {
         let prefix = address.prefix
+        // The record leaves its box, so that its journal grows without being copied.
+        var record = exchange(&boxedRecord, with: Self.emptyRecord).value
+        defer { self.record = record }
         for field in fields {
             if prefix.isEmpty || field.name == TaskField.allowedAgents.name || field.name == TaskField.trace.name
                 || field.name == TaskField.starters.name || field.name == TaskField.deniedModels.name
@@ -59,15 +73,30 @@ package struct TaskState: Equatable, Sendable {
         }
     }
 
+    package static func == (a: Self, b: Self) -> Bool {
+        a.origin.value == b.origin.value && a.record == b.record && a.hasOutcome == b.hasOutcome
+            && a.awaitsAbsentCallee == b.awaitsAbsentCallee
+    }
+
+    var terms: TaskTerms { origin.value.terms }
+    /// When its document was created, and in whose log.
+    package var created: HybridTimestamp { origin.value.created }
+    /// When it was posted or offered, in milliseconds since the Unix epoch.
+    var createdMs: UInt64 { origin.value.createdMs }
+    /// Nil for a posted task.
+    package var offer: Offer? { origin.value.offer }
+    package var incarnation: WorkIncarnation? { origin.value.incarnation }
+    package internal(set) var record: TaskRecord {
+        get { boxedRecord.value }
+        set { boxedRecord = Box(newValue) }
+    }
+
     package var id: Name { terms.id }
     package var poster: Name { terms.createdBy }
-    var address: TaskAddress {
-        offer?.address
-            ?? TaskAddress(.task, id, prefix: incarnation.map { "\(TaskField.incarnationPrefix)\($0.text)/" } ?? "")
-    }
+    var address: TaskAddress { origin.value.address }
     /// The name against which grants are checked.
     var subject: Name { offer?.workflow ?? id }
-    var demand: Offer.Demand { offer?.demand ?? .wanted }
+    var demand: Offer.Demand { origin.value.demand }
 
     var claims: [TaskClaim] { record.claims }
     var results: [TaskResult] { record.results }

@@ -15,7 +15,7 @@ package struct TaskView: JSONView {
     private let question: (step: Name, input: JSONValue?)?
     var waitingFor: String?
     private var keyHolder: Name?
-    private let attempts: [Attempt]
+    private let attempts: [Attempt], bids: [ShownBid]
     private var status: TaskState.Status
     private var detailsError: String?
     private var totals = WorkTotals()
@@ -85,7 +85,7 @@ package struct TaskView: JSONView {
             "poster_rating", \.state.record.posterRating?.rating, .optional(.integer(-1...1)),
             "The worker's rating of the poster."),
         .computed("paid", \.state.record.paid, .optional(.record), "The agent that got the reward."),
-        .computed("bids", { $0.state.bids.map(ShownBid.init) }, .record),
+        .computed("bids", \.bids, .record),
         .computed("question", { $0.question?.input ?? .null }, .json, "The oldest pending question, or null."),
         .computed("question_step", { $0.question?.step }, .optional(.anyName), "The name of that question.")
             .omittingNull,
@@ -134,6 +134,7 @@ package struct TaskView: JSONView {
         if let agent = state.agent { terms.reservedFor = [agent] }
         if let input { terms.input = input }
 
+        bids = state.bids.map { ShownBid(bid: $0) }
         attempts = state.record.attempts.map { attempt in
             var attempt = attempt
             if attempt.endedMs == nil, !state.isClaimed {

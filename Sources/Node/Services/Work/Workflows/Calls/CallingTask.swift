@@ -101,7 +101,7 @@ extension Execution {
     var shownID: Name { terms.call == nil ? id : parent?.execution ?? id }
 
     /// Whether the agents of all open parts have suspended them.
-    var areAllPartsSuspended: Bool { !openParts.isEmpty && openParts.keys.allSatisfy(isSuspended) }
+    var areAllPartsSuspended: Bool { !openParts.isEmpty && openParts.keys.allSatisfy { isSuspended($0) } }
 
     /// Whether a part's agent has suspended it with an open wait. That wait may be ready by now.
     func isSuspended(_ part: String) -> Bool { task(part)?.isSuspended ?? false }

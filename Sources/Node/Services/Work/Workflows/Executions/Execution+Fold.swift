@@ -178,9 +178,10 @@ extension Execution {
     }
 
     private func handledFailures(before at: Int) -> Set<Int> {
-        workflow.steps[at].dependsOn.reduce(into: workflow.steps[at].rescues.filter { steps[$0].status == .failed }) {
-            $0.formUnion(steps[$1].handled)
-        }
+        var handled: Set<Int> = []
+        for other in workflow.steps[at].rescues where steps[other].status == .failed { handled.insert(other) }
+        for other in workflow.steps[at].dependsOn { handled.formUnion(steps[other].handled) }
+        return handled
     }
 
     /// Decides whether a step has to wait, is skipped, or begins.

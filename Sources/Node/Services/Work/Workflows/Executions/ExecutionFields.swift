@@ -51,9 +51,7 @@ enum ExecutionField: String {
     /// Parses `task/<part>/<basis>/<field>`.
     static func splitTask(_ name: String) -> (part: String, basis: Basis, field: String)? {
         guard name.utf8.starts(with: "task/".utf8) else { return nil }
-        let words = name.utf8.split(separator: UInt8(ascii: "/"), maxSplits: 3).map {
-            String(decoding: $0, as: UTF8.self)
-        }
+        let words = name.utf8.split(separator: UInt8(ascii: "/"), maxSplits: 3).map { String(Substring($0)) }
         guard words.count == 4, let basis = Basis(text: words[2]) else { return nil }
         return (words[1], basis, words[3])
     }

@@ -57,9 +57,10 @@ struct StepSource: WorkSource {
 
     func state(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         guard let (execution, part) = try find(task, tx) else { return nil }
+        let record = execution.task(part.name) ?? TaskRecord()
         return TaskState(
-            terms(task, part, execution, tx), created: execution.created, atMs: execution.createdMs,
-            execution.task(part.name) ?? TaskRecord(), offer: offer(part, execution, tx),
+            terms(task, part, execution, tx), created: execution.created, atMs: execution.createdMs, record,
+            offer: offer(part, record, execution, tx),
             incarnation: execution.incarnation)
     }
 
@@ -96,7 +97,9 @@ struct StepSource: WorkSource {
         return terms
     }
 
-    private func offer(_ part: Execution.Part, _ execution: Execution, _ tx: borrowing Transaction) -> Offer {
+    private func offer(
+        _ part: Execution.Part, _ record: TaskRecord, _ execution: Execution, _ tx: borrowing Transaction
+    ) -> Offer {
         let (step, basis) = (execution.workflow.steps[part.step], execution.basis(part))
         var offer = Offer(
             TaskAddress(.execution, execution.id, prefix: ExecutionField.taskPrefix(part.name, basis)),
@@ -105,16 +108,17 @@ struct StepSource: WorkSource {
         offer.demand = demand(for: part, execution, tx)
         if part.isDraining { offer.cancellation = execution.cancellation(of: part) }
         // An agent that cleans up is not interrupted by the cancellation.
-        let interruptedMs = execution.task(part.name)?.cancellation == nil ? execution.reversal?.cancelledMs : nil
+        let interruptedMs = record.cancellation == nil ? execution.reversal?.cancelledMs : nil
         offer.endedMs = interruptedMs ?? execution.end?.atMs
         if case .request = execution.work(part) { offer.isDispatched = true }
         // A late result of a step with an undo reopens a failed execution, in order to undo it.
         offer.acceptsLateResult = !part.isUndo && step.undo != nil
         offer.acceptsResult =
             execution.end.map { offer.acceptsLateResult && $0.status != .completed && !$0.isAbort } ?? true
-        offer.lastVoidToken = execution.tasks[part.name]?.records.filter { $0.key != basis }.flatMap(\.value.claims)
-            .map(\.token).max()
-        for (other, record) in execution.tasks[part.name]?.records ?? [:] where other != basis {
+        let records = execution.tasks[part.name]?.records ?? [:]
+        for other in records.keys where other != basis {
+            guard let record = records[other] else { continue }
+            offer.lastVoidToken = (record.claims.map(\.token) + [offer.lastVoidToken].compactMap { $0 }).max()
             offer.voidAttempts += record.attempts
         }
         if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
@@ -148,6 +152,7 @@ struct StepSource: WorkSource {
     /// no undo below a cancellation that a merge has overruled, because an undo cannot be taken back. Nor does a step
     /// start in or below a scheduled run that may be outdated.
     private func awaitsAncestors(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        guard execution.parent != nil else { return !workflows.service.mayHandOutSteps(of: execution, tx) }
         var (current, isBelowOrphan) = (execution, false)
         for _ in 0..<Workflows.maximumDepth {
             guard let link = current.parent else { break }
@@ -345,6 +350,7 @@ extension Name {
     /// Splits the id of a task, `<execution>:<part>`.
     var executionAndPart: (execution: Name, part: String)? {
         guard let colon = text.utf8.firstIndex(of: UInt8(ascii: ":")) else { return nil }
-        return (Name(bytes: text.utf8[..<colon]), String(decoding: text.utf8[colon...].dropFirst(), as: UTF8.self))
+        let (execution, part) = (text.utf8[..<colon], text.utf8[text.utf8.index(after: colon)...])
+        return (Name(String(Substring(execution))), String(Substring(part)))
     }
 }

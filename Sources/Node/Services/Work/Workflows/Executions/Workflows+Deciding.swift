@@ -37,11 +37,11 @@ extension Workflows {
         tx.meter.charge(steps: Self.stepsPerCheck)
         let (agenda, summary) = (agendas.removeValue(forKey: key) ?? Agenda(), Self.summary(ifMoved: key, tx))
         if let summary, !needsDetails(key, summary, tx) { return load(key, summary, retryMs: nil, tx) }
-        do throws(NodeError) { _ = try self.execution(key, for: .node, tx) } catch {
+        let execution: Execution
+        do throws(NodeError) { execution = try self.execution(key, for: .node, tx) } catch {
             return try load(unreadable: key, error, tx)
         }
-        let changes = cache.takeChanges(of: key)
-        let (name, execution) = (DocumentKind.execution.name(key), try self.execution(key, for: .node, tx))
+        let (name, changes) = (DocumentKind.execution.name(key), cache.takeChanges(of: key))
         follow(execution, changes, tx)
         mover.note(key, isMovable: summary == nil && execution.isAtRest && index.all[key]?.isAwaited != true, tx)
         let keptUntilMs = execution.end.flatMap { self.keptUntilMs(key, endMs: $0.atMs, tx) }
@@ -150,9 +150,9 @@ extension Workflows {
             agenda.add(index.children[key]?.values.map(\.part).sorted() ?? [])
         }
         agenda.add(
-            changes.parts.filter {
-                execution.openParts[$0].map { !execution.work($0).isTask } ?? (execution.decisions[$0] != nil)
-            }.sorted())
+            changes.parts.sorted().filter { name in
+                execution.openParts[name].map { !execution.work($0).isTask } ?? (execution.decisions[name] != nil)
+            })
         // Without a backlog or an open `for_each`, the agenda is dropped, and the next check covers all parts.
         defer { if !agenda.isEmpty || execution.windows.count > 0 { agendas[key] = agenda } }
         var decider = ExecutionDecider(execution, me: tx.cluster.me, nowMs: max(timerMs ?? 0, tx.nowMs))
