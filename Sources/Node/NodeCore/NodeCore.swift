@@ -593,16 +593,16 @@ package struct NodeCore: ~Copyable, Sendable {
         _ request: Request, for client: Call.Client, _ body: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) {
         var call = Call(client: client, startedAt: reaction.now)
-        call.attachment = request.attachment
+        if request.hasAttachment { call.attachment = request.attachment }
         switch request.route {
         case .failure(let refusal): throw refusal.error
         case .success(let endpoint):
             switch endpoint.target {
             case .service(let handler, _):
                 var parameters = request.parameters
-                let caller = engine.currentRequest.caller
                 var changed: [UInt8]?
                 if let key = parameters.headers.removeValue(forKey: IdempotencyKey.header) {
+                    let caller = engine.currentRequest.caller
                     changed = try IdempotencyKey.body(body, withIDFrom: key, endpoint, parameters, caller)
                     call.hasIdempotencyKey = true
                 }

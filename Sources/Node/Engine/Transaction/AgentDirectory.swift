@@ -46,7 +46,7 @@ final class SkillCache: @unchecked Sendable {
 }
 
 extension DocumentMap {
-    private static let gatewayField = "\(SkillField.capability)\(AgentDirectory.gatewaySkill)"
+    fileprivate static let gatewayField = "\(SkillField.capability)\(AgentDirectory.gatewaySkill)"
 
     fileprivate func isGateway(_ agent: Name) -> Bool {
         value(of: Self.gatewayField, in: DocumentKind.agent.name(agent)) != nil
@@ -58,7 +58,7 @@ package struct AgentDirectory: ~Copyable, EngineView {
     let scope: Transaction.Scope
 
     /// Whether an agent has registered, through any protocol, and has not retired.
-    package func exists(_ id: Name) -> Bool { engine.documents.exists(DocumentKind.agent.name(id)) }
+    package func exists(_ id: Name) -> Bool { engine.exists(.agent, id) }
 
     /// The capability that marks an agent as a model gateway. A gateway receives other agents' prompts and private
     /// memory, so both announcing it and taking work under that agent's name need `write cluster gateway`.
@@ -66,7 +66,9 @@ package struct AgentDirectory: ~Copyable, EngineView {
 
     /// Whether an agent has the gateway capability itself. A resource of that name, or a capability that includes it,
     /// does not count, because any agent may write those.
-    package func isGateway(_ agent: Name) -> Bool { engine.documents.isGateway(agent) }
+    package func isGateway(_ agent: Name) -> Bool {
+        engine.value(of: DocumentMap.gatewayField, in: .agent, agent) != nil
+    }
 
     /// The registered gateways, sorted. The first call reads all agents.
     var gateways: [Name] {
@@ -135,13 +137,13 @@ package struct AgentDirectory: ~Copyable, EngineView {
 
     /// The credits that an agent charges for a task, from `price` in its manifest; 0 by default.
     package func price(of agent: Name) -> Double {
-        let stored = engine.documents.value(of: "price", in: DocumentKind.agent.name(agent))
+        let stored = engine.value(of: "price", in: .agent, agent)
         return stored.flatMap { try? JSONValue($0) }?.double ?? 0
     }
 
     /// The most tasks that an agent may hold in the whole cluster, from its manifest; nil for no limit.
     package func clusterConcurrency(of agent: Name) -> Int? {
-        let stored = engine.documents.value(of: "cluster_concurrency", in: DocumentKind.agent.name(agent))
+        let stored = engine.value(of: "cluster_concurrency", in: .agent, agent)
         return stored.flatMap { try? JSONValue($0) }?.wholeNumber
     }
 

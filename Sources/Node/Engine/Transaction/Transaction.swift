@@ -96,6 +96,15 @@ package struct Transaction: ~Copyable {
     /// All documents. A document is a named map of fields, and the last write to a field wins.
     package var documents: DocumentMap { _read { yield engine.documents } }
 
+    /// Whether a document exists. For a single lookup, this and `value(of:in:_:)` are cheaper than `documents`, which
+    /// the compiler copies.
+    package func exists(_ kind: DocumentKind, _ key: Name) -> Bool { engine.exists(kind, key) }
+
+    /// The value of a field; nil if it or its document does not exist.
+    package func value(of field: String, in kind: DocumentKind, _ key: Name) -> [UInt8]? {
+        engine.value(of: field, in: kind, key)
+    }
+
     /// The keys of all documents of a kind. The work is proportional to the number of all documents.
     package func keys(of kind: DocumentKind) -> [Name] { engine.keys(of: kind) }
 

@@ -283,7 +283,8 @@ struct Dispatcher: Sendable {
     /// Wakes the waiting requests whose keys (`WaitKey`) services have reported as changed.
     mutating func takeWakeups(_ engine: inout Engine) {
         guard !engine.notifications.wakeups.isEmpty else { return }
-        for key in exchange(&engine.notifications.wakeups, with: []) { parked.wake(key) }
+        for key in engine.notifications.wakeups where !parked.isEmpty { parked.wake(key) }
+        engine.notifications.wakeups.removeAll(keepingCapacity: true)
     }
 
     /// Continues the requests that are due. Call it after the services have updated their indexes.

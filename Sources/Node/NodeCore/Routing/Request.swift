@@ -30,11 +30,14 @@ package final class Request: Sendable, CustomStringConvertible {
     /// Whether the server must supply `attachment` (`Operation.attachment`).
     package let needsAttachment: Bool
     package let attachment: (any Sendable)?
+    /// Reading `attachment` goes through the Swift runtime, even if it is nil.
+    let hasAttachment: Bool
 
     init(
         _ route: Result<Endpoint, Unroutable>, _ parameters: RequestParameters, attachment: (any Sendable)? = nil
     ) {
         (self.route, self.parameters, self.attachment) = (route, parameters, attachment)
+        hasAttachment = attachment != nil
         endpoint = try? route.get()
         if case .service(.direct(let handler), _)? = endpoint?.target, parameters.headers[IdempotencyKey.header] == nil
         {

@@ -33,7 +33,7 @@ package enum RetiredMark {
 
     /// Queues an agent's document, because the agent may have registered or retired.
     package static func noteChange(of agent: Name, in queue: inout ReconcileQueue, _ tx: borrowing Transaction) {
-        if tx.documents.exists(queue.kind.name(agent)) { queue.recheck(agent) }
+        if tx.exists(queue.kind, agent) { queue.recheck(agent) }
     }
 
     /// Marks, unmarks or deletes an agent's document. `isDisposable` says whether its content may be lost.

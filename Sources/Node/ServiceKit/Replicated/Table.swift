@@ -21,7 +21,7 @@ package struct Stored<Value: Sendable>: Sendable {
     }
 
     package func value(of id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Value? {
-        guard let bytes = tx.documents.value(of: name, in: kind.name(id)) else { return nil }
+        guard let bytes = tx.value(of: name, in: kind, id) else { return nil }
         tx.meter.charge(steps: Meter.steps(toParse: bytes.span.bytes))
         return try read(bytes)
     }

@@ -137,6 +137,13 @@ extension Engine {
         note(.document(kind, key: key))
     }
 
+    /// Not inlined, like `value(of:in:_:)`, because a caller that reaches the engine by a pointer would copy the map.
+    @inline(never) func exists(_ kind: DocumentKind, _ key: Name) -> Bool { documents.exists(kind.name(key)) }
+
+    @inline(never) func value(of field: String, in kind: DocumentKind, _ key: Name) -> [UInt8]? {
+        documents.value(of: field, in: kind.name(key))
+    }
+
     /// The keys of all documents of a kind.
     func keys(of kind: DocumentKind) -> [Name] {
         let keys = documents.names(prefix: kind.prefix).map { Name(bytes: $0) }

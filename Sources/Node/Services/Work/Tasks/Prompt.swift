@@ -34,7 +34,7 @@ package struct Prompt: JSONRecord {
     package init() {}
 
     package static func exists(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
-        tx.documents.exists(DocumentKind.prompt.name(agent))
+        tx.exists(.prompt, agent)
     }
 
     /// Nil unless the agent is a prompt.

@@ -51,10 +51,9 @@ package struct Turns: Service, ~Copyable {
         _ agent: Name, _ role: ChatRole, in chat: ChatIdentity, token: Int?, _ tx: borrowing Transaction
     ) throws(NodeError) {
         var state = TurnState()
-        let document = DocumentKind.turn.name(chat.key)
-        if tx.documents.exists(document) {
+        if tx.exists(.turn, chat.key) {
             // Load only the grants and the rules. The queue may be long, and is not needed here.
-            state = try TurnState(tx.documents.fields(of: document, prefix: grantPrefix))
+            state = try TurnState(tx.documents.fields(of: DocumentKind.turn.name(chat.key), prefix: grantPrefix))
             state.rules = try TurnState.rulesField.value(of: chat.key, tx) ?? state.rules
         }
         if let proposal = state.proposal {
