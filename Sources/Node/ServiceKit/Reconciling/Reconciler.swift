@@ -12,7 +12,9 @@ import JSON
 /// The core limits the work per event loop iteration and skips quarantined documents. If a part throws, the error is
 /// logged and the document is not retried until it changes. After `NodeError.blobIsSlow`, it is retried when the blob
 /// is ready.
-package struct Reconciler<Owner: Sendable & ~Copyable>: Sendable {
+///
+/// It is a class, because generic code looks up metadata for each copy of a generic struct.
+package final class Reconciler<Owner: Sendable & ~Copyable>: Sendable {
     package typealias Queue = ServiceProperty<Owner, ReconcileQueue>
 
     /// The result of `index`.
@@ -45,7 +47,7 @@ package struct Reconciler<Owner: Sendable & ~Copyable>: Sendable {
     }
 
     /// A reconciler that keeps no index.
-    package init(
+    package convenience init(
         queue: @escaping Queue,
         decide: @escaping @Sendable (inout Owner, _ key: Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck
     ) { self.init(queue: queue, index: { _, key, _ in .undecided(key) }, decide: decide) }

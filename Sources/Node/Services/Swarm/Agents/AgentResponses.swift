@@ -1,3 +1,4 @@
+import CRDT
 import Engine
 import JSON
 import ServiceKit
@@ -64,7 +65,12 @@ struct ManifestView: JSONView {
     /// `room_participation` lists both the agent's `chats` and the rooms stored in its document.
     init(_ agent: AgentView, chats: [Name], _ tx: borrowing Transaction) {
         (profile, focus) = (Profile(agent, tx), AttentionQueue.focus(of: agent.id, tx))
-        rooms = Set(agent.names(.room) + chats.filter { tx.may(.read, .chat, $0) }).sorted()
+        var rooms = agent.names(.room)
+        for chat in chats where tx.may(.read, .chat, chat) {
+            let at = rooms.partitionPoint { $0 >= chat }
+            if at == rooms.count || rooms[at] != chat { rooms.insert(chat, at: at) }
+        }
+        self.rooms = rooms
     }
 }
 

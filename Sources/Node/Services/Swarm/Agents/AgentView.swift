@@ -14,31 +14,25 @@ package struct AgentView: Sendable {
     package let createdMs: UInt64
     /// When the agent was last changed, in milliseconds since the Unix epoch. Heartbeats do not count.
     let updatedMs: UInt64
-    /// Both are indexed by `AgentField.index`.
-    private let values: [[UInt8]?]
-    private let members: [[Member]]
+    /// Sorted by field, and then by name. A field with a single value has an empty name.
+    private let entries: [(field: AgentField, member: Member)]
 
     /// Reads an agent's document; nil if it does not exist.
     package init?(_ id: Name, _ documents: borrowing DocumentMap) {
-        var values = [[UInt8]?](repeating: nil, count: AgentField.valueCount)
-        var members = [[Member]](repeating: [], count: AgentField.allCases.count - AgentField.valueCount)
-        var updatedMs: UInt64 = 0
+        var (updatedMs, entries) = (UInt64(0), [(field: AgentField, member: Member)]())
+        entries.reserveCapacity(16)
         let (name, leads) = (DocumentKind.agent.name(id), documents.leads)
         let created = documents.readFields(of: name.utf8.span.bytes, inOrder: false) { name, value, stamp in
             guard let field = AgentField(name) else { return }
-            if field.hasMembers {
-                let member = Name(name.extracting(droppingFirst: field.prefixBytes).string)
-                members[field.index].append((member, value.array))
-            } else {
-                values[field.index] = value.array
-            }
+            let member = field.hasMembers ? Name(name.extracting(droppingFirst: field.prefixBytes).string) : ""
+            entries.append((field, (member, value.array)))
             if !field.isSignOfLife { updatedMs = max(updatedMs, leads.wallMs(of: stamp)) }
         }
-        for index in members.indices where members[index].count > 1 { members[index].sort { $0.name < $1.name } }
+        entries.sort { $0.field == $1.field ? $0.member.name < $1.member.name : $0.field.rawValue < $1.field.rawValue }
         guard let created else { return nil }
         (self.id, createdMs) = (id, leads.wallMs(of: created))
         self.updatedMs = max(updatedMs, createdMs)
-        (self.values, self.members) = (values, members)
+        self.entries = entries
     }
 
     /// Reads an agent's document. Throws 404 if the agent is not registered.
@@ -50,16 +44,25 @@ package struct AgentView: Sendable {
     // MARK: - Fields
 
     /// The elements of a set or the fields of an object, sorted by name.
-    package subscript(field: AgentField) -> [Member] { field.hasMembers ? members[field.index] : [] }
+    package subscript(field: AgentField) -> [Member] {
+        field.hasMembers ? range(of: field).map { entries[$0].member } : []
+    }
     /// The value of a field, as JSON.
-    package func value(_ field: AgentField) -> [UInt8]? { field.hasMembers ? nil : values[field.index] }
+    package func value(_ field: AgentField) -> [UInt8]? {
+        field.hasMembers ? nil : range(of: field).first.map { entries[$0].member.value }
+    }
     package func text(_ field: AgentField) -> String? {
         value(field).flatMap { $0.span.bytes.jsonText }.map { String(decoding: $0, as: UTF8.self) }
     }
     package func number(_ field: AgentField) -> UInt64? { value(field).flatMap { $0.span.bytes.jsonNumber } }
 
+    private func range(of field: AgentField) -> Range<Int> {
+        let start = entries.partitionPoint { $0.field.rawValue >= field.rawValue }
+        return start..<entries.partitionPoint { $0.field.rawValue > field.rawValue }
+    }
+
     /// The estimated CPU cost of reading and rendering the agent, in the steps that `Meter` counts.
-    var steps: Int { members.reduce(200) { $0 + 8 * $1.count } }
+    var steps: Int { 200 + 8 * entries.count { $0.field.hasMembers } }
 
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent was last known to be alive, in milliseconds since the Unix epoch: the latest of its creation, its
@@ -70,7 +73,7 @@ package struct AgentView: Sendable {
         tx.clients.presence.isOnline(id, now: tx.now) || Agents.isRunByGateway(id, tx) ? "online" : "offline"
     }
 
-    func names(_ field: AgentField) -> [Name] { self[field].map(\.name) }
+    func names(_ field: AgentField) -> [Name] { range(of: field).map { entries[$0].member.name } }
 
     /// The capabilities as JSON: the full record for those with a description, and only the name for the others.
     package var capabilities: [Encoded<AgentCapability>] {

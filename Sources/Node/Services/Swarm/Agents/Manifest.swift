@@ -67,11 +67,7 @@ package enum AgentField: Int, CaseIterable, Sendable {
     /// The length of the prefix before an element's name.
     var prefixBytes: Int { word.utf8CodeUnitCount }
     /// Whether this is a set or an object, stored as one document field per element.
-    var hasMembers: Bool { rawValue >= Self.valueCount }
-    /// The number of fields with a single value. They are declared before those with members.
-    static var valueCount: Int { activity.rawValue }
-    /// The field's position among the fields of its kind.
-    var index: Int { hasMembers ? rawValue - Self.valueCount : rawValue }
+    var hasMembers: Bool { word.utf8Start[prefixBytes - 1] == UInt8(ascii: "/") }
 
     /// Whether the field only records that the agent was alive, and is no part of its manifest.
     var isSignOfLife: Bool { self == .registered || self == .heartbeat || self == .lastSeen || self == .connected }
