@@ -701,8 +701,7 @@ package struct NodeCore: ~Copyable, Sendable {
         _ reaction: inout Reaction
     ) {
         // A client can send frames before the server has closed a session that the core refused or ended.
-        guard let caller = engine.sessions.caller(of: session) else { return }
-        engine.currentRequest.caller = caller
+        guard engine.adoptCaller(of: session) else { return }
         let work = engine.meter.beginRequest()
         defer {
             engine.currentRequest.isHandlingClient = false

@@ -51,6 +51,13 @@ extension Engine {
 
     // MARK: - Subscribing and sending
 
+    /// Makes a session's caller the current one. Returns false if the session has ended.
+    package mutating func adoptCaller(of session: SessionID) -> Bool {
+        guard let caller = sessions.callerInPlace(of: session) else { return false }
+        currentRequest.caller = caller
+        return true
+    }
+
     mutating func subscribe(
         _ session: SessionID, _ filters: [Filter], _ cursor: CursorRequest, ref: [UInt8]?, _ reaction: inout Reaction
     ) throws(NodeError) {
@@ -84,7 +91,7 @@ extension Engine {
     ) {
         // If the session has just been closed, assume WebSocket framing. The message is then the response to a command,
         // and event streams have no commands.
-        let form = sessions.form(of: session) ?? .webSocket
+        let form = sessions[session]?.form ?? .webSocket
         let frame = EventFrame.append(message: type, form, ref: ref, name: name, into: &reaction.bytes, rest)
         reaction.effects.append(.send(session, frame))
     }

@@ -90,11 +90,15 @@ package struct Sessions: Sendable {
     var needsHeartbeat: Bool { !cursorChannels.isEmpty || !resuming.isEmpty }
 
     package subscript(id: SessionID) -> Session? { sessions[id] }
-    /// Unlike the subscript, it does not copy the session.
-    func form(of id: SessionID) -> Form? { sessions.index(forKey: id).map { sessions.values[$0].form } }
+    package func caller(of id: SessionID) -> Caller? { sessions[id]?.caller }
 
-    /// A session's caller, without a copy of the session.
-    package func caller(of id: SessionID) -> Caller? { sessions.index(forKey: id).map { sessions.values[$0].caller } }
+    /// Like `caller(of:)`, for each command. It changes nothing, but only a mutating access to a dictionary does not copy
+    /// the whole session.
+    mutating func callerInPlace(of id: SessionID) -> Caller? {
+        func caller(_ session: inout Session) -> Caller { session.caller }
+        guard let at = sessions.index(forKey: id) else { return nil }
+        return caller(&sessions.values[at])
+    }
 
     /// Whether any client has identified its agent.
     package var hasAgents: Bool { !agents.isEmpty }
