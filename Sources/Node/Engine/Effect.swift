@@ -104,7 +104,8 @@ package struct Effects: Sendable {
 
     /// Clears the buffers and keeps their capacity.
     package mutating func removeAll() {
-        list.removeAll(keepingCapacity: true)
+        // Most inputs have one or two effects, for which this is cheaper than `removeAll`.
+        while list.popLast() != nil {}
         // Free the buffer if it has grown beyond 4 MiB, so that one huge response does not pin that memory forever.
         bytes.removeAll(keepingCapacity: bytes.capacity <= 4 << 20)
     }

@@ -282,6 +282,11 @@ package struct Engine: ~Copyable, Sendable {
         if let due, let at = wakes.request(due, now: reaction.now) { reaction.effects.append(.wake(at: at)) }
     }
 
+    /// Ends an input of a batch. Its frames for peers point into this reaction's bytes, so they cannot wait for `finish`.
+    package mutating func finishInBatch(_ reaction: inout Reaction) {
+        if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
+    }
+
     // MARK: - Leaving
 
     /// Whether the node has begun to leave. Writes are refused from then on.

@@ -109,6 +109,11 @@ extension NodeCore.Input {
         }
     }
 
+    /// Whether the server must complete the input's request (`Request.needsAttachment`).
+    package var needsAttachment: Bool {
+        if case .request(_, let request, _, _, _) = self { request.needsAttachment } else { false }
+    }
+
     /// Whether the input's handler has no access to a service's state, so that it needs no up-to-date index.
     @inline(__always) var isDirect: Bool {
         switch self {

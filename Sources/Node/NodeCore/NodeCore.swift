@@ -304,8 +304,7 @@ package struct NodeCore: ~Copyable, Sendable {
         let (start, heldBefore) = (reaction.effects.count, id.map { engine.heldReplies(to: $0) })
         acceptOrPostpone(input, bytes, &reaction)
         if !isDirect { followInBatch(&reaction) }
-        // Frames for peers point into this reaction's bytes, so they cannot wait for the end of the batch.
-        engine.endRequest(&reaction)
+        engine.finishInBatch(&reaction)
         guard let id else { return .unanswered }
         if let bytes = reaction.bodyBytes(ofReplyTo: id, from: start) { return .answered(bytes: bytes) }
         return engine.heldReplies(to: id) != heldBefore ? .answered(bytes: 0) : .unanswered

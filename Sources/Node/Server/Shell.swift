@@ -306,6 +306,7 @@ final class Shell {
         var settings = ClientSettings()
         // Give connections only 2 s to close, because the process must exit within 5 s of SIGTERM.
         settings.closeSeconds = 2
+        settings.changingHeader = RoutedHead.changingHeader
         // Reserve some descriptors for peers and the disk.
         if descriptors > 0 {
             let kept = min(256, descriptors / 4) + settings.spareConnections
@@ -511,10 +512,14 @@ final class Shell {
 
     private func take(_ input: NodeCore.Input, _ bytes: RawSpan, _ instance: Instance) -> NodeCore.Progress {
         defer { carryOut(instance) }
-        guard case .request(let id, let request, let credential, let token, let ack) = input, request.needsAttachment
-        else { return instance.take(input, bytes, at: loop.now) }
+        guard input.needsAttachment else { return instance.take(input, bytes, at: loop.now) }
+        return instance.take(withAttachment(input, instance), bytes, at: loop.now)
+    }
+
+    @inline(never) private func withAttachment(_ input: NodeCore.Input, _ instance: Instance) -> NodeCore.Input {
+        guard case .request(let id, let request, let credential, let token, let ack) = input else { return input }
         let completed = attachment(for: request, instance).map(request.attaching) ?? request
-        return instance.take(.request(id, completed, by: credential, after: token, ack: ack), bytes, at: loop.now)
+        return .request(id, completed, by: credential, after: token, ack: ack)
     }
 
     /// The data that the server attaches to a request because the core cannot produce it: random key material, a new

@@ -109,6 +109,18 @@ enum ByteScan {
         return wordsMatch(count &- 4)
     }
 
+    /// The number in `range`; nil unless that consists of 1 to 18 decimal digits.
+    @inline(__always)
+    static func decimal(_ base: Base, _ range: Range<Int>) -> Int? {
+        guard (1...18).contains(range.count) else { return nil }
+        var number = 0
+        for at in range {
+            guard (48...57).contains(base[at]) else { return nil }
+            number = number &* 10 &+ Int(base[at] &- 48)
+        }
+        return number
+    }
+
     @inline(__always)
     static func hex(_ byte: UInt8) -> UInt8? {
         switch byte {
@@ -132,7 +144,9 @@ enum ByteScan {
 }
 
 extension StaticString {
-    @inline(__always) var bytes: UnsafeBufferPointer<UInt8> { .init(start: utf8Start, count: utf8CodeUnitCount) }
+    @inlinable @inline(__always) var bytes: UnsafeBufferPointer<UInt8> {
+        .init(start: utf8Start, count: utf8CodeUnitCount)
+    }
 }
 
 extension RawSpan {

@@ -158,7 +158,7 @@ extension ClientServer {
             if connection.isWaiting && !mayPipeline(connection) || mustYield(connection) { break }
             let rest = UnsafeRawBufferPointer(rebasing: bytes[used...]).bytes
             let step = connection.parser.read(rest, limits: settings.request)
-            if connection.isWaiting, !fitsPipeline(step, connection.parser) {
+            if connection.isWaiting, !fitsPipeline(step, connection) {
                 waitForResponses(connection)
                 break
             }
@@ -205,9 +205,9 @@ extension ClientServer {
     }
 
     /// False for a malformed request too, because its error must follow the earlier responses.
-    private func fitsPipeline(_ step: HTTPParser.Step, _ parser: borrowing HTTPParser) -> Bool {
+    private func fitsPipeline(_ step: HTTPParser.Step, _ connection: ClientConnection) -> Bool {
         if case .refused = step { return false }
-        return !parser.hasHead || parser.head.mayPipeline
+        return !connection.parser.hasHead || connection.parser.head.mayPipeline
     }
 
     /// Leaves the current request to be parsed again once the earlier ones have their responses.
@@ -220,6 +220,9 @@ extension ClientServer {
     @inline(__always) private func deliver(
         _ connection: ClientConnection, _ bytes: RawSpan, to handler: any ClientHandler
     ) -> Bool {
+        if connection.isVerified, let name = settings.changingHeader {
+            connection.parser.keepHead(bytes, changing: name)
+        }
         let (head, isPipelined) = (connection.parser.head, connection.isWaiting)
         connection.requestStart = 0
         if isPipelined { connection.pipeline.append((connection.route, connection.requestedAt)) }

@@ -95,6 +95,8 @@ extension ClientHandler {
 package struct ClientSettings: Sendable {
     /// The size limits for HTTP requests.
     package var request = HTTPParser.Limits()
+    /// A header, in lower case, whose value changes from request to request (`HTTPParser.keepHead`).
+    package var changingHeader: StaticString?
     /// The maximum size of an incoming WebSocket message.
     package var messageBytes = 1 << 20
     /// The time allowed for a request head to arrive before the server responds with 408.

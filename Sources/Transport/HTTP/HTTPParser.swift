@@ -60,6 +60,7 @@ public struct HTTPParser: Sendable {
     /// The offset up to which line ends have been searched, so that no byte is scanned twice.
     private var scanned = 0
     private var lineStart = 0
+    private var previous = PreviousHead()
 
     /// Creates a parser for a new connection.
     public init() {}
@@ -85,6 +86,12 @@ public struct HTTPParser: Sendable {
         hasHead = true
     }
 
+    /// Keeps the current head, which `bytes` start with. Later heads that differ only in the values of `Content-Length`
+    /// and of the header `name` are recognised by comparison, and get the same `HTTPRequestHead.shape`.
+    package mutating func keepHead(_ bytes: RawSpan, changing name: StaticString) {
+        if head.shape == 0 { previous.keep(&head, bytes, changing: name) }
+    }
+
     /// Prepares for the next request on the same connection.
     public mutating func reset() {
         hasHead = false
@@ -102,7 +109,11 @@ public struct HTTPParser: Sendable {
     public mutating func read(_ bytes: RawSpan, limits: Limits = Limits()) -> Step {
         do throws(HTTPRequestError) {
             if !hasHead {
-                guard try findHead(bytes, limits) else { return .needMore(drop: 0..<0) }
+                if scanned == 0, let repeated = previous.repeated(in: bytes, limit: limits.head) {
+                    head = repeated
+                } else if try !findHead(bytes, limits) {
+                    return .needMore(drop: 0..<0)
+                }
                 hasHead = true
             }
             if head.contentLength > limits.body, head.contentLength > limits.body(behind: head, bytes) {
@@ -343,13 +354,11 @@ private struct HeadReader {
     private func contentLength(
         _ value: Range<Int>, into head: inout HTTPRequestHead
     ) throws(HTTPRequestError) {
-        guard !head.flags.contains(.hasLength), !value.isEmpty, value.count <= 18 else { throw .badContentLength }
-        var length = 0
-        for at in value {
-            guard (48...57).contains(base[at]) else { throw .badContentLength }
-            length = length * 10 + Int(base[at] - 48)
+        guard !head.flags.contains(.hasLength), let length = ByteScan.decimal(base, value) else {
+            throw .badContentLength
         }
         head.flags.insert(.hasLength)
+        head.lengthDigits = HeadSlice(value)
         // Clamp the length to 32 bits. A larger value exceeds any practical body limit, so the request is rejected
         // either way.
         head.contentLength = UInt32(clamping: length)

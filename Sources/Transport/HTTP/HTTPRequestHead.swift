@@ -61,7 +61,11 @@ public struct HTTPRequestHead: Sendable {
     var end: UInt16 = 0
     /// The value of `Content-Length`, or 0 if there is none.
     var contentLength: UInt32 = 0
-    var nameFilter = HeaderNameFilter()
+    /// The digits of `Content-Length`. Empty if there is no such header.
+    var lengthDigits = HeadSlice()
+    /// Heads of one parser that have the same shape differ only in two values (`HTTPParser.keepHead`); 0 for no shape.
+    package internal(set) var shape: UInt64 = 0
+    @usableFromInline var nameFilter = HeaderNameFilter()
     var flags = Flags()
 
     struct Flags: OptionSet, Sendable {
@@ -97,11 +101,11 @@ public struct HTTPRequestHead: Sendable {
     var mayPipeline: Bool { method != .head && flags.isDisjoint(with: [.http10, .expectsContinue, .chunked]) }
 
     /// Returns the range of the value of the first header called `name`, or nil. Pass `name` in lower case.
-    @inline(__always) public func header(_ name: StaticString, in bytes: RawSpan) -> Range<Int>? {
+    @inlinable @inline(__always) public func header(_ name: StaticString, in bytes: RawSpan) -> Range<Int>? {
         nameFilter.mayContain(name.bytes) ? firstValue(of: name, in: bytes) : nil
     }
 
-    @inline(never) func firstValue(of name: StaticString, in bytes: RawSpan) -> Range<Int>? {
+    @usableFromInline func firstValue(of name: StaticString, in bytes: RawSpan) -> Range<Int>? {
         var found: Range<Int>?
         eachValue(of: name.bytes, bytes) { _, value in
             found = value
@@ -112,11 +116,13 @@ public struct HTTPRequestHead: Sendable {
 
     /// Calls `item` for each non-empty element of the comma-separated lists in all headers called `name` (RFC 9110,
     /// sections 5.3 and 5.6.1). Pass `name` in lower case.
-    @inline(__always) public func eachListItem(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
+    @inlinable @inline(__always) public func eachListItem(
+        of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void
+    ) {
         if nameFilter.mayContain(name.bytes) { findListItems(of: name, in: bytes, item) }
     }
 
-    @inline(never) func findListItems(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
+    @usableFromInline func findListItems(of name: StaticString, in bytes: RawSpan, _ item: (Range<Int>) -> Void) {
         eachValue(of: name.bytes, bytes) { base, value in
             ByteScan.forEachListItem(base, value, item)
             return true
@@ -146,14 +152,14 @@ public struct HTTPRequestHead: Sendable {
         return found
     }
 
-    /// Calls `body` with the range of each header name that starts with `prefix`. Pass `prefix` in lower case.
-    @inline(__always) package func eachName(
-        startingWith prefix: StaticString, in bytes: RawSpan, _ body: (Range<Int>) -> Void
-    ) {
-        if nameFilter.mayContain(prefix: prefix.bytes) { findNames(startingWith: prefix, in: bytes, body) }
+    /// False if no header name starts with `prefix`.
+    @inlinable @inline(__always) package func mayHaveName(startingWith prefix: StaticString) -> Bool {
+        nameFilter.mayContain(prefix: prefix.bytes)
     }
 
-    @inline(never) func findNames(startingWith prefix: StaticString, in bytes: RawSpan, _ body: (Range<Int>) -> Void) {
+    /// Calls `body` with the range of each header name that starts with `prefix`. Pass `prefix` in lower case.
+    package func eachName(startingWith prefix: StaticString, in bytes: RawSpan, _ body: (Range<Int>) -> Void) {
+        guard mayHaveName(startingWith: prefix) else { return }
         eachLine(startingWith: prefix.bytes, bytes) { base, line in
             body(line.lowerBound..<(ByteScan.find(58, base, line.lowerBound, line.upperBound) ?? line.upperBound))
             return true

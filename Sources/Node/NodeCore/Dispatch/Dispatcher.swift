@@ -53,7 +53,9 @@ struct Dispatcher: Sendable {
 
     /// The kinds of event that can end the wait of a request. While a forwarded request has its decision and waits for
     /// this node to apply the coordinator's last log entry, that is every kind, since the entry may be any event.
-    var followedEvents: EventKinds { !forwarded.answered.isEmpty ? .all : parked.awaitsEvents ? .bus : [] }
+    var followedEvents: EventKinds {
+        !forwarded.answered.isEmpty ? .all : parked.awaitsEvents ? .bus : EventKinds(rawValue: 0)
+    }
 
     // MARK: - Running
 

@@ -41,6 +41,10 @@ final class ClientAccounts {
         instance(of: account)?.core.isCurrent(verified, now: now) ?? false
     }
 
+    @inline(__always) func isCurrent(_ caller: ConnectionCaller) -> Bool {
+        caller.credential.verified.map { isCurrent($0, of: caller.account) } ?? false
+    }
+
     /// Records the refusal of a credential that has no account, and returns the error for its client.
     func refuse(_ identity: Credential.Identity) -> NodeError {
         let (instance, plain) = shell.tenants.resolve(identity) ?? (shell.own!, identity)
@@ -96,14 +100,13 @@ final class ClientAccounts {
     /// Ends the open batches of all cores. Call it when no more input is ready.
     func endBatch() {
         endBatch(of: shell.own)
-        if !shell.tenants.isEmpty { for tenant in shell.tenants.instances.values { endBatch(of: tenant) } }
+        for tenant in shell.tenants.instances.values { endBatch(of: tenant) }
     }
 
     private func endBatch(of instance: Instance) {
         guard instance.core.hasOpenBatch else { return }
-        charge(instance.realm == lastInBatch.tenant ? lastInBatch : .unverified) {
-            shell.feed(.backgroundWork, to: instance)
-        }
+        guard instance.realm == lastInBatch.tenant else { return shell.feed(.backgroundWork, to: instance) }
+        charge(lastInBatch) { shell.feed(.backgroundWork, to: instance) }
     }
 
     @inline(never) private func beginInputs(of account: ClientAccount) {

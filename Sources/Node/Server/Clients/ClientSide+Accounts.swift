@@ -31,20 +31,32 @@ extension ClientSide {
     func keptCaller(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, agent: Name?)
         -> ConnectionCaller?
     {
-        guard let caller = callers.caller(of: connection, head, bytes) else { return nil }
-        if credentialReader.webTokens.areUsed, caller.checkedTurn != loop.now {
-            guard credentialReader.isStillValid(caller.credential.identity) else { return nil }
-            caller.checkedTurn = loop.now
+        guard let caller = callers.caller(of: connection, head, bytes), isSignerUnchanged(of: caller) else {
+            return nil
         }
-        if caller.credential.agent == agent, let verified = caller.credential.verified,
-            accounts.isCurrent(verified, of: caller.account)
-        {
-            return caller
-        }
+        if caller.credential.agent == agent, accounts.isCurrent(caller) { return caller }
         let identity = caller.credential.identity
         let again = verify(Credential(agent, identity), assign(connection, to: identity), connection, head, bytes)
         again.awaitsAck = caller.awaitsAck
         return again.credential.verified == nil ? nil : again
+    }
+
+    /// The caller and the route of the connection's previous request, if this one repeats its head.
+    @inline(__always) func keptRoute(_ connection: ConnectionID, _ head: HTTPRequestHead)
+        -> (caller: ConnectionCaller, routed: RoutedHead)?
+    {
+        guard let caller = callers[connection], let routed = caller.latest, routed.holds(for: head),
+            isSignerUnchanged(of: caller), accounts.isCurrent(caller)
+        else { return nil }
+        return (caller, routed)
+    }
+
+    /// False if the caller has a JSON Web Token, and the file with the keys has changed.
+    @inline(__always) private func isSignerUnchanged(of caller: ConnectionCaller) -> Bool {
+        guard caller.checkedTurn != loop.now, credentialReader.webTokens.areUsed else { return true }
+        guard credentialReader.isStillValid(caller.credential.identity) else { return false }
+        caller.checkedTurn = loop.now
+        return true
     }
 
     /// Lets the core verify a credential, and keeps the result for the connection's next request.

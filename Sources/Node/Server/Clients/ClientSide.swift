@@ -94,7 +94,10 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     /// Changes the hosts and origins that browsers may use.
-    func use(_ gate: BrowserGate) { self.gate = gate }
+    func use(_ gate: BrowserGate) {
+        self.gate = gate
+        callers.removeAll()
+    }
 
     /// Passes an input to the core, and executes its effects. The bytes are valid only during the call.
     func feed(_ input: NodeCore.Input, _ bytes: RawSpan) { _ = shell.take(input, bytes) }
@@ -197,7 +200,9 @@ final class ClientSide: ClientHandler, LoopObserver {
 
     func request(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) {
         do throws(Refusal) {
-            try route(connection, head, bytes, body: body)
+            var found = keptRoute(connection, head)
+            if found == nil { found = try route(connection, head, bytes, body: body) }
+            if let (caller, routed) = found { try submit(routed, by: caller, head, bytes, body: body) }
         } catch var error {
             error.dialect = router.modelDialect(head, bytes) ?? error.dialect
             let (status, body) = error.response
@@ -209,35 +214,52 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// if it has another credential, which may be that of another tenant.
     func pipelined(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan) -> Bool {
         do throws(Refusal) {
-            guard try cause(connection, head, bytes) == .own, head.method != .options else { return false }
-            let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
-            let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-            guard endpoint.mayPipeline, let caller = keptCaller(connection, head, bytes, agent: agent) else {
-                return false
-            }
+            var found = keptRoute(connection, head)
+            if found == nil { found = try routePipelined(connection, head, bytes) }
             // The core would hold any response behind one that waits for its level, but it limits only those of such writes.
-            guard !caller.awaitsAck || ack != .local && request.traits.isWrite else { return false }
-            server.setMetricsLabel(connection, endpoint.label)
-            submit(request, by: caller, after: token, ack: ack, body)
+            guard let (caller, routed) = found, !caller.awaitsAck || routed.awaitsAck else { return false }
+            try submit(routed, by: caller, head, bytes, body: body)
             return true
         } catch {
             return false
         }
     }
 
+    /// Like `route`, but without any response. Nil if the request has to wait for the earlier ones.
+    @inline(never) private func routePipelined(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan)
+        throws(Refusal) -> (caller: ConnectionCaller, routed: RoutedHead)?
+    {
+        guard try cause(connection, head, bytes) == .own, head.method != .options else { return nil }
+        let routed = try RoutedHead(router.route(head, bytes, under: mount(of: head, bytes)), head, bytes)
+        guard routed.endpoint.mayPipeline, let caller = keptCaller(connection, head, bytes, agent: routed.agent) else {
+            return nil
+        }
+        caller.latest = routed
+        return (caller, routed)
+    }
+
     func passedWaitingRequests() { accounts.endBatch() }
 
     /// Passes a request to the core, and lets the next one follow if the core has answered it.
     @inline(__always) private func submit(
+        _ routed: RoutedHead, by caller: ConnectionCaller, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
+    ) throws(Refusal) {
+        server.setMetricsLabel(caller.connection, routed.endpoint.label)
+        let token = try head.causalToken(bytes)
+        guard case .answered(let size) = pass(routed.request, by: caller, after: token, ack: routed.ack, body) else {
+            return
+        }
+        caller.awaitsAck = routed.awaitsAck
+        server.allowPipelining(caller.connection, heldBytes: size)
+    }
+
+    @discardableResult @inline(__always) private func pass(
         _ request: Request, by caller: ConnectionCaller, after token: CompactVector?, ack: AckLevel, _ body: RawSpan
-    ) {
+    ) -> NodeCore.Progress {
         let id = RequestID(caller.connection.rawValue)
-        let progress = accounts.measure(for: caller.account) {
+        return accounts.measure(for: caller.account) {
             shell.take(.request(id, request, by: caller.credential, after: token, ack: ack), body)
         }
-        guard request.endpoint?.mayPipeline == true, case .answered(let bytes) = progress else { return }
-        caller.awaitsAck = ack != .local && request.traits.isWrite
-        server.allowPipelining(caller.connection, heldBytes: bytes)
     }
 
     /// The port is that of the `Host` header, as with virtual hosts. All routes have the same guards on every port.
@@ -265,23 +287,29 @@ final class ClientSide: ClientHandler, LoopObserver {
         try gate.admit(head, bytes, isOverLoopback: { server.isOverLoopback(connection) }, members: members)
     }
 
-    private func route(_ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan)
-        throws(Refusal)
-    {
+    /// Routes and authenticates a request that can be pipelined. Any other is started or answered here, and the result
+    /// is nil.
+    @inline(never) private func route(
+        _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, body: RawSpan
+    ) throws(Refusal) -> (caller: ConnectionCaller, routed: RoutedHead)? {
         let cause = try passGate(connection, head, bytes)
         guard head.method != .options else {
             server.setMetricsLabel(connection, Router.preflightLabel)
             if server.isSpare(connection) { throw Self.connectionLimit }
-            return respond(connection, 204, nil, HTTPHeaderLines.preflight, [])
+            respond(connection, 204, nil, HTTPHeaderLines.preflight, [])
+            return nil
         }
         let (request, endpoint, agent) = try router.route(head, bytes, under: mount(of: head, bytes))
         server.setMetricsLabel(connection, endpoint.label)
         guard endpoint.mayPipeline else {
-            return try begin(request, endpoint, agent: agent, cause, connection, head, bytes, body: body)
+            try begin(request, endpoint, agent: agent, cause, connection, head, bytes, body: body)
+            return nil
         }
         let caller = try caller(of: request, agent: agent, connection, head, bytes)
-        let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
-        submit(request, by: caller, after: token, ack: ack, body)
+        let routed = try RoutedHead((request, endpoint, agent), head, bytes)
+        // A web page's request needs the gate each time, for the headers of its response.
+        caller.latest = cause == .own ? routed : nil
+        return (caller, routed)
     }
 
     /// Authenticates a request, unless its connection has kept the caller, and charges the connection to it.
@@ -306,7 +334,7 @@ final class ClientSide: ClientHandler, LoopObserver {
             let request = task.map(request.attaching) ?? request
             let token = try head.causalToken(bytes)
             let account = try assign(connection, to: credential.identity, for: request)
-            submit(request, by: ConnectionCaller(connection, credential, account), after: token, ack: .local, body)
+            pass(request, by: ConnectionCaller(connection, credential, account), after: token, ack: .local, body)
         case .service where request.traits.kind == .stream, .node where request.traits.kind == .stream:
             let credential = Credential(agent, try authenticatedIdentity(connection, head, bytes, isStream: true))
             guard cause != .unnamed else {
@@ -319,12 +347,13 @@ final class ClientSide: ClientHandler, LoopObserver {
             if let exchange = endpoint.operation.companion?(request.parameters) {
                 companions[connection] = (exchange, credential.identity)
             }
-            submit(request, by: ConnectionCaller(connection, credential, account), after: token, ack: ack, body)
+            pass(request, by: ConnectionCaller(connection, credential, account), after: token, ack: ack, body)
         case .service, .node:
             let caller = try caller(of: request, agent: agent, connection, head, bytes)
             let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
             guard let direction = endpoint.operation.transfer else {
-                return submit(request, by: caller, after: token, ack: ack, body)
+                pass(request, by: caller, after: token, ack: ack, body)
+                return
             }
             let call = ClientTransfer.Call(
                 id: id, client: .http(head.method), request: request, credential: caller.credential, clock: token,

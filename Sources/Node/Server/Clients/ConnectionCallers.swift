@@ -13,7 +13,9 @@ final class ConnectionCaller {
     fileprivate(set) var headers: [UInt8] = []
     /// The last loop iteration in which the file with the keys for JSON Web Tokens was found unchanged.
     var checkedTurn: UInt64 = 0
-    /// Whether the caller's latest request is a write with an ack level.
+    /// The caller's latest request that could be pipelined.
+    var latest: RoutedHead?
+    /// Whether the response to the connection's latest request may be waiting for its ack level.
     var awaitsAck = false
 
     init(_ connection: ConnectionID, _ credential: Credential, _ account: ClientAccount) {
@@ -31,10 +33,15 @@ struct ConnectionCallers {
     private var callers: [ConnectionCaller?] = []
     private var scratch: [UInt8] = []
 
-    /// The connection's caller, if the request has the same credential headers as the one that it was verified for.
-    mutating func caller(of connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> ConnectionCaller? {
+    @inline(__always) subscript(connection: ConnectionID) -> ConnectionCaller? {
         guard connection.slot < callers.count, let caller = callers[connection.slot], caller.connection == connection
         else { return nil }
+        return caller
+    }
+
+    /// The connection's caller, if the request has the same credential headers as the one that it was verified for.
+    mutating func caller(of connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan) -> ConnectionCaller? {
+        guard let caller = self[connection] else { return nil }
         if !scratch.isEmpty { scratch.removeAll(keepingCapacity: true) }
         head.appendCredentialHeaders(bytes, to: &scratch)
         return scratch.span.bytes.isEqual(to: caller.headers) ? caller : nil
@@ -49,9 +56,7 @@ struct ConnectionCallers {
     }
 
     mutating func remove(_ connection: ConnectionID) {
-        if connection.slot < callers.count, callers[connection.slot]?.connection == connection {
-            callers[connection.slot] = nil
-        }
+        if self[connection] != nil { callers[connection.slot] = nil }
     }
 
     mutating func removeAll() { callers = [] }

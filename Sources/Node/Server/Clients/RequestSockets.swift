@@ -14,6 +14,8 @@ final class RequestSockets {
         let connection: ConnectionID
         /// The credential of the handshake, with the agent and the verification of the latest request.
         var credential: Credential
+        var parser = HTTPParser()
+        var latest: RoutedHead?
         var requestCount = 0
         /// The number of requests that have no response yet.
         var pendingCount = 0
@@ -93,17 +95,34 @@ final class RequestSockets {
             throw Refusal(
                 .rateLimited, "\(Self.maximumPending) requests of this connection have no response yet; wait for one")
         }
-        let (head, body) = try Self.parse(message)
-        let (routed, endpoint, agent) = try side.router.route(head, message, under: "")
-        request.metricsLabel = endpoint.label
-        guard head.method != .head, Self.hasOneResponse(routed, endpoint) else {
-            throw Refusal(.notImplemented, "\(routed.description.prefix(64)) is available only over HTTP")
+        let socket = request.socket
+        let (head, body) = try Self.parse(message, with: &socket.parser)
+        let routed: RoutedHead
+        if let latest = socket.latest, latest.holds(for: head) {
+            routed = latest
+        } else {
+            routed = try route(head, message, label: &request.metricsLabel)
+            socket.latest = routed
         }
-        let (ack, clock) = (try head.ackLevel(message), try head.causalToken(message))
+        request.metricsLabel = routed.endpoint.label
+        let clock = try head.causalToken(message)
         let id = RequestID(side.server.makeConnectionID().rawValue)
         pending[id] = request
-        let credential = credential(of: request.socket, as: agent)
-        side.feed(.request(id, routed, by: credential, after: clock, ack: ack), message.extracting(body))
+        let credential = credential(of: socket, as: routed.agent)
+        side.feed(.request(id, routed.request, by: credential, after: clock, ack: routed.ack), message.extracting(body))
+    }
+
+    private func route(_ head: HTTPRequestHead, _ message: RawSpan, label: inout UInt8) throws(Refusal) -> RoutedHead {
+        guard head.header("authorization", in: message) == nil, head.header("hypha-tenant", in: message) == nil else {
+            throw Refusal(
+                .invalidRequest, "Authorization and Hypha-Tenant belong in the handshake; leave them out here")
+        }
+        let destination = try side.router.route(head, message, under: "")
+        label = destination.endpoint.label
+        guard head.method != .head, Self.hasOneResponse(destination.request, destination.endpoint) else {
+            throw Refusal(.notImplemented, "\(destination.request.description.prefix(64)) is available only over HTTP")
+        }
+        return try RoutedHead(destination, head, message)
     }
 
     private func credential(of socket: Socket, as agent: Name?) -> Credential {
@@ -117,19 +136,17 @@ final class RequestSockets {
         return socket.credential
     }
 
-    private static func parse(_ message: RawSpan) throws(Refusal) -> (head: HTTPRequestHead, body: Range<Int>) {
-        var parser = HTTPParser()
+    private static func parse(_ message: RawSpan, with parser: inout HTTPParser) throws(Refusal)
+        -> (head: HTTPRequestHead, body: Range<Int>)
+    {
+        defer { parser.reset() }
         let step = parser.read(message)
         if case .refused(let failure) = step { throw Refusal(.invalidRequest, "\(failure.message)") }
         guard step == .request(consumed: message.byteCount), !parser.isChunked else {
             throw Refusal(.invalidRequest, "a message must be one whole request, with Content-Length for its body")
         }
-        let head = parser.head
-        guard head.header("authorization", in: message) == nil, head.header("hypha-tenant", in: message) == nil else {
-            throw Refusal(
-                .invalidRequest, "Authorization and Hypha-Tenant belong in the handshake; leave them out here")
-        }
-        return (head, parser.bodyRange)
+        parser.keepHead(message, changing: RoutedHead.changingHeader)
+        return (parser.head, parser.bodyRange)
     }
 
     /// Whether the core responds to a request with one message. Streams, blobs, model calls and adapters need a

@@ -9,24 +9,33 @@ extension HTTPRequestHead {
     private static let knownHeaders = ["Hypha-Ack", "Hypha-Agent", "Hypha-Clock", "Hypha-Tenant"]
 
     /// Refuses a misspelt `Hypha-…` header, and a second value for a header that takes one. Both would have no effect.
-    func checkOwnHeaders(_ bytes: RawSpan) throws(Refusal) {
-        var (seen, refusal) = (UInt8(0), Refusal?.none)
-        func once(_ name: String, bit: UInt8) {
-            defer { seen |= bit }
-            guard seen & bit != 0, refusal == nil else { return }
-            refusal = Refusal(.invalidRequest, "\(name): the header is sent twice; send one value", field: name)
-        }
+    @inline(__always) func checkOwnHeaders(_ bytes: RawSpan) throws(Refusal) {
+        guard mayHaveName(startingWith: "hypha-") || mayHaveName(startingWith: "idempotency-key") else { return }
+        try checkOwnNames(bytes)
+    }
+
+    @inline(never) private func checkOwnNames(_ bytes: RawSpan) throws(Refusal) {
+        var counts = (ack: 0, agent: 0, tenant: 0, key: 0)
+        var unknown: Range<Int>?
         eachName(startingWith: "hypha-", in: bytes) { name in
             if bytes.equalsIgnoringCase(name, "hypha-clock") { return }
-            if bytes.equalsIgnoringCase(name, "hypha-agent") { return once("Hypha-Agent", bit: 1) }
-            if bytes.equalsIgnoringCase(name, "hypha-ack") { return once("Hypha-Ack", bit: 2) }
-            if bytes.equalsIgnoringCase(name, "hypha-tenant") { return once("Hypha-Tenant", bit: 4) }
-            refusal = refusal ?? Self.unknownHeader(String(bytes.text(name).lowercased().prefix(64)))
+            if bytes.equalsIgnoringCase(name, "hypha-agent") { return counts.agent += 1 }
+            if bytes.equalsIgnoringCase(name, "hypha-ack") { return counts.ack += 1 }
+            if bytes.equalsIgnoringCase(name, "hypha-tenant") { return counts.tenant += 1 }
+            unknown = unknown ?? name
         }
         eachName(startingWith: "idempotency-key", in: bytes) { name in
-            if bytes.equalsIgnoringCase(name, "idempotency-key") { once("Idempotency-Key", bit: 8) }
+            if bytes.equalsIgnoringCase(name, "idempotency-key") { counts.key += 1 }
         }
-        if let refusal { throw refusal }
+        if let unknown { throw Self.unknownHeader(String(bytes.text(unknown).lowercased().prefix(64))) }
+        if counts.ack > 1 { throw Self.repeatedHeader("Hypha-Ack") }
+        if counts.agent > 1 { throw Self.repeatedHeader("Hypha-Agent") }
+        if counts.tenant > 1 { throw Self.repeatedHeader("Hypha-Tenant") }
+        if counts.key > 1 { throw Self.repeatedHeader("Idempotency-Key") }
+    }
+
+    private static func repeatedHeader(_ name: String) -> Refusal {
+        Refusal(.invalidRequest, "\(name): the header is sent twice; send one value", field: name)
     }
 
     private static func unknownHeader(_ name: String) -> Refusal {
