@@ -285,8 +285,14 @@ extension Engine {
     ) throws(NodeError) {
         notifications.followed = followed
         defer { notifications.followed = .all }
-        try withTransaction(services, call: Call(client: client, startedAt: reaction.now), &reaction) {
-            (tx) throws(NodeError) in try handler(parameters, body, &tx)
+        try withUnsafeMutablePointer(to: &self) { (engine) throws(NodeError) in
+            try withUnsafeMutablePointer(to: &reaction) { (reaction) throws(NodeError) in
+                // Unlike `withTransaction`, this builds the call in place, which spares a copy.
+                var transaction = Transaction(
+                    scope: Transaction.Scope(enginePointer: engine, reactionPointer: reaction, services: services),
+                    call: Call(client: client, startedAt: reaction.pointee.now))
+                try handler(parameters, body, &transaction)
+            }
         }
     }
 
