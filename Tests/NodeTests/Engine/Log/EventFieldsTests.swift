@@ -54,6 +54,15 @@ struct EventFieldsTests {
         }
     }
 
+    @Test("does not apply the rules of a SEMP payload to a bus event")
+    func foreignPayload() throws {
+        let text = Self.object([#""agent_id":"a""#, #""payload":{"value":1,"value":2}"#, #""topic":"a""#])
+        var fields = EventFields()
+        try fields.read(text.span.bytes)
+        let isBus = fields.isBus
+        #expect(isBus)
+    }
+
     @Test("of a bus event agrees with a plain scan, for any changed byte, truncation or repeated field")
     func damaged() {
         func compare(_ text: [UInt8]) {
