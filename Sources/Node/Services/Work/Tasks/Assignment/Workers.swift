@@ -87,6 +87,8 @@ package struct Workers: Sendable {
     package private(set) var count = 0
     private var holders: [Name: Worker] = [:]
     private var tasksByWorker: [Worker: Set<Name>] = [:]
+    /// By agent: the keys of `tasksByWorker` that are open or closed WebSockets. The end of a long poll affects no task.
+    private var holdingSockets: [Name: Set<Worker>] = [:]
     private var tasksByAgent: [Name: Set<Name>] = [:]
 
     private var queues = TaskQueues()
@@ -181,8 +183,9 @@ package struct Workers: Sendable {
         var concerned: [Name] = []
         for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
             noteChange(of: agent, tx)
-            let changed = Set((before[agent] ?? [:]).keys).symmetricDifference((limits[agent] ?? [:]).keys)
-            for worker in changed where !worker.connection.session.isPoll { concerned += tasksByWorker[worker] ?? [] }
+            for holder in holdingSockets[agent] ?? [] where before[agent]?[holder] == nil || !isConnected(holder) {
+                concerned += tasksByWorker[holder] ?? []
+            }
         }
         return concerned
     }
@@ -222,13 +225,18 @@ package struct Workers: Sendable {
         holders[task] = worker
         if let old {
             tasksByWorker[old]?.remove(task)
-            if tasksByWorker[old]?.isEmpty == true { tasksByWorker[old] = nil }
+            if tasksByWorker[old]?.isEmpty == true {
+                tasksByWorker[old] = nil
+                holdingSockets[old.agent]?.remove(old)
+                if holdingSockets[old.agent]?.isEmpty == true { holdingSockets[old.agent] = nil }
+            }
             tasksByAgent[old.agent]?.remove(task)
             if tasksByAgent[old.agent]?.isEmpty == true { tasksByAgent[old.agent] = nil }
             noteCapacity(of: old.agent)
         }
         guard let worker else { return }
         tasksByWorker[worker, default: []].insert(task)
+        if !worker.connection.session.isPoll { holdingSockets[worker.agent, default: []].insert(worker) }
         tasksByAgent[worker.agent, default: []].insert(task)
     }
 
