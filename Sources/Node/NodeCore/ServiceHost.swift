@@ -27,7 +27,7 @@ private final class BoundReconciler: Sendable {
     let backlog: @Sendable () -> Int?
 
     init<Owner: ~Copyable>(_ reconciler: Reconciler<Owner>, _ entry: ServiceDirectory.Entry<Owner>) {
-        withQueue = { reconciler.withQueue(of: &entry.unobserved, $0) }
+        withQueue = { [queue = reconciler.queue] in queue(&entry.unobserved, $0) }
         run = { reconciler.run(&entry.unobserved, &$0) }
         backlog = { reconciler.backlog(&entry.unobserved) }
     }

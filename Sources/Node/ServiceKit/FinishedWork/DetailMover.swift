@@ -74,15 +74,22 @@ package struct DetailMover: Sendable {
         mover: @escaping ServiceProperty<Host, DetailMover>,
         summarize: @escaping @Sendable (inout Host, Name, inout Transaction) throws -> JSONValue?
     ) -> BackgroundWork<Host> {
-        @Sendable func withMover<Value>(of host: inout Host, _ work: (inout DetailMover) -> Value?) -> Value? {
-            var value: Value?
-            mover(&host) { value = work(&$0) }
-            return value
+        @Sendable func wake(of host: inout Host) -> Instant? {
+            var wake: Instant?
+            mover(&host) { wake = $0.wake }
+            return wake
         }
-        return .decide(wake: { withMover(of: &$0) { $0.wake } }) { host, tx in
-            guard let due = withMover(of: &host, { $0.wake }), due <= tx.now else { return }
-            if withMover(of: &host, { $0.advance(&tx) }) == true {
-                while let key = withMover(of: &host, { $0.next(tx) }) {
+        @Sendable func next(of host: inout Host, _ tx: borrowing Transaction) -> Name? {
+            var key: Name?
+            mover(&host) { key = $0.next(tx) }
+            return key
+        }
+        return .decide(wake: wake) { host, tx in
+            guard let due = wake(of: &host), due <= tx.now else { return }
+            var mayBegin = false
+            mover(&host) { mayBegin = $0.advance(&tx) }
+            if mayBegin {
+                while let key = next(of: &host, tx) {
                     let summary = Result { try summarize(&host, key, &tx) }
                     mover(&host) { mover in
                         do { try mover.begin(key, summary: summary.get(), tx) } catch {

@@ -25,7 +25,7 @@ package final class Reconciler<Owner: Sendable & ~Copyable>: Sendable {
         case undecided(Work)
     }
 
-    private let queue: Queue
+    package let queue: Queue
     /// Returns nil if the document needs a decision that the mode does not allow.
     private let reconcile: @Sendable (inout Owner, Name, _ dueMs: UInt64?, inout Transaction) throws -> NextCheck?
     private let feedsLists: Bool
@@ -65,9 +65,6 @@ package final class Reconciler<Owner: Sendable & ~Copyable>: Sendable {
     }
 
     // MARK: - For the core
-
-    /// Calls `work` with the reconciler's queue.
-    package func withQueue(of owner: inout Owner, _ work: (inout ReconcileQueue) -> Void) { queue(&owner, work) }
 
     /// Nil if list requests may read this reconciler's index now. Otherwise the reconciler has a backlog, and this is
     /// the number of times that its work queue has been refilled. A list request waits until the number has risen by
