@@ -416,9 +416,7 @@ package struct Tasks: Service, ~Copyable {
             if hasLimit { for task in workers.tasks(of: agent) { documents.recheck(task) } }
             workers.noteChange(of: agent, tx)
         case .document(.capability, _): for agent in workers.agents { workers.noteChange(of: agent, tx) }
-        case .document(.task, let key):
-            let name = DocumentKind.task.name(key)
-            if !tx.documents.exists(name) { cache.remove(key) }
+        case .document(.task, let key): if !tx.exists(.task, key) { cache.remove(key) }
         case .document(.permit, let id):
             if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }
             workers.noteSlotsChanged()
@@ -597,19 +595,19 @@ package struct Tasks: Service, ~Copyable {
     private mutating func settleClaims(_ decider: inout TaskDecider, dueMs: UInt64?, _ tx: inout Transaction)
         throws(NodeError)
     {
-        let (state, address) = (decider.state, decider.state.address)
+        let (state, address, claim) = (decider.state, decider.state.address, decider.state.claimed)
         // A source reports the conflicts of its tasks.
         if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
             let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since, reported: state.record.reported)
             for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
         }
-        if let claim = state.claimed, claim.isProposal, decider.cluster.majority.isHere,
+        if let claim, claim.isProposal, decider.cluster.majority.isHere,
             tx.cluster.isStoredByMajority(
                 address.prefix + TaskField.claims.prefix + claim.writer, of: address.kind, address.key)
         {
             try apply(.confirm, to: &decider, &tx)
         }
-        let hasRetired = state.offer == nil && state.claimed.map { !tx.agents.exists($0.agent) } ?? false
+        let hasRetired = state.offer == nil && claim.map { !tx.agents.exists($0.agent) } ?? false
         try apply(.check(agentHasRetired: hasRetired), to: &decider, &tx)
         guard let dueMs else { return }
         decider.state.awaitsAbsentCallee = awaitsAbsentCallee(state, tx)

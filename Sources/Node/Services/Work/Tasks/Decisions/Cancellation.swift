@@ -90,9 +90,7 @@ extension TaskRecord {
     /// Set while the task is open for cleanup after its last attempt has timed out or reached the limit of losses. It is
     /// stored only once an agent has the task, because until then a merge may overrule that decision.
     var finalInterruption: StoredCancellation? {
-        guard claims.contains(where: { $0.code != .failed }), let decision, decision.state == .open,
-            decision.code != .failed
-        else { return nil }
+        guard decisionState == .open, let decision, decision.code != .failed else { return nil }
         let isTimeout = decision.code == .timeout
         var derived = StoredCancellation(Cancellation(isTimeout ? .deadline : .cancelled, decision.failure.message))
         (derived.round, derived.atMs, derived.failureCode) = (round, decision.atMs, isTimeout ? .timeout : .failed)

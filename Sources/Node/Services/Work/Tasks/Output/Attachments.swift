@@ -34,7 +34,7 @@ enum Attachments {
     /// The key of the attachments that a change may have left without their work.
     static func key(affectedBy change: Change, _ tx: borrowing Transaction) -> Name? {
         guard case .document(let workKind, let id) = change, workKinds.contains(workKind),
-            case let key = Name(workKind.name(id)), tx.documents.exists(kind.name(key))
+            case let key = Name(workKind.name(id)), tx.exists(kind, key)
         else { return nil }
         return key
     }
