@@ -31,6 +31,9 @@ enum Parsers {
                     case .refused: return found
                     case .request(let size):
                         let head = parser.head
+                        // Only the unsplit stream keeps its heads, so the two runs check each other.
+                        if pieces.count == 1 { parser.keepHead(buffer.span.bytes, changing: "hypha-clock") }
+                        found += [Array(buffer[head.host.range]), Array(buffer[head.contentType.range])]
                         head.eachListItem(of: "connection", in: buffer.span.bytes) { found.append(Array(buffer[$0])) }
                         let path = PercentEncoding.decode(buffer.span.bytes, head.path.range) ?? ""
                         found += [Array(path.utf8), Array(buffer[head.query.range]), [head.wantsWebSocket ? 1 : 0]]
@@ -133,6 +136,8 @@ enum Parsers {
         "POST /api/events HTTP/1.1\r\nHost: h\r\nExpect: 100-continue\r\nContent-Type: a/b\r\nContent-Length: 2\r\n\r\n{}",
         "PUT http://h/a HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n1;x=y\r\n{\r\n1\r\n}\r\n0\r\nA: b\r\n\r\n",
         "GET /ws HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n\r\n",
+        "POST /a HTTP/1.1\r\nContent-Length: 1\r\nHypha-Clock: AQ\r\nHost: h\r\n\r\n1"
+            + "POST /a HTTP/1.1\r\nContent-Length: 02\r\nHypha-Clock: AQID\r\nHost: h\r\n\r\n{}",
     ])
 
     static let webSocketSeeds: [[UInt8]] = [

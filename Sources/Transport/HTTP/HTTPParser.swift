@@ -88,6 +88,7 @@ public struct HTTPParser: Sendable {
 
     /// Keeps the current head, which `bytes` start with. Later heads that differ only in the values of `Content-Length`
     /// and of the header `name` are recognised by comparison, and get the same `HTTPRequestHead.shape`.
+    /// `name` must not be a header that this parser interprets.
     package mutating func keepHead(_ bytes: RawSpan, changing name: StaticString) {
         if head.shape == 0 { previous.keep(&head, bytes, changing: name) }
     }

@@ -120,7 +120,7 @@ def test_a_write_needs_its_blob_and_then_keeps_it(one, kind):
     one.post("/api/chats", {"id": "files", "chat_type": "group", "created_by": "ada"})
     data = os.urandom(100)
     method, path, body = WRITES[kind]({"files": [{"$blob": digest_of(data)}]})
-    # Repeated posts of events take a fast path.
+    # A repeated head is not parsed or routed again.
     for _ in range(4):
         refused = one.request(method, path, json=body)
         assert refused.status_code == 422 and refused.json()["code"] == "unknown_blob", refused.text

@@ -234,7 +234,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         guard routed.endpoint.mayPipeline, let caller = keptCaller(connection, head, bytes, agent: routed.agent) else {
             return nil
         }
-        caller.latest = routed
+        caller.latest = head.shape != 0 ? routed : nil
         return (caller, routed)
     }
 
@@ -308,7 +308,7 @@ final class ClientSide: ClientHandler, LoopObserver {
         let caller = try caller(of: request, agent: agent, connection, head, bytes)
         let routed = try RoutedHead((request, endpoint, agent), head, bytes)
         // A web page's request needs the gate each time, for the headers of its response.
-        caller.latest = cause == .own ? routed : nil
+        caller.latest = cause == .own && head.shape != 0 ? routed : nil
         return (caller, routed)
     }
 
