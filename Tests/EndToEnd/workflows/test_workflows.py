@@ -147,8 +147,8 @@ def test_cancelling_an_execution_notifies_its_agents(cluster):
     cluster[0].post("/api/workflows", {"name": "endless", "steps": [{"id": "work", "agent_id": "dora"}]})
     dora = Agent(cluster[1], "dora", lambda task: time.sleep(5))
     poll(lambda: cluster[0].metric("hypha_workers") == 1, 5, "node 1 knows dora")
-    cluster[0].post("/api/workflows/endless/execute?wait_ms=0", {"id": "e1"})
-    poll(lambda: cluster[2].get("/api/executions/e1").json()["steps"][0]["status"] == "running", 5, "dora works")
+    started = {"Hypha-Clock": cluster[0].post("/api/workflows/endless/execute?wait_ms=0", {"id": "e1"}).headers["Hypha-Clock"]}
+    poll(lambda: cluster[2].get("/api/executions/e1", headers=started).json()["steps"][0]["status"] == "running", 5, "dora works")
     assert cluster[2].post("/api/executions/e1/cancel", None).status_code == 200
     assert cluster[1].get("/api/executions/e1?wait_ms=5000").json()["status"] == "cancelled"
     poll(lambda: dora.cancelled == ["e1:work"], 5, "dora is told")
