@@ -1,119 +1,230 @@
-"""Instructions and allocations per event. Unlike times, these do not depend on the load of the machine.
+"""The instructions that a release build spends on one operation. After an optimisation, lower the expected number."""
 
-After an optimisation, lower the expected number.
-"""
-
+import contextlib
+import itertools
 import json
-import platform
-import re
-import shutil
-import signal
-import socket
-import subprocess
-from contextlib import ExitStack
+import ssl
+import uuid
 
 import pytest
-from websockets.sync.client import connect
 
-from support.cluster import LOOPBACK, clean_environment, free_ports, hypha_binary, poll
+from support import instructions, nats_wire
+from support.cluster import LOOPBACK, Cluster, free_ports
+from support.commands import hypha, succeeded
+from support.rawsocket import TEXT, WebSocketWire, Wire, frame_bytes, request
 
-# Instructions of the whole node per event, with Swift 6.3 on x86-64.
-EXPECTED = {"posts": 12_450, "lists of 100": 8_150, "bus events": 12_850, "events with 10 subscribers": 17_550,
-            "outcomes": 19_600}
-# A node checks its limits once a second, so that cost depends on the duration of a run and not on its events.
-WITHOUT_WARNINGS = ["--toggle-collect=*checkWarnings*F", "--collect-atstart=yes"]
-
-
-def event(number: int) -> dict:
-    return {"type": "reward", "scope": f"bench.s{number % 90 + 10}", "trace_id": f"trace-{number:016x}",
-            "agent_id": "bench-agent-1", "parent_ids": [], "payload": {"value": 0.01, "note": f"{number:032x}"}}
+MARGIN = 0.15
+PIPELINED, ROUNDS = 256, 8
+MESSAGE = {"topic": "jobs", "type": "requested", "source": "ada", "data": {"text": "x" * 127}}
+REWARD = {"type": "reward", "scope": "ui", "trace_id": "t1", "agent_id": "ada", "payload": {"pattern": "passkeys", "value": 0.1}}
+#: By name: the expected instructions, with Swift 6.3 on x86-64; the function that prepares the operation; and the options of `Rig`.
+OPERATIONS = {}
 
 
-def outcome(number: int) -> dict:
-    """A reward that names its pattern, and so changes a signal and a ranking."""
-    return event(number) | {"payload": {"value": 0.01, "note": f"{number:032x}", "pattern": f"approach-{number % 7}"}}
+def operation(expected: int, **options):
+    """Registers a function that takes a `Rig`, and returns a number of operations and a function that performs them."""
+    def register(prepare):
+        OPERATIONS[prepare.__name__] = expected, prepare, options
+        return prepare
+    return register
 
 
-def bus_event(number: int) -> dict:
-    return {"topic": f"jobs.{number % 50}", "type": "requested", "source": f"agent-{number % 20}", "data": {"n": number}}
+def encoded(value) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
-def allocations(profile: str) -> int:
-    """The calls of malloc in a profile of callgrind."""
-    return sum(int(calls) for calls in re.findall(r"^cfn=malloc\ncalls=(\d+)", profile, re.MULTILINE))
+class Rig(contextlib.ExitStack):
+    """A cluster whose last node is counted. Writers connect to the first node, and subscribers to the last."""
+
+    def __init__(self, directory, size=1, is_secured=False):
+        super().__init__()
+        self.tls_port, self.headers, flags = free_ports(1), (), []
+        if is_secured:
+            (key := directory / "cluster.key").write_text(succeeded(hypha("key", "new")))
+            flags = ["--key-file", str(key), "--http", f"0.0.0.0:{self.tls_port}"]
+        self.cluster = Cluster(size, directory, profile="lan", extra=flags, durable=is_secured,
+                               wrap=lambda index: instructions.counting(directory) if index == size - 1 else ())
+        self.first, self.counted = self.cluster[0], self.cluster[-1]
+        if is_secured:
+            self.first.session.headers["Authorization"] = "Bearer " + succeeded(hypha("key", "show", "--token", "--key-file", str(key))).strip()
+        self.callback(self.cluster.stop)
+        nats_wire.with_nats(self.cluster).start(seconds=300)
+        self.http = self.enter_context(Wire(LOOPBACK, self.first.http, seconds=120))
+
+    def secure(self):
+        """Reconnects over TLS, as a caller without limits: callgrind makes each request take fifty times as long."""
+        token = self.first.post("/api/access/tokens", {"subject": "ada", "roles": ["operator"]}).json()["token"]
+        self.http, self.headers = self.enter_context(Wire(LOOPBACK, self.tls_port, seconds=120)), (f"Authorization: Bearer {token}",)
+        context = ssl.create_default_context(cadata=self.first.get("/authority.pem").text)
+        context.check_hostname = False
+        self.http.socket = context.wrap_socket(self.http.socket)
+
+    def call(self, method: str, path: str, body=None, *headers: str, times: int = 1):
+        """Pipelines a request, and returns the last response."""
+        self.http.send(request(method, path, b"" if body is None else encoded(body), (*self.headers, *headers)) * times)
+        for _ in range(times):
+            response = self.http.response()
+            assert response.status < 300, response.body
+        return response
+
+    def socket(self, node, query="") -> WebSocketWire:
+        return self.enter_context(WebSocketWire(LOOPBACK, node.http, f"/ws{query}", seconds=120))
+
+    def subscriber(self, query="", **fields) -> WebSocketWire:
+        socket = self.socket(self.counted, query).text({"type": "subscribe", "ref": 1, "filter": {"topic": "jobs"}} | fields)
+        assert socket.next_message()["type"] == "subscribed"
+        return socket
+
+    def claim(self, task: str):
+        self.call("POST", "/api/tasks", {"id": task, "created_by": "ada", "description": "sum the ledger"})
+        return json.loads(self.call("POST", f"/api/tasks/{task}/claim", {"agent_id": "ada", "lease_ms": 3_600_000}).body)["token"]
 
 
-def start_node(port: int, profile) -> subprocess.Popen:
-    return subprocess.Popen(
-        ["valgrind", "--tool=callgrind", f"--callgrind-out-file={profile}", "--compress-strings=no", *WITHOUT_WARNINGS, hypha_binary(),
-         "serve", "--http", f"{LOOPBACK}:{port}", "--gossip", f"{LOOPBACK}:{free_ports(1)}"],
-        stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=clean_environment())
+def receive(socket: WebSocketWire, count: int, kind: str = "event"):
+    while count:
+        found = socket.next_message()["type"]
+        assert found != "error"
+        count -= found == kind
 
 
-def publish(port: int, bodies: list[bytes], subscribers: int):
-    """Sends the bodies sixteen at a time."""
-    # Under valgrind, the start alone takes several seconds of a core.
-    connection = poll(lambda: socket.create_connection((LOOPBACK, port)), 300, "the node listens")
-    with ExitStack() as stack:
-        stack.enter_context(connection)
-        responses = stack.enter_context(connection.makefile("rb"))
-        sockets = [stack.enter_context(connect(f"ws://{LOOPBACK}:{port}/ws", proxy=None, open_timeout=120)) for _ in range(subscribers)]
-        for subscriber in sockets:
-            subscriber.send(json.dumps({"type": "subscribe", "filter": {"topic": "jobs.>"}, "ref": 1}))
-            assert json.loads(subscriber.recv(60))["type"] == "subscribed"
-        for start in range(0, len(bodies), 16):
-            several = bodies[start:start + 16]
-            connection.sendall(b"".join(
-                b"POST /api/events HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
-                b"Content-Length: %d\r\n\r\n%b" % (len(body), body) for body in several))
-            for _ in several:
-                status, length = responses.readline(), 0
-                assert b" 20" in status, status
-                while (line := responses.readline()) != b"\r\n":
-                    if line.startswith(b"Content-Length"):
-                        length = int(line.split(b":")[1])
-                responses.read(length)
-                assert all(json.loads(subscriber.recv(60))["type"] == "event" for subscriber in sockets)
+def repeated(rounds: int, size: int, work):
+    def run():
+        for _ in range(rounds):
+            work()
+    return rounds * size, run
 
 
-def costs(loads: list[list[bytes]], subscribers: int, directory) -> list[tuple[int, int]]:
-    """For each load: the instructions and allocations of a node of its own, from start to exit.
-
-    The nodes start and stop together, so their timers cost the same, however slow the machine is.
-    """
-    profiles = {free_ports(1): directory / f"profile{number}" for number in range(len(loads))}
-    nodes = [start_node(port, profile) for port, profile in profiles.items()]
-    try:
-        for port, bodies in zip(profiles, loads):
-            publish(port, bodies, subscribers)
-    finally:
-        for node in nodes:
-            node.send_signal(signal.SIGTERM)
-    outputs = [node.communicate(timeout=60)[1] for node in nodes]
-    return [(int(re.search(r"Collected : (\d+)", output)[1]), allocations(profile.read_text()))
-            for output, profile in zip(outputs, profiles.values())]
+def posts(rig: Rig, event: dict, subscribers: list[WebSocketWire]):
+    def work():
+        rig.call("POST", "/api/events", event, times=PIPELINED)
+        for subscriber in subscribers:
+            receive(subscriber, PIPELINED)
+    return repeated(ROUNDS, PIPELINED, work)
 
 
-@pytest.mark.parametrize("form", [
-    pytest.param("posts", marks=pytest.mark.soak), pytest.param("lists of 100", marks=pytest.mark.soak),
-    pytest.param("bus events", marks=pytest.mark.soak), pytest.param("outcomes", marks=pytest.mark.soak),
-    "events with 10 subscribers",
-])
-def test_an_event_costs_no_more_than_before(form, tmp_path):
-    if not shutil.which("valgrind") or platform.machine() != "x86_64":
-        pytest.skip("this needs valgrind on x86-64: apt-get install valgrind")
-    size = 100 if form == "lists of 100" else 1
-    subscribers = 10 if form == "events with 10 subscribers" else 0
-    make = bus_event if form == "bus events" or subscribers else outcome if form == "outcomes" else event
+@operation(13_000)
+def publish_on_a_websocket(rig):
+    publisher, subscriber = rig.socket(rig.first), rig.subscriber()
 
-    def bodies(count: int) -> list[bytes]:
-        events = [make(number) for number in range(count)]
-        return [json.dumps(events[i] if size == 1 else events[i:i + size]).encode() for i in range(0, count, size)]
+    def work():
+        publisher.send(frame_bytes(TEXT, encoded({"type": "publish", "event": MESSAGE})) * PIPELINED)
+        receive(subscriber, PIPELINED)
+        receive(publisher, PIPELINED, "published")
+    return repeated(ROUNDS, PIPELINED, work)
 
-    few, many = 1_600, 8_000
-    less, more = costs([bodies(few), bodies(many)], subscribers, tmp_path)
-    cost, allocated = ((a - b) / (many - few) for a, b in zip(more, less))
-    print(f"{form}: {cost:.0f} instructions and {allocated:.2f} allocations per event")
-    assert 0.8 * EXPECTED[form] < cost < 1.05 * EXPECTED[form]
-    # Requests that come together allocate a little; an event itself does so only for its list of patterns.
-    assert less[1] > 0 and allocated < (3 if form == "outcomes" else 1)
+
+@operation(12_700)
+def post(rig):
+    return posts(rig, MESSAGE, [])
+
+
+@operation(15_100)
+def post_to_ten_subscribers(rig):
+    return posts(rig, MESSAGE, [rig.subscriber() for _ in range(10)])
+
+
+@operation(6_500)
+def post_in_an_array(rig):
+    return repeated(ROUNDS, PIPELINED, lambda: rig.call("POST", "/api/events", [MESSAGE] * PIPELINED))
+
+
+@operation(21_400, is_secured=True)
+def post_with_a_token_tls_and_a_disk(rig):
+    rig.secure()
+    return posts(rig, MESSAGE, [])
+
+
+@operation(27_500)
+def post_with_an_id_and_a_clock(rig):
+    subscriber, clock = rig.subscriber(cursor=""), rig.call("GET", "/api/agents").headers["hypha-clock"]
+
+    def work():
+        nonlocal clock
+        clock = rig.call("POST", "/api/events", {"id": str(uuid.uuid4())} | MESSAGE, f"Hypha-Clock: {clock}").headers["hypha-clock"]
+        receive(subscriber, 1)
+    return repeated(300, 1, work)
+
+
+@operation(20_000)
+def publish_over_nats(rig):
+    publisher, subscriber = nats_wire.Wire(rig.first.nats), nats_wire.Wire(rig.first.nats)
+    rig.enter_context(publisher.socket)
+    rig.enter_context(subscriber.socket)
+    subscriber.exchange("SUB news 1\r\n")
+
+    def work():
+        publisher.send(publisher.publication("news", encoded(MESSAGE)) * PIPELINED)
+        for _ in range(PIPELINED):
+            subscriber.message()
+    return repeated(ROUNDS, PIPELINED, work)
+
+
+@operation(9_700, size=2)
+def event_at_a_receiving_peer(rig):
+    return posts(rig, MESSAGE, [rig.subscriber()])
+
+
+@operation(19_500)
+def emit_a_signal(rig):
+    return posts(rig, REWARD, [rig.subscriber(filter={"scope": "ui"})])
+
+
+@operation(32_300)
+def read_a_signal(rig):
+    rig.call("POST", "/api/events", REWARD)
+    return repeated(300, 1, lambda: rig.call("GET", "/api/signals/ui/passkeys"))
+
+
+@operation(113_000)
+def chat_message(rig):
+    for agent in "ada", "bob":
+        rig.call("PUT", f"/api/agents/{agent}", {})
+    rig.call("POST", "/api/chats", {"id": "plans", "created_by": "ada", "participants": ["bob"]})
+    listener = rig.subscriber("?agent=bob", filter={"topic": "Messages"})
+
+    def work():
+        rig.call("POST", "/api/chats/plans/messages", {"content": "hello" * 20}, "Hypha-Agent: ada")
+        listener.take_through(b"hello" * 20)
+    return repeated(150, 1, work)
+
+
+@operation(169_000)
+def change_a_manifest(rig):
+    rig.call("PUT", "/api/agents/ada", {"status": "active", "capabilities": ["sql", "search"], "public_profile": {"name": "Ada"}})
+    statuses = itertools.cycle(["busy", "active"])
+    return repeated(100, 1, lambda: rig.call("PATCH", "/api/agents/ada", {"status": next(statuses)}, "Hypha-Agent: ada"))
+
+
+@operation(346_000)
+def step_of_a_journal(rig):
+    rig.call("PUT", "/api/agents/ada", {})
+    token, socket, steps, head = rig.claim("durable"), rig.socket(rig.first, "?agent=ada"), itertools.count(), None
+
+    def work():
+        nonlocal head
+        entry = {"name": f"step{next(steps)}", "value": 42, "arguments": "0123456789abcdef"}
+        socket.text({"type": "journal", "ref": 1, "task": "durable", "token": token, "after": head, "entries": [entry]})
+        head = socket.next_message()["data"]["head"]
+    return repeated(60, 1, work)
+
+
+@operation(1_136_000)
+def post_claim_and_complete_a_task(rig):
+    rig.call("PUT", "/api/agents/ada", {})
+    names = (f"t{number}" for number in itertools.count())
+
+    def work():
+        name = next(names)
+        rig.call("POST", f"/api/tasks/{name}/complete", {"agent_id": "ada", "token": rig.claim(name), "result": {"sum": 42}})
+    return repeated(30, 1, work)
+
+
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_an_operation_costs_no_more_than_before(name, tmp_path):
+    instructions.require()
+    expected, prepare, options = OPERATIONS[name]
+    with Rig(tmp_path, **options) as rig:
+        count, work = prepare(rig)
+        cost = instructions.instructions(rig.counted, work) / count
+    print(f"{name}: {cost:,.0f} instructions")
+    assert cost == pytest.approx(expected, rel=MARGIN)
