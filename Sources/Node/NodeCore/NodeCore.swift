@@ -541,7 +541,7 @@ package struct NodeCore: ~Copyable, Sendable {
         _ id: RequestID, _ request: Request, _ traits: RequestTraits, _ credential: Credential, _ ack: AckLevel,
         _ unmet: Engine.UnmetToken, _ stage: Stage, _ bytes: RawSpan, _ reaction: inout Reaction
     ) {
-        let before = engine.ownHead
+        let (before, firstEffect) = (engine.ownHead, reaction.effects.count)
         var goal: AckWaits.Goal?
         let isWrite = traits.isWrite
         if isWrite { engine.beginRequest() }
@@ -583,7 +583,7 @@ package struct NodeCore: ~Copyable, Sendable {
                 refuse(id, request, error, &reaction)
             }
         }
-        engine.complete(id, traits, goal, unmet, after: before, &reaction)
+        engine.complete(id, traits, goal, unmet, after: before, firstEffect: firstEffect, &reaction)
         if isWrite { engine.endRequest(&reaction) }
     }
 

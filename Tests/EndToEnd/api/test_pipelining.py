@@ -70,6 +70,14 @@ def test_the_responses_of_the_server_itself_keep_their_place(secured):
         assert statuses(wire, 3 * len(others)) == [status for _, other in others for status in (201, 201, other)]
 
 
+@pytest.mark.parametrize("query", ["", "?ack=1"])
+def test_a_request_keeps_its_caller_if_it_waits_behind_a_write_that_waits_for_the_disk(secured, query):
+    ada = secured(durable=True).agent("ada")
+    with connect(ada) as wire:
+        wire.send((post(ada, query=query) + call(ada, "POST", "/api/bus/mailbox/ada/take?wait_ms=20")) * 5)
+        assert statuses(wire, 10) == [201, 200] * 5
+
+
 def test_a_request_that_waits_holds_back_the_later_ones(secured):
     cluster = secured(2, durable=True, flags=["--clock-wait", "300ms"])
     wait_linked(list(cluster), 2)

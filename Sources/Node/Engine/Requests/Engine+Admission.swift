@@ -232,14 +232,15 @@ extension Engine {
     package var ownHead: UInt64 { cluster.log.head(of: cluster.log.mine) }
 
     /// Adds the common headers to the most recent reply, and holds it back until enough nodes have the write. If there
-    /// is no reply yet, the response is deferred. `before` is the value of `ownHead` before the request.
+    /// is no reply yet, the response is deferred. `before` is the value of `ownHead` before the request, and `firstEffect`
+    /// the number of effects then. Earlier replies with this id belong to earlier requests of the same connection.
     package mutating func complete(
         _ id: RequestID, _ traits: RequestTraits, _ goal: AckWaits.Goal?, _ unmet: UnmetToken, after before: UInt64,
-        _ reaction: inout Reaction
+        firstEffect: Int, _ reaction: inout Reaction
     ) {
         let last = reaction.effects.count - 1
         // The reply is taken out and appended again, which avoids a copy.
-        guard last >= 0, reaction.effects[last].answers(id),
+        guard last >= firstEffect, reaction.effects[last].answers(id),
             case .reply(_, var reply, let body) = reaction.effects.removeLast()
         else {
             if traits.kind == .read || traits.kind == .write { deferReply(id, goal, unmet, after: before) }
