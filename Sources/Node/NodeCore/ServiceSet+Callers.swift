@@ -51,6 +51,15 @@ extension ServiceSet {
         } catch { throw denied(error, engine, reaction) }
     }
 
+    /// Makes the caller of a NATS connection the current one. `checkConnections` keeps it up to date.
+    private mutating func admit(kept caller: Caller, _ engine: inout Engine, _ reaction: borrowing Reaction)
+        throws(NodeError)
+    {
+        engine.currentRequest.caller = caller
+        guard !engine.trustsKeptCallers, let identity = caller.identity else { return }
+        try admit(Credential(nil, identity), &engine, reaction)
+    }
+
     private mutating func identify(
         _ credential: Credential, _ engine: inout Engine, _ reaction: borrowing Reaction
     ) throws(NodeError) {
@@ -99,13 +108,12 @@ extension ServiceSet {
                 try admit(Credential(nil, identity), &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             case .commands(let session, let commands):
-                // As on `/ws`, `checkConnections` keeps the caller of a connection up to date.
                 guard let caller = subjects.service.caller(of: session) else { return }
-                engine.currentRequest.caller = caller
+                try admit(kept: caller, &engine, reaction)
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
             case .pass(let session, _):
                 guard let caller = subjects.service.caller(of: session) else { return }
-                engine.currentRequest.caller = caller
+                try admit(kept: caller, &engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             // These need no check. An adapter's response belongs to a request that was already authorised and charged.
             case .respond, .closed: break

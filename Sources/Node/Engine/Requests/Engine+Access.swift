@@ -8,8 +8,11 @@ extension Engine {
     /// Whether a caller that was verified earlier is still valid. A node that may lack tokens or revocations verifies each
     /// request.
     package func isCurrent(_ verified: VerifiedCaller, in generation: VerifiedCaller.Generation, now: Instant) -> Bool {
-        verified.isCurrent(in: generation, nowMs: cluster.nowMs(now)) && !isIn(.joining) && !mayLackRevocations
+        verified.isCurrent(in: generation, nowMs: cluster.nowMs(now)) && trustsKeptCallers
     }
+
+    /// False while this node may not know of a revocation, so that credentials have to be checked again.
+    @inline(__always) package var trustsKeptCallers: Bool { !isIn(.joining) && !mayLackRevocations }
 
     /// Whether the current caller has a grant for a name.
     func may(_ verb: Grant.Verb, _ kind: Grant.Kind, _ name: String) -> Bool {
