@@ -10,7 +10,8 @@ extension ClientServer {
         guard let connection = connection(id), connection.isOpen, !connection.hasOverrun, !connection.isCutOff else {
             return
         }
-        if connection.output.count > (connection.isRelayed ? settings.relayedBytes : settings.subscriberBytes) {
+        let limit = connection.isRelayed ? settings.relayedBytes : settings.subscriberBytes
+        if connection.output.count > limit, !connection.isPaced {
             connection.hasOverrun = true
             overrun(connection)
         } else if connection.phase == .webSocket {
@@ -77,6 +78,13 @@ extension ClientServer {
         holdMember(connection)
         connection.output.append(FrameHeader(opcode.rawValue, payload.byteCount), payload)
         markDirty(connection)
+    }
+
+    /// Treats the messages of a WebSocket as requests: as with HTTP, the server stops reading them while too much output is
+    /// unsent, instead of cutting the client off. `heldBytes` is the size of the responses that the handler will send later.
+    package func pace(_ id: ConnectionID, heldBytes: Int) {
+        guard let connection = connection(id) else { return }
+        (connection.isPaced, connection.pipeline.heldBytes) = (true, heldBytes)
     }
 
     /// Stops reading a streamed body or a line-protocol connection, as backpressure, until `release`.

@@ -244,6 +244,8 @@ extension ClientServer {
             connection.deadline = seconds + 2
         case .http where connection.input.count > 0 && !connection.isWaiting && !connection.isProcessing:
             resume(connection)
+        case .webSocket where connection.isPaced && connection.input.count > 0 && !connection.isProcessing:
+            resume(connection)
         case .http, .webSocket, .lines, .eventStream, .closing, .lingering: break
         }
         updateInterest(connection)
@@ -265,7 +267,7 @@ extension ClientServer {
         guard !connection.isDead else { return }
         var wanted: Readiness = []
         let isPaused =
-            connection.hasEnded || connection.isHeld || connection.isYielding
+            connection.hasEnded || connection.isHeld || connection.isYielding || connection.isCongested
             || connection.output.count > connection.unsentLimit
             || (connection.isWaiting
                 && connection.input.count > (connection.isVerified ? Self.waitingBytes : Self.unverifiedBytes))

@@ -246,6 +246,10 @@ final class ClientConnection {
     var wasPinged = false
     /// Whether its stream is another server's response, into which nothing may be inserted.
     var isRelayed = false
+    /// Whether the messages of this WebSocket are requests, which wait while responses are unsent.
+    var isPaced = false
+    /// Whether the next request of a paced WebSocket has to wait.
+    var isCongested: Bool { isPaced && phase == .webSocket && output.count + pipeline.heldBytes > unsentLimit }
     /// How messages are framed. Nil while the connection carries plain HTTP requests.
     var framing: Framing?
     /// Whether `emptied` is to be called, or a `loan` is to begin, once this connection's pending output has been written.

@@ -110,6 +110,20 @@ def test_pending_requests_are_limited(one):
         assert (refused.status, refused.headers["Hypha-Request"]) == (429, "257")
 
 
+@pytest.mark.parametrize("durable", [False, True])
+def test_large_responses_slow_the_requests_down_and_all_arrive(make_cluster, durable):
+    [node] = make_cluster(1, durable=durable).start()
+    node.request("PUT", "/api/context/global/large", json={"value": "x" * 500_000}).raise_for_status()
+    with Requests(node) as socket:
+        socket.submit("POST", "/api/events", event("a"))
+        for _ in range(100):
+            socket.submit("GET", "/api/context/global/large")
+        socket.submit("PUT", "/api/context/global/last", {"value": 1})
+        for _ in range(100):
+            assert node.get("/api/context/global/last").status_code == 404
+        assert [socket.next_response().status for _ in range(102)] == [201, *[200] * 100, 201]
+
+
 def test_the_handshake_needs_a_valid_credential(secured):
     revoked = secured.client("revoked")
     secured.revoke(revoked)
@@ -128,7 +142,8 @@ def test_changes_of_rights_apply_to_an_open_connection(secured):
         secured.role("writer", "write topic b", "act agent writer")
         assert statuses() == [403, 201]
         secured.revoke(client)
-        assert statuses() == [401, 401]
+        assert socket.ask("POST", "/api/events", event("b", source="writer")).status == 401
+        assert socket.closed_with() == 1008
 
 
 def test_requests_stay_in_the_tenant_of_the_handshake(secured):

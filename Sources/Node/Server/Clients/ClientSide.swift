@@ -102,6 +102,9 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// Passes an input to the core, and executes its effects. The bytes are valid only during the call.
     func feed(_ input: NodeCore.Input, _ bytes: RawSpan) { _ = shell.take(input, bytes) }
 
+    /// Like `feed`, and returns how far the request has come.
+    func feed(request input: NodeCore.Input, _ body: RawSpan) -> NodeCore.Progress { shell.take(input, body) }
+
     /// The credential of a request. Throws if it is invalid, or if its host has sent too many invalid ones.
     func authenticatedIdentity(
         _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan, query key: String? = nil, isStream: Bool
@@ -540,7 +543,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     }
 
     func overran(_ connection: ConnectionID, mark: UInt64?) {
-        guard !echoes.contains(connection), !requestSockets.has(connection) else {
+        guard !echoes.contains(connection) else {
             return server.close(connection, code: 1013, reason: "too slow: read faster, then connect again")
         }
         guard !exchanges.has(connection) else { return server.close(connection, code: 1_013, reason: "") }

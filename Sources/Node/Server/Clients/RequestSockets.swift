@@ -19,6 +19,8 @@ final class RequestSockets {
         var requestCount = 0
         /// The number of requests that have no response yet.
         var pendingCount = 0
+        /// The size of the responses that wait for the disk.
+        var heldBytes = 0
         /// Covers the causal tokens of all responses so far, so that the client needs to keep only the latest.
         var clock = CompactVector()
 
@@ -33,6 +35,7 @@ final class RequestSockets {
         fileprivate let number: Int
         fileprivate let receivedAt: UInt64
         fileprivate var metricsLabel: UInt8 = 0
+        fileprivate var heldBytes = 0
 
         var connection: ConnectionID { socket.connection }
     }
@@ -53,6 +56,7 @@ final class RequestSockets {
 
     func opened(_ connection: ConnectionID, by identity: Credential.Identity) {
         sockets[connection] = Socket(connection, identity)
+        side.server.pace(connection, heldBytes: 0)
     }
 
     func closed(_ connection: ConnectionID) {
@@ -109,7 +113,16 @@ final class RequestSockets {
         let id = RequestID(side.server.makeConnectionID().rawValue)
         pending[id] = request
         let credential = credential(of: socket, as: routed.agent)
-        side.feed(.request(id, routed.request, by: credential, after: clock, ack: routed.ack), message.extracting(body))
+        let input = NodeCore.Input.request(id, routed.request, by: credential, after: clock, ack: routed.ack)
+        if case .answered(let size) = side.feed(request: input, message.extracting(body)), pending[id] != nil {
+            pending[id]?.heldBytes = size
+            addHeldBytes(size, to: socket)
+        }
+    }
+
+    private func addHeldBytes(_ count: Int, to socket: Socket) {
+        socket.heldBytes += count
+        side.server.pace(socket.connection, heldBytes: socket.heldBytes)
     }
 
     private func route(_ head: HTTPRequestHead, _ message: RawSpan, label: inout UInt8) throws(Refusal) -> RoutedHead {
@@ -193,6 +206,11 @@ final class RequestSockets {
 
         side.countResponse(label: request.metricsLabel, status: status, since: request.receivedAt)
         socket.pendingCount -= 1
+        if request.heldBytes > 0 { addHeldBytes(-request.heldBytes, to: socket) }
+        // The credential belongs to the handshake, so the client can replace it only on a new connection.
+        if status == 401 {
+            side.server.close(socket.connection, code: 1_008, reason: "the credential is no longer valid")
+        }
         closeIfDrained(socket)
     }
 }
