@@ -14,7 +14,7 @@ exempt(REQUEST, "request line and headers", "request body", "message on `/ws`", 
        "combining marks in a row in a JSON string or a URL", "indexed strings: `scope`, `topic`, `trace_id`, `agent_id`, names, patterns",
        "time for the headers, for the body", "lifetime of a context key (`ttl_ms`)", "one list", "work for one page of a list",
        "values in a response that an adapter (MCP, A2A, NATS) reads")
-exempt(CONNECTION, "idle time of a connection", "pipelined posts of one client", "responses that a client has not read")
+exempt(CONNECTION, "idle time of a connection", "pipelined requests of one connection that await their responses", "responses that a client has not read")
 exempt(PACING, "time of one turn of the loop")
 
 exempt = Section("Events and subscriptions").exempt

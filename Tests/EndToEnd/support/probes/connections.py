@@ -249,7 +249,7 @@ def context_ttl(t):
     t.boundary(10 * 366 * DAY * 1_000, lambda ms: PUT("/api/context/n/k", {"value": 1, "ttl_ms": ms}), 400)
 
 
-@probe("pipelined posts of one client")
+@probe("pipelined requests of one connection that await their responses")
 def pipelining(t):
     ids = [[uid(client * 300 + number) for number in range(300)] for client in range(16)]
     wires = [t.connect().send(b"".join(publish(bus(id=id)) for id in own)) for own in ids]
