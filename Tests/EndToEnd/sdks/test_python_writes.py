@@ -211,6 +211,33 @@ def test_many_events_keep_their_order_whatever_their_values(one):
     assert threads == {threading.current_thread()}
 
 
+def test_the_events_before_an_error_of_the_iterable_are_published(one):
+    def events():
+        yield from (NewEvent("interrupted", "t", number) for number in range(10))
+        raise KeyError("source")
+
+    with Client(one.url) as client:
+        with pytest.raises(KeyError, match="source"):
+            client.publish_many(events())
+        assert numbers(client, "interrupted") == list(range(10))
+
+
+def test_events_that_cannot_be_converted_do_not_block_the_event_loop(one):
+    async def main():
+        async with AsyncClient(one.url) as client:
+            await client.publish("unconverted", "t")
+            publishing = asyncio.create_task(client.publish_many(NewEvent("unconverted", "t", float("nan")) for _ in range(1_000)))
+            await asyncio.sleep(0)
+            assert publishing.cancel()
+
+    asyncio.run(main())
+
+
+def test_the_scheme_of_a_node_may_be_in_capitals(one):
+    with Client(one.url.upper()) as client:
+        assert client.publish("capitals", "t").topic == "capitals"
+
+
 def test_each_refused_event_is_reported_and_the_others_are_published(secured):
     writer = secured.client("writer", "write topic mixed", "act agent writer")
     events = [NewEvent("mixed", "t", 0), NewEvent("other", "t"), NewEvent("mixed", "t", float("nan")), NewEvent("mixed", "t", id="1"),

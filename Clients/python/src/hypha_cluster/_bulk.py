@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -35,16 +36,21 @@ class BulkPublisher:
         """This does no I/O, so that a blocking client can run the application's iterator in the calling thread."""
         batch: Batch = []
         size = 0
-        for event in events:
-            line = self._line(event)
-            if batch and (line is None or len(batch) == _BATCH_EVENTS or size + len(line) > _BATCH_BYTES):
-                yield batch
-                batch, size = [], 0
-            if line is None:
-                yield [(event, None)]
-            else:
-                batch.append((event, line))
-                size += len(line)
+        try:
+            for event in events:
+                line = self._line(event)
+                if batch and (line is None or len(batch) == _BATCH_EVENTS or size + len(line) > _BATCH_BYTES):
+                    yield batch
+                    batch, size = [], 0
+                if line is None:
+                    yield [(event, None)]
+                else:
+                    batch.append((event, line))
+                    size += len(line)
+        except Exception:
+            # The application cannot get back the events that its iterator has already given out.
+            yield batch
+            raise
         if batch:
             yield batch
 
@@ -60,6 +66,8 @@ class BulkPublisher:
                 if isinstance(error, APIError) and error.status not in _EVENT_STATUSES:
                     raise
                 self._failures.append((event, error))
+                # A value that cannot be converted fails without any I/O.
+                await asyncio.sleep(0)
 
     def finish(self) -> None:
         if self._failures:

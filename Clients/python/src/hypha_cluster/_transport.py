@@ -157,11 +157,17 @@ class _Connections:
     sockets: dict[tuple[str, str | None], RequestSocket] = field(default_factory=dict)
 
 
+def _node_url(text: str) -> str:
+    """Writes a node's address with its scheme in lower case, and without a trailing slash."""
+    scheme, separator, rest = text.strip().partition("://")
+    return (f"{scheme.lower()}://{rest}" if separator else f"http://{scheme}").rstrip("/")
+
+
 class Nodes:
     """The state that clients of one cluster share across threads: the current node, causal tokens and connections."""
 
     def __init__(self, urls: Sequence[str], gateway: str | None) -> None:
-        self.urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in map(str.strip, urls)]
+        self.urls = [_node_url(url) for url in urls]
         parsed = [httpx.URL(url) for url in self.urls]
         if not parsed or not all(url.host and url.scheme in ("http", "https") for url in parsed):
             raise ValueError(f"nodes: expected URLs such as http://127.0.0.1:5000, found {list(urls)!r}")
