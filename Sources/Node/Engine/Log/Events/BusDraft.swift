@@ -10,8 +10,10 @@ public enum BusField: Int, FieldName {
     // The node sets the remaining fields.
     case timestamp, origin, replica, seq, stamp
 
+    /// The name of the whole object in error messages.
     @inlinable public static var subject: StaticString { "an event" }
 
+    /// The field's key in JSON.
     @inlinable @inline(__always) public var word: StaticString {
         switch self {
         case .id: "id"
