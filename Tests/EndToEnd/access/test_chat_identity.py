@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from support.callers import Client, read_until, running
+from support.clocks import pass_skew
 from support.cluster import poll
 from support.exports import export, load
 from support.history import MIB, PATIENCE_S, SMALL_LOG, flood
@@ -107,9 +108,11 @@ def test_a_heal_undoes_no_restriction_of_an_open_chat(world):
     call(left, "PATCH", "/api/chats/reviewed-later", processor, "ada")
 
     call(right, "PUT", "/api/chats/closed/members/bob", {}, "bob")
+    pass_skew()
     call(left, "POST", "/api/chats/closed/messages", {"content": "for members"}, "ada")
     call(left, "PATCH", "/api/chats/closed", {"join": "invite"}, "ada")
     call(left, "POST", "/api/chats/closed/messages", {"content": "for members"}, "ada")
+    pass_skew()
     call(right, "PUT", "/api/chats/closed/members/eve", {}, "eve")
     call(right, "PUT", "/api/chats/closed/members/mal", {}, "eve")
     call(right, "POST", "/api/chats/closed/messages", {"content": "too late"}, "eve")

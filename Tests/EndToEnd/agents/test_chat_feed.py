@@ -1,5 +1,6 @@
 """An agent catches up with a chat from a cursor. See docs/reference/chats.md#catching-up."""
 
+from support.clocks import pass_skew
 from support.cluster import poll
 from support.history import MIB, PATIENCE_S, SMALL_LOG, flood
 from support.world import call
@@ -38,6 +39,7 @@ def test_the_feed_returns_the_older_messages_that_a_heal_has_brought(hosts, make
     bob = Follower()
     hosts.cut(2)
     beyond = [say(cluster[2], number) for number in range(3)]
+    pass_skew()
     near = [say(cluster[0], "later")]
     assert bob.catch_up(cluster[0]) == near
     hosts.join(2)

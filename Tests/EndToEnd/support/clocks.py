@@ -1,6 +1,7 @@
 """Values of `Hypha-Clock`, and a preloaded library that shifts the system clocks of a process."""
 
 import base64
+import time
 from pathlib import Path
 
 from support.world import compile_preload
@@ -41,3 +42,11 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 
 def compile_library(folder: Path) -> Path:
     return compile_preload(folder, "clock", SOURCE)
+
+
+def pass_skew():
+    """Waits until a write at any node of this machine is later than the earlier writes at all others, even without a link.
+
+    Each node rounds its clock to milliseconds, and a request can take less than one.
+    """
+    time.sleep(0.02)
