@@ -45,7 +45,7 @@ struct Followers: Sendable {
     }
 }
 
-/// What a service waits for in its current state, besides its `Interests`.
+/// The causes that wake a service in its current state, besides its `Interests`.
 struct ServicePlan: Equatable, Sendable {
     var deadline: Instant?
     var events = EventKinds(rawValue: 0)

@@ -3,7 +3,7 @@ import Glibc
 /// The head of a connection's previous request. Most requests repeat it with other values of `Content-Length` and of one
 /// more header. Comparing the rest is ten times cheaper than parsing it, and gives the same head.
 struct PreviousHead: Sendable {
-    /// A longer head is not kept, because this memory is charged to nobody.
+    /// A longer head is not kept, because no account is charged for this memory.
     private static var maximumBytes: Int { 2 << 10 }
 
     private var text: [UInt8] = []

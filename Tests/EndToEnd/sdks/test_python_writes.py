@@ -220,6 +220,8 @@ def test_the_events_before_an_error_of_the_iterable_are_published(one):
         with pytest.raises(KeyError, match="source"):
             client.publish_many(events())
         assert numbers(client, "interrupted") == list(range(10))
+        with pytest.raises(TypeError, match="expected NewEvent"):
+            client.publish_many([{"topic": "interrupted"}])
 
 
 def test_events_that_cannot_be_converted_do_not_block_the_event_loop(one):

@@ -38,6 +38,8 @@ class BulkPublisher:
         size = 0
         try:
             for event in events:
+                if not isinstance(event, NewEvent):
+                    raise TypeError(f"publish_many: expected NewEvent(topic, type, data), found {type(event).__name__}")
                 line = self._line(event)
                 if batch and (line is None or len(batch) == _BATCH_EVENTS or size + len(line) > _BATCH_BYTES):
                     yield batch

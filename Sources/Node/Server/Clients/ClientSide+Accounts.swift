@@ -65,7 +65,7 @@ extension ClientSide {
         _ bytes: RawSpan
     ) -> ConnectionCaller {
         var credential = credential
-        // Each use of an invalid credential must count as a failure of its host, so that one is not kept.
+        // An invalid credential is not kept, because each use must count as a failure of its host.
         if account.kind != .unverified { credential.verified = accounts.verify(credential) }
         let caller = ConnectionCaller(connection, credential, account)
         if credential.verified != nil { callers.keep(caller, head, bytes) }

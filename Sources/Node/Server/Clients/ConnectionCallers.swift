@@ -26,7 +26,7 @@ final class ConnectionCaller {
 /// The verified caller of each connection's latest request. A request with the same credential headers has the same
 /// identity, so its token is not parsed, hashed or looked up again. A proxy may send other headers with each request.
 struct ConnectionCallers {
-    /// Longer headers are read for each request, because this memory is charged to nobody.
+    /// Longer headers are read for each request, because no account is charged for this memory.
     private static let maximumHeaderBytes = 4 << 10
 
     /// Indexed by `ConnectionID.slot`. The entry of a closed connection stays until its slot is used again.
