@@ -126,6 +126,19 @@ struct TurnTests {
         #expect(unknown.status == 409 && unknown.message.contains("unknown token"))
     }
 
+    @Test("A message from the millisecond before a turn does not count towards its limit", arguments: 0..<3)
+    func messageBeforeTheTurn(node: Int) {
+        var world = linked()
+        #expect(world.turn(node, rules, as: "ada", "{\"max_messages\":1}").status == 200)
+        #expect(world.postInChat(node, "ada").status == 201)
+        #expect(world.turn(node, request, as: "ada").object["granted"] as? Bool == true)
+        world.run(milliseconds: 500)
+        #expect(world.speaker(node) == "ada")
+        #expect(world.postInChat(node, "ada").status == 201)
+        world.run(milliseconds: 500)
+        #expect(world.speaker(node) == nil)
+    }
+
     @Test("Every refusal names who has the permission")
     func refusals() {
         var world = linked()
