@@ -128,7 +128,6 @@ extension Cluster {
         case .social(let place):
             let act = collaboration.ask(place, at: now)
             if trace.isWritten { trace.line(at: now, "request \(call + 1) is \(act.operation)") }
-            if case .take(let agent, _) = act.operation { collaboration.mail.begin(call, agent, at: now) }
             checkEffects(act.operation, call, at: node) {
                 let credential = act.needsOperator ? node.operatorCredential : .local
                 feed(node, .request(id, act.request, by: credential, after: clock, ack: level), act.body(place))

@@ -28,14 +28,14 @@ struct Mail: Sendable {
     var taken: [Copy: [Acknowledgement]] = [:]
     /// The logs from which each message was taken. A message that was sent twice may be in two logs.
     var takenFrom: [Copy: Set<String>] = [:]
-    /// The recent `take` requests of each agent. `isAlone` is false if another one was sent within `reservedUs`.
+    /// The recent `take` requests of each agent. `isAlone` is false if another one was received within `reservedUs`.
     private var takes: [Int: [(call: Int, at: UInt64, isAlone: Bool)]] = [:]
 
     /// The time for which a `take` may keep messages reserved. A lossy link can delay the request to the mailbox's
     /// coordinator by seconds.
     private static let reservedUs: UInt64 = 6_000_000
 
-    /// Records that a node has received a `take` request.
+    /// Records that a node has received a `take` request. A paused node receives it when it resumes.
     mutating func begin(_ call: Int, _ agent: Int, at now: UInt64) {
         var others = (takes[agent] ?? []).filter { $0.at + Mail.reservedUs > now }
         for place in others.indices { others[place].isAlone = false }

@@ -112,7 +112,10 @@ extension Cluster {
         case .graph(let place):
             node.openWrites.insert(call)
             writeHistory.graph.asked(place)
-        case .read, .social: break
+        case .social(let place):
+            guard case .take(let agent, _) = collaboration.acts[place].operation else { return }
+            collaboration.mail.begin(call, agent, at: now)
+        case .read: break
         }
     }
 
