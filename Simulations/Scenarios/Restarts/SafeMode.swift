@@ -17,7 +17,7 @@ struct SafeMode: Scenario {
 
     func run(_ cluster: Cluster) throws(Violation) {
         let node = cluster.nodes[0]
-        let topics = ["tasks.build", "tasks.test"]
+        let topics = ["tasks.build", "tasks.test.done"]
         func send(_ request: Request, _ body: String = "") throws(Violation) -> JSON {
             let (status, response) = try cluster.ask(node, request, Array(body.utf8))
             guard status < 300 else { throw Violation("a valid request is accepted", "\(status) for \(request)") }
