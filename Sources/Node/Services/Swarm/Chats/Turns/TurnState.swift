@@ -56,6 +56,8 @@ struct TurnGrant: JSONRecord, Equatable, FencedDecision {
     var confirmed: GrantVersion?
     /// The time of the write, in milliseconds since the Unix epoch; 0 if not yet written.
     var writtenMs: UInt64 = 0
+    /// The stamp of the write; nil if not yet written.
+    var stamp: HybridTimestamp?
 
     /// The stored form of `isProposal` and `proposer`: the proposer's name, or `true` if the node proposed by itself.
     private var proposal: Either<Name, Bool>? {
@@ -135,7 +137,7 @@ struct TurnState: Equatable, Sendable {
         }
         grants = try Self.grantTable.decisions(in: fields).map { node, entry in
             var grant = entry.value
-            (grant.node, grant.writtenMs) = (node, entry.field.wallMs)
+            (grant.node, grant.writtenMs, grant.stamp) = (node, entry.field.wallMs, entry.field.stamp)
             return grant
         }
         sortQueue()

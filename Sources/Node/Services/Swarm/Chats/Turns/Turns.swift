@@ -30,7 +30,7 @@ package struct Turns: Service, ~Copyable {
     /// Chats whose current turn has a message limit.
     private var counted: Set<Name> = []
     /// For each chat in `counted`: the current turn's message count, and the log position up to which it was counted.
-    private var tallies: [Name: (agent: Name, sinceMs: UInt64, count: Int, end: Int)] = [:]
+    private var tallies: [Name: (grant: HybridTimestamp, count: Int, end: Int)] = [:]
     private var polls = TurnPolls()
     /// How many changes of each kind this node has published.
     private var published: [String: Int] = [:]
@@ -369,8 +369,9 @@ package struct Turns: Service, ~Copyable {
         // The members of a merged creation take their turns in the chat of which it is a part.
         let gone = decides ? decider.state.agents.filter { chat?.key != key || chat?.hasMember($0, tx) != true } : []
         try decider.handle(.look(gone: gone), into: &effects)
-        if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, granted.writtenMs > 0 {
-            let count = messages(of: granted.agent, sinceMs: granted.writtenMs, in: key, tx)
+        if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, let stamp = granted.stamp
+        {
+            let count = messages(of: granted.agent, after: stamp, in: key, tx)
             try decider.handle(.spoke(count), into: &effects)
         }
         _ = try tx.atomically { try carryOut(effects, of: decider, in: key, &$0) }
@@ -384,16 +385,20 @@ package struct Turns: Service, ~Copyable {
     }
 
     /// Counts the messages that an agent has sent during its turn. Private messages need no turn and do not count.
-    private mutating func messages(of agent: Name, sinceMs: UInt64, in key: Name, _ tx: borrowing Transaction)
+    ///
+    /// Stamps decide, because a message from before the grant may have the same millisecond, or a later one at another node.
+    private mutating func messages(
+        of agent: Name, after grant: HybridTimestamp, in key: Name, _ tx: borrowing Transaction
+    )
         -> Int
     {
         let (address, name) = (ChatKey(key).id.canonical, agent.canonical)
         var (count, end) = (0, 0)
-        if let known = tallies[key], known.sinceMs == sinceMs, known.agent == agent {
+        if let known = tallies[key], known.grant == grant {
             (count, end) = (known.count, known.end)
         }
         tx.events.index.descending(.chat, address: address.span.bytes) { position in
-            guard position >= end, tx.wallMs(of: tx.events.stamp(at: position)) >= sinceMs else { return false }
+            guard position >= end, tx.events.stamp(at: position) > grant else { return false }
             tx.events.read(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return
@@ -402,7 +407,7 @@ package struct Turns: Service, ~Copyable {
             }
             return true
         }
-        tallies[key] = (agent, sinceMs, count, tx.events.index.end)
+        tallies[key] = (grant, count, tx.events.index.end)
         return count
     }
 
