@@ -199,13 +199,11 @@ package struct Mesh: Sendable {
         if let at {
             targets[at].address = member.gossip
         } else {
-            // If a one-off connection to this address was tried recently, do not dial again immediately.
+            var target = Target(replica: member.replica, address: member.gossip, nextDial: now, isVerified: isVerified)
+            // A recent visit to this address counts as the first attempt.
             let isVisited = visits.contains { $0.address == member.gossip }
-            let delay = me < member.replica && !isVisited ? 0 : profile.dialIntervalMs
-            targets.append(
-                Target(
-                    replica: member.replica, address: member.gossip, nextDial: now.advanced(milliseconds: delay),
-                    isVerified: isVerified))
+            if me > member.replica || isVisited { target.nextDial = now.advanced(milliseconds: delay(of: target)) }
+            targets.append(target)
             targets.sort { $0.replica < $1.replica }
         }
     }

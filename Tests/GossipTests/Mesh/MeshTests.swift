@@ -81,6 +81,19 @@ struct MeshTests {
         #expect(high.dials(at: at(dialMs)) == [low.member.gossip])
     }
 
+    @Test("after a visit without a handshake, the lower id waits briefly, and still dials before the higher")
+    mutating func dialOrderAfterVisit() {
+        low.mesh.visit(high.member.gossip, isSeed: false, now: at(0), into: &low.effects)
+        high.mesh.visit(low.member.gossip, isSeed: false, now: at(0), into: &high.effects)
+        low.fail(high.member.gossip, at: at(0))
+        high.fail(low.member.gossip, at: at(0))
+        low.learn(high, at: at(0))
+        high.learn(low, at: at(0))
+        #expect(low.dials(at: at(dialMs / 4 - 1)) == [])
+        #expect(low.dials(at: at(dialMs / 4)) == [high.member.gossip])
+        #expect(high.mesh.wake == at(dialMs))
+    }
+
     @Test("a peer with a link is not dialled, and one with a new address is dialled there")
     mutating func noNeed() {
         high.learn(low, at: at(0))
