@@ -33,10 +33,7 @@ enum Parsers {
                         let head = parser.head
                         // Only the unsplit stream keeps its heads, so the two runs check each other.
                         if pieces.count == 1 { parser.keepHead(buffer.span.bytes, changing: "hypha-clock") }
-                        found += [Array(buffer[head.host.range]), Array(buffer[head.contentType.range])]
-                        head.eachListItem(of: "connection", in: buffer.span.bytes) { found.append(Array(buffer[$0])) }
-                        let path = PercentEncoding.decode(buffer.span.bytes, head.path.range) ?? ""
-                        found += [Array(path.utf8), Array(buffer[head.query.range]), [head.wantsWebSocket ? 1 : 0]]
+                        found += parts(of: head, buffer)
                         found.append(parser.isChunked ? parser.decoded : Array(buffer[parser.bodyRange]))
                         buffer.removeFirst(size)
                         parser.reset()
@@ -47,9 +44,56 @@ enum Parsers {
         }
     }
 
+    /// What the server reads from a head, in each of the ways that it has.
+    private static func parts(of head: HTTPRequestHead, _ bytes: [UInt8]) -> [[UInt8]] {
+        var ranges = [head.methodName, head.query, head.host, head.contentType, head.lines].map(\.range)
+        ranges.append(head.header("hypha-agent", in: bytes.span.bytes) ?? 0..<0)
+        head.eachListItem(of: "connection", in: bytes.span.bytes) { ranges.append($0) }
+        head.eachName(startingWith: "hypha-", in: bytes.span.bytes) { ranges.append($0) }
+        var parts = ranges.map { Array(bytes[$0]) }
+        parts.append(Array((PercentEncoding.decode(bytes.span.bytes, head.path.range) ?? "").utf8))
+        parts.append([head.wantsWebSocket ? 1 : 0, head.keepsAlive ? 1 : 0])
+
+        let clock = Array((head.values(of: "Hypha-Clock", in: bytes.span.bytes) ?? "").utf8)
+        var response = HTTPHeaderLines()
+        response.add("Hypha-Clock", clock.span.bytes)
+        parts.append(response.bytes)
+        if let vector = try? CompactVector(text: clock.span.bytes) {
+            var text: [UInt8] = []
+            vector.encode(into: &text)
+            parts.append(text)
+        }
+        return parts
+    }
+
+    /// Reads a message as `/ws/requests` does. The result must not depend on the earlier messages of the connection.
+    private static func checkRequest(in message: [UInt8], with parser: inout HTTPParser) {
+        func outcome(_ parser: inout HTTPParser) -> [[UInt8]] {
+            do throws(HTTPRequestError) {
+                guard let (head, body) = try parser.read(message: message.span.bytes, changing: "hypha-clock") else {
+                    return []
+                }
+                return parts(of: head, message) + [Array(message[body])]
+            } catch {
+                return [Array("\(error.message)".utf8)]
+            }
+        }
+        var fresh = HTTPParser()
+        let (found, expected) = (outcome(&parser), outcome(&fresh))
+        precondition(found == expected, "a request depends on the messages before it")
+    }
+
+    /// A masked frame that holds `message`.
+    private static func frame(_ message: [UInt8], mask: UInt32) -> [UInt8] {
+        var frame: [UInt8] = []
+        WebSocketFrame.appendFromClient(.binary, message.span.bytes, mask: mask, into: &frame)
+        return frame
+    }
+
     static func webSocket(_ input: [UInt8]) {
         compare(input) { pieces in
             var (receiver, buffer, found) = (WebSocketReceiver(.server, limit: 1_024), [UInt8](), [[UInt8]]())
+            var requests = HTTPParser()
             for piece in pieces {
                 buffer += piece
                 var used = 0
@@ -60,8 +104,13 @@ enum Parsers {
                     }
                     switch step {
                     case .needMore: break reading
-                    case .message(_, let range), .ping(let range), .pong(let range): found.append(Array(buffer[range]))
-                    case .assembled: found.append(receiver.assembly)
+                    case .message(_, let range):
+                        checkRequest(in: Array(buffer[range]), with: &requests)
+                        found.append(frame(Array(buffer[range]), mask: 0x0102_0304))
+                    case .assembled:
+                        checkRequest(in: receiver.assembly, with: &requests)
+                        found.append(receiver.assembly)
+                    case .ping(let range), .pong(let range): found.append(Array(buffer[range]))
                     case .close(_, let reason): return found + [Array(buffer[reason])]
                     case .failed: return found
                     }
@@ -144,6 +193,16 @@ enum Parsers {
         [2, 0x81, 0x82, 1, 2, 3, 4, 0x7a, 0x7f, 0x89, 0x80, 0, 0, 0, 0, 0x88, 0x82, 0, 0, 0, 0, 0x03, 0xe8],
         [0, 0x01, 0x81, 0, 0, 0, 0, 0xc3, 0x8a, 0x80, 0, 0, 0, 0, 0x80, 0x81, 0, 0, 0, 0, 0xa9],
         [9, 0x82, 0xfe, 0, 200, 1, 2, 3, 4] + Array(repeating: 7, count: 200),
+        [40] + requestMessages.flatMap { frame(Array($0.utf8), mask: 0) },
+    ]
+
+    /// Requests that repeat a head, with messages between them that are incomplete, chunked or invalid.
+    private static let requestMessages = [
+        "POST /a HTTP/1.1\r\nContent-Length: 1\r\nHypha-Clock: AQ\r\nHost: h\r\nHypha-Agent: ada\r\n\r\n1",
+        "POST /a HTTP/1.1\r\nContent-Length: 10\r\nHypha-Clock: AQ\r\nHost: h\r\nHypha-Agent: ada\r\n\r\n1",
+        "PUT /b HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{",
+        "GET /c HTTP/1.1\r\nHost: h\r\n x\r\n\r\n",
+        "POST /a HTTP/1.1\r\nContent-Length: 02\r\nHypha-Clock: AQID\r\nHost: h\r\nHypha-Agent: ada\r\n\r\n{}",
     ]
 
     static let natsSeeds = streams([

@@ -133,6 +133,19 @@ public struct HTTPParser: Sendable {
         }
     }
 
+    /// Parses a message that holds one request, and keeps its head as `keepHead` does. Returns nil if the message holds
+    /// more or less than that, or chunks. The parser is ready for the next message in any case.
+    package mutating func read(message: RawSpan, changing name: StaticString) throws(HTTPRequestError)
+        -> (head: HTTPRequestHead, body: Range<Int>)?
+    {
+        defer { reset() }
+        let step = read(message)
+        if case .refused(let failure) = step { throw failure }
+        guard step == .request(consumed: message.byteCount), !isChunked else { return nil }
+        keepHead(message, changing: name)
+        return (head, bodyRange)
+    }
+
     /// Searches for the empty line that ends the head, and parses the head once it is complete. Returns whether it is.
     private mutating func findHead(_ bytes: RawSpan, _ limits: Limits) throws(HTTPRequestError) -> Bool {
         var failure: HTTPRequestError?

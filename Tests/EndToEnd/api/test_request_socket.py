@@ -75,6 +75,7 @@ def test_a_clock_covers_all_earlier_responses(one):
     (b"", 400), (b"{}", 400), (request("GET", "/health") * 2, 400), (request("POST", "/api/events", b"{}")[:-1], 400),
     (request("POST", "/api/events", headers=("Transfer-Encoding: chunked",)) + b"0\r\n\r\n", 400),
     (request("GET", "/health", headers=("Authorization: Bearer x",)), 400), (request("GET", "/health", headers=("Hypha-Tenant: x",)), 400),
+    pytest.param(request("GET", "/health", headers=("X: " + "x" * 17_000,)), 431, id="long head"),
     (request("GET", "/api/nothing"), 404), (request("HEAD", "/health"), 501), (request("GET", "/api/stream"), 501),
     (request("GET", "/ws"), 501), (request("POST", "/api/blobs", b"x"), 501), (request("POST", "/mcp", b"{}"), 501),
     (request("POST", "/v1/chat/completions", b"{}"), 501),

@@ -152,14 +152,13 @@ final class RequestSockets {
     private static func parse(_ message: RawSpan, with parser: inout HTTPParser) throws(Refusal)
         -> (head: HTTPRequestHead, body: Range<Int>)
     {
-        defer { parser.reset() }
-        let step = parser.read(message)
-        if case .refused(let failure) = step { throw Refusal(.invalidRequest, "\(failure.message)") }
-        guard step == .request(consumed: message.byteCount), !parser.isChunked else {
-            throw Refusal(.invalidRequest, "a message must be one whole request, with Content-Length for its body")
+        do throws(HTTPRequestError) {
+            if let request = try parser.read(message: message, changing: RoutedHead.changingHeader) { return request }
+        } catch {
+            let code = ErrorCode.allCases.first { $0.status == error.status }
+            throw Refusal(code ?? .invalidRequest, "\(error.message)")
         }
-        parser.keepHead(message, changing: RoutedHead.changingHeader)
-        return (parser.head, parser.bodyRange)
+        throw Refusal(.invalidRequest, "a message must be one whole request, with Content-Length for its body")
     }
 
     /// Whether the core responds to a request with one message. Streams, blobs, model calls and adapters need a
