@@ -13,6 +13,8 @@ let common: [SwiftSetting] = [
     .swiftLanguageMode(.v6), .enableUpcomingFeature("ExistentialAny"), .enableUpcomingFeature("MemberImportVisibility"),
     // Debug builds check exclusive access at run time. In a release build the checks would cost 5 % of a request.
     .unsafeFlags(["-enforce-exclusivity=unchecked"], .when(configuration: .release)),
+    // Keeps values of a few words in registers. The default copies them through memory, to save code size.
+    .unsafeFlags(frontend("-disable-aggressive-reg2mem"), .when(configuration: .release)),
     debug(frontend(isIncremental ? "-gline-tables-only" : "-gnone")),
     // Omits the compiler's checks of its own output, and the index of the standard library.
     debug(frontend("-disable-llvm-verify", "-sil-verify-none") + ["-index-ignore-system-modules"]),
@@ -128,9 +130,9 @@ let package = Package(
         module("Search", "ServiceKit/Search", uses: ["CRDT", "Gossip", "JSON"]),
         module("ModelAPI", "Services/Models/ModelAPI", uses: ["CRDT", "JSON"]),
         module("PartFormats", "Adapters/PartFormats", uses: ["CRDT", "JSON"]),
-        module("Engine", uses: ["CRDT", "Gossip", "JSON"]),
+        module("Engine", uses: ["CRDT", "Gossip", "JSON"], settings: [inlinable]),
         module("ServiceKit", uses: ["CRDT", "Gossip", "JSON", "Engine"], excluding: ["Search"]),
-        module("NodeCore", uses: parts, settings: [importingFeatures]),
+        module("NodeCore", uses: parts, settings: [importingFeatures, inlinable]),
         module("HyphaClient", "Tools/Client", uses: system),
         module("CLISupport", "Tools/CLISupport", uses: system + ["HyphaClient"]),
         module("Gateway", "Tools/Gateway", uses: system + ["CRDT", "HyphaClient", "CLISupport", "ModelAPI"]),
