@@ -14,9 +14,9 @@ WAIT = ("POST", "/api/bus/mailbox/ada/take?wait_ms=20000")
 
 
 class Requests(WebSocketWire):
-    def __init__(self, node, headers=()):
+    def __init__(self, node, headers=(), query=""):
         Wire.__init__(self, node.host, node.http, 20)
-        assert self.send(request("GET", "/ws/requests", headers=UPGRADE + headers)).response().status == 101
+        assert self.send(request("GET", "/ws/requests" + query, headers=UPGRADE + headers)).response().status == 101
 
     def submit(self, method: str, path: str, body=None, headers=()) -> "Requests":
         return self.frame(BINARY, request(method, path, b"" if body is None else json.dumps(body).encode(), headers))
@@ -131,6 +131,17 @@ def test_the_handshake_needs_a_valid_credential(secured):
     for client in secured.nobody, revoked:
         with Wire(secured[0].host, secured[0].http) as wire:
             assert wire.send(request("GET", "/ws/requests", headers=UPGRADE + client.header_lines)).response().status == 401
+
+
+def test_a_ticket_replaces_the_token_of_the_handshake(secured):
+    client = secured.client("page")
+    own, other = (client.ok("POST", f"/api/access/tickets?path={path}")["ticket"] for path in ("/ws/requests", "/ws"))
+    with Wire(secured[0].host, secured[0].http) as wire:
+        assert wire.send(request("GET", f"/ws/requests?ticket={other}", headers=UPGRADE)).response().status == 401
+    with Requests(secured[0], query=f"?ticket={own}") as socket:
+        assert json.loads(socket.ask("GET", "/api/access/me").body)["subject"] == "page"
+        secured.revoke(client)
+        assert socket.ask("GET", "/api/access/me").status == 401
 
 
 def test_changes_of_rights_apply_to_an_open_connection(secured):

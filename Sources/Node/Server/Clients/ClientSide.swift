@@ -391,7 +391,7 @@ final class ClientSide: ClientHandler, LoopObserver {
             guard let command else { return }
             return feed(.sessionText(SessionID(connection.rawValue)), Array(command.utf8).span.bytes)
         case .requestSocket:
-            let identity = try authenticatedIdentity(connection, head, bytes, isStream: false)
+            let identity = try authenticatedIdentity(connection, head, bytes, isStream: true)
             guard try assign(connection, to: identity, for: request).kind != .unverified else {
                 let refusal = Refusal(error: accounts.refuse(identity))
                 if refusal.status == 401 { recordResponse(connection, status: 401) }
