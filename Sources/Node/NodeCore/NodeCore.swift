@@ -708,6 +708,7 @@ package struct NodeCore: ~Copyable, Sendable {
         }
         engine.beginRequest()
         do throws(NodeError) {
+            try services.checkKeptCaller(&engine, reaction)
             try services.charge(bytes: bytes.byteCount, engine, reaction)
             let command = if let known { known } else { try services.dispatcher.router.requireCommand(for: bytes) }
             // Extract the command's `ref`, which the reply repeats. Handlers on the hot path (`.direct`) skip this,

@@ -51,13 +51,13 @@ extension ServiceSet {
         } catch { throw denied(error, engine, reaction) }
     }
 
-    /// Makes the caller of a NATS connection the current one. `checkConnections` keeps it up to date.
-    private mutating func admit(kept caller: Caller, _ engine: inout Engine, _ reaction: borrowing Reaction)
+    /// Checks the current caller, which a `/ws` or NATS connection has kept. `checkConnections` keeps it up to date, but
+    /// only with the revocations that this node knows of.
+    @inline(__always) mutating func checkKeptCaller(_ engine: inout Engine, _ reaction: borrowing Reaction)
         throws(NodeError)
     {
-        engine.currentRequest.caller = caller
-        guard !engine.trustsKeptCallers, let identity = caller.identity else { return }
-        try admit(Credential(nil, identity), &engine, reaction)
+        guard !engine.trustsKeptCallers, let identity = engine.currentRequest.caller.identity else { return }
+        try identify(Credential(engine.currentRequest.caller.agent, identity), &engine, reaction)
     }
 
     private mutating func identify(
@@ -109,11 +109,13 @@ extension ServiceSet {
                 try charge(bytes: 0, engine, reaction)
             case .commands(let session, let commands):
                 guard let caller = subjects.service.caller(of: session) else { return }
-                try admit(kept: caller, &engine, reaction)
+                engine.currentRequest.caller = caller
+                try checkKeptCaller(&engine, reaction)
                 try charge(requests: commands.count, bytes: bytes.byteCount, engine, reaction)
             case .pass(let session, _):
                 guard let caller = subjects.service.caller(of: session) else { return }
-                try admit(kept: caller, &engine, reaction)
+                engine.currentRequest.caller = caller
+                try checkKeptCaller(&engine, reaction)
                 try charge(bytes: 0, engine, reaction)
             // These need no check. An adapter's response belongs to a request that was already authorised and charged.
             case .respond, .closed: break

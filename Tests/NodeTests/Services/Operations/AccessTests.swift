@@ -143,6 +143,39 @@ struct AccessTests {
         #expect([99, 100].map { expiring.isCurrent(in: generation, nowMs: $0) } == [true, false])
     }
 
+    @Test("After a long suspension, open connections cannot use a token until the node has read its peer's writes")
+    func missedRevocation() {
+        var world = NodeWorld(clocksAheadMs: [0, 0])
+        world.link(0, 1)
+        #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"]}"#).status == 201)
+        world.run(milliseconds: 100)
+        let (socket, nats) = (SessionID(1), SessionID(2))
+        world.feed(.sessionOpened(socket, by: Credential(nil, token)), [], to: 1)
+        world.feed(.subjects(.opened(nats, SubjectClient(), identity: token)), [], to: 1)
+        func publish() -> String {
+            world.publish(2, "a", "1", isStored: true, at: 1)
+            world.sendText(1, #"{"type":"publish","ref":1,"event":\#(event("a", by: "ada"))}"#, to: 1)
+            return world.received[1][socket]?.last ?? ""
+        }
+        let accepted = publish()
+        #expect(accepted.contains(#""ref":1"#) && !accepted.contains("error") && world.closedSessions[1].isEmpty)
+
+        world.unlink(0, 1)
+        #expect(world.send(0, .delete("/api/access/tokens/t1")).status < 300)
+        world.tick(1, afterMs: Staleness.longAbsenceMs + 60_000)
+        world.lostFrames = [1: [.entries]]
+        world.link(0, 1)
+        let refused = publish()
+        #expect(refused.contains(#""code":"catching_up""#))
+        #expect(world.closedSessions[1].map(\.session) == [nats])
+
+        world.lostFrames = [:]
+        world.unlink(0, 1)
+        world.link(0, 1)
+        world.run(milliseconds: 100)
+        #expect(world.closedSessions[1].map(\.session) == [nats, socket])
+    }
+
     @Test(
         "A token works at every node until it is revoked, even if a snapshot with its document arrives later")
     func everywhere() {
