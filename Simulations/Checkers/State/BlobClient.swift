@@ -240,7 +240,7 @@ extension BlobClient.Holder {
         case .key(let key): return (.put("/api/context/\(name)/\(key)"), #"{"value":\#(value)}"#)
         case .event(let id):
             return (
-                .postEvent,
+                .post("/api/events"),
                 #"{"id":"\#(id.text)","topic":"\#(name)","type":"done","source":"agent-0","data":\#(value)}"#
             )
         case .message(let id):

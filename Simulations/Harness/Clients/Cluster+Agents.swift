@@ -120,7 +120,7 @@ extension Cluster {
         switch clientPool.calls[call].purpose {
         case .event(let place, let other):
             feed(
-                node, .request(id, .postEvent, by: .local, after: clock, ack: level),
+                node, .request(id, .post("/api/events"), by: .local, after: clock, ack: level),
                 other ? writeHistory[place].otherBody! : writeHistory[place].body)
         case .graph(let place):
             let write = writeHistory.graph.writes[place]

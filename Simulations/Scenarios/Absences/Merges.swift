@@ -239,7 +239,8 @@ struct MergedHistory: Scenario {
             status == 200
         }
         try cluster.expect(
-            200..<201, "a repeated id is recognised after a merge", .postEvent, cluster.writeHistory[dropped].body,
+            200..<201, "a repeated id is recognised after a merge", .post("/api/events"),
+            cluster.writeHistory[dropped].body,
             at: 1)
     }
 }

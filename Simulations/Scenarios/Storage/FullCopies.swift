@@ -303,10 +303,10 @@ struct ReusedEventID: Scenario {
         try cluster.publishEvictedJobs(1, at: 0)
         try cluster.run(milliseconds: 2_000)
         let body = cluster.writeHistory[place].body
-        try cluster.expect(200..<201, "a retry is a duplicate", .postEvent, body, at: 1)
+        try cluster.expect(200..<201, "a retry is a duplicate", .post("/api/events"), body, at: 1)
         cluster.jump(milliseconds: 3_600_000)
         try cluster.run(milliseconds: 20_000)
-        try cluster.expect(201..<202, Self.invariant, .postEvent, body, at: 1)
+        try cluster.expect(201..<202, Self.invariant, .post("/api/events"), body, at: 1)
         let listed = try cluster.readHistory(.get("/api/events/topic/news"), at: 1).json.array ?? []
         try check(cluster, "both events with the id are listed") { _ in
             ReadConsistency.ids(listed) == [key.text, key.text]

@@ -55,7 +55,7 @@ extension Cluster {
             #"{"id":"\#(key.text)","topic":"\#(topic)","type":"done","source":"agent-0","correlation_id":"o1","data":{}}"#
         _ = writeHistory.add(
             PostedEvent(key: key, scope: topic, parents: [], body: Array(body.utf8), traits: Traits(topic, "done", 0)))
-        try perform(.postEvent, body, at: node)
+        try perform(.post("/api/events"), body, at: node)
     }
 
     /// Claims steps, and throws unless the agent gets exactly `count`.

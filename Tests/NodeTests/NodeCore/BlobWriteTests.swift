@@ -38,7 +38,8 @@ struct BlobWriteTests {
     }
 
     private mutating func batch(_ posts: [(connection: UInt64, body: String)]) {
-        world.feed(batch: posts.map { (.request(RequestID($0.connection), .postEvent, by: .local), $0.body) }, to: 1)
+        world.feed(
+            batch: posts.map { (.request(RequestID($0.connection), .post("/api/events"), by: .local), $0.body) }, to: 1)
     }
 
     private func statuses(_ connection: UInt64 = 7) -> [UInt16] { world.responses(1, to: connection).map(\.status) }
@@ -95,7 +96,7 @@ struct BlobWriteTests {
     @Test("A peer counts towards a level only with the blob, which delays no other write", arguments: [true, false])
     mutating func acknowledgement(arrives: Bool) {
         for (connection, body) in [(RequestID(7), event(1, blob: 1)), (RequestID(8), event(2))] {
-            world.feed(.request(connection, .postEvent, by: .local, ack: .memory(2)), Array(body.utf8), to: 0)
+            world.feed(.request(connection, .post("/api/events"), by: .local, ack: .memory(2)), Array(body.utf8), to: 0)
         }
         world.run(milliseconds: 200)
         #expect(world.responses(0).isEmpty)

@@ -21,7 +21,8 @@ struct ClientBatchTests {
     ]
 
     private static func post(_ bodies: [String], ack: AckLevel = .local, in world: inout NodeWorld) {
-        world.feed(batch: bodies.map { (.request(RequestID(7), .postEvent, by: .local, ack: ack), $0) }, to: 0)
+        world.feed(
+            batch: bodies.map { (.request(RequestID(7), .post("/api/events"), by: .local, ack: ack), $0) }, to: 0)
     }
 
     /// The number of frames that a batch of posts sends to the peer.
@@ -30,7 +31,7 @@ struct ClientBatchTests {
         var effects = Effects()
         let body = Array(#"{"topic":"a","type":"t","source":"s"}"#.utf8)
         for _ in 0..<count {
-            let post = NodeCore.Input.request(RequestID(7), .postEvent, by: .local, ack: ack)
+            let post = NodeCore.Input.request(RequestID(7), .post("/api/events"), by: .local, ack: ack)
             world.nodes[0].core.add(post, body.span.bytes, now: world.now, into: &effects)
         }
         world.nodes[0].core.handle(.backgroundWork, RawSpan(), now: world.now, into: &effects)
@@ -48,7 +49,7 @@ struct ClientBatchTests {
     func likeSingles() {
         var (single, batch) = (Self.pair(), Self.pair())
         for body in Self.bodies {
-            single.feed(.request(RequestID(7), .postEvent, by: .local), Array(body.utf8), to: 0)
+            single.feed(.request(RequestID(7), .post("/api/events"), by: .local), Array(body.utf8), to: 0)
         }
         Self.post(Self.bodies, in: &batch)
         single.deliver()
@@ -100,11 +101,11 @@ struct ClientBatchTests {
         let unknown = CompactVector(ReplicaID(0xabab), sequence: 1)
         let progress = world.feed(
             batch: [
-                (.request(id, .postEvent, by: .local), Self.event(1)),
+                (.request(id, .post("/api/events"), by: .local), Self.event(1)),
                 (.request(id, .put(key), by: .local), #"{"value":42}"#), (.request(id, .get(key), by: .local), ""),
                 (.request(id, .put(key), by: .local, ack: .memory(2)), #"{"value":43}"#),
-                (.request(id, .postEvent, by: .local, ack: .memory(2)), "{"),
-                (.request(id, .postEvent, by: .local, after: unknown, ack: .memory(2)), Self.event(2)),
+                (.request(id, .post("/api/events"), by: .local, ack: .memory(2)), "{"),
+                (.request(id, .post("/api/events"), by: .local, after: unknown, ack: .memory(2)), Self.event(2)),
             ], to: 0)
         #expect(progress.map { $0 == .unanswered } == [false, false, false, false, false, true])
         #expect(world.responses(0).count == 3)
@@ -120,8 +121,8 @@ struct ClientBatchTests {
         world.tamper(0) { ($0.engine.settings.clockWaitMs, $0.engine.settings.ackTimeoutMs) = (100, 1_000) }
         world.feed(
             batch: [
-                (.request(id, .postEvent, by: .local, ack: .memory(2)), Self.event(1)),
-                (.request(id, .postEvent, by: .local, after: unknown, ack: .memory(2)), "{"),
+                (.request(id, .post("/api/events"), by: .local, ack: .memory(2)), Self.event(1)),
+                (.request(id, .post("/api/events"), by: .local, after: unknown, ack: .memory(2)), "{"),
             ], to: 0)
         world.tick(0, afterMs: 200)
         #expect(world.responses(0).isEmpty)

@@ -395,7 +395,9 @@ struct ForwardTests {
     func uncoordinated() {
         var world = pair()
         let (peer, before) = (world.nodes[0].engine.replica, world.written(1))
-        let requests: [Request] = [.post("/api/nothing"), .post("/api/graph/nodes"), .postEvent, .get("/health")]
+        let requests: [Request] = [
+            .post("/api/nothing"), .post("/api/graph/nodes"), .post("/api/events"), .get("/health"),
+        ]
         for (number, request) in zip(0..., requests) {
             world.receive(.forwarding(request, #"{"type":"t"}"#, as: UInt64(number)), at: 1, from: peer)
         }

@@ -193,7 +193,7 @@ struct MetricsTests {
     func commits() throws {
         var store = try StoreWorld()
         store.isPrompt = false
-        store.feed(.request(RequestID(1), .postEvent, by: .local), anyEvent)
+        store.feed(.request(RequestID(1), .post("/api/events"), by: .local), anyEvent)
         store.feed(.turnEnded)
         let before = try #require(store.node.engine.wal?.counters)
         store.now = store.now.advanced(milliseconds: 7)

@@ -143,7 +143,6 @@ struct RouterTests {
         }
         #expect(labels[0] == "other" && labels[Int(Router.preflightLabel)] == "preflight")
         #expect(Set(labels).count == labels.count)
-        #expect(Request.postEvent.endpoint != nil)
     }
 
     @Test("Soorma's routes refuse with 422, and give the reason as `detail` too")

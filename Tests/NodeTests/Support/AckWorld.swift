@@ -24,7 +24,7 @@ extension NodeWorld {
     mutating func write(
         _ i: Int, as request: UInt64 = 7, _ ack: String, after clock: CompactVector? = nil, _ body: String = anyEvent
     ) -> TestResponse? {
-        write(i, as: request, .postEvent, ack, after: clock, body)
+        write(i, as: request, .post("/api/events"), ack, after: clock, body)
     }
 
     /// A full mesh of `count` nodes.

@@ -270,7 +270,7 @@ struct NodeWorld {
         feed(.request(RequestID(id), request, by: Credential(agent, .loopback)), Array(body.utf8), to: i)
     }
 
-    mutating func post(_ i: Int, _ event: String) -> TestResponse { send(i, .postEvent, event) }
+    mutating func post(_ i: Int, _ event: String) -> TestResponse { send(i, .post("/api/events"), event) }
 
     /// Posts a SEMP event, with defaults for its required fields.
     mutating func post(

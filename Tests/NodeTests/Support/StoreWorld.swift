@@ -165,7 +165,7 @@ struct StoreWorld {
 
     @discardableResult
     mutating func post(_ number: Int, _ type: String = "proposal", filler: Int = 0) -> UInt16? {
-        send(.postEvent, Self.event(number, type, filler: filler))?.status
+        send(.post("/api/events"), Self.event(number, type, filler: filler))?.status
     }
 
     static func event(_ number: Int, _ type: String = "proposal", filler: Int = 0) -> String {

@@ -80,9 +80,6 @@ extension Request {
     /// Query parameters to append to a URL. Those that are nil are left out.
     package typealias Query = KeyValuePairs<String, (any CustomStringConvertible)?>
 
-    /// `POST /api/events` with a JSON body, for the simulator and tests.
-    package static let postEvent = post("/api/events")
-
     /// A request for the standard routes. Values that are interpolated into the URL are percent-encoded.
     package static func make(_ method: Method, _ url: URLText, query: Query = [:], headers: [String: String] = [:])
         -> Request

@@ -19,7 +19,7 @@ struct AckTests {
     @Test("delay the response to a write until enough nodes hold it, and do not change the response")
     func memory() throws {
         var world = NodeWorld.linked(3)
-        let plain = world.send(0, .postEvent, event(1))
+        let plain = world.send(0, .post("/api/events"), event(1))
         #expect(plain.status == 201 && plain.ack.isEmpty)
         world.deliver()
         let began = world.now
@@ -73,7 +73,7 @@ struct AckTests {
         world.silent = [1]
         #expect(world.write(0, as: 8, "mem:2") == nil)
         let (log, sequence) = (world.nodes[0].engine.cluster.log.me, world.written(0))
-        for _ in 0..<400 { _ = world.send(0, .postEvent, anyEvent) }
+        for _ in 0..<400 { _ = world.send(0, .post("/api/events"), anyEvent) }
         world.tick(0, afterMs: 100)
         let whileWaiting = world.nodes[0].engine.cluster.log.heldPosition(of: log, sequence)
         #expect(whileWaiting != nil)
@@ -93,7 +93,7 @@ struct AckTests {
         world.unlink(1, 2)
         #expect(world.write(0, as: 8, "mem:3", event(1)) == nil)
         let (log, sequence) = (world.nodes[0].engine.cluster.log.me, world.written(0))
-        for _ in 0..<400 { _ = world.send(0, .postEvent, anyEvent) }
+        for _ in 0..<400 { _ = world.send(0, .post("/api/events"), anyEvent) }
         world.run(milliseconds: 1_100)
         world.link(1, 2)
         world.run(milliseconds: 500)
@@ -108,7 +108,7 @@ struct AckTests {
         #expect(world.responses(0, to: 9).map(\.ack) == ["mem:3"])
         // A retry does not count that peer either.
         #expect(world.write(0, as: 10, "mem:2", event(1))?.ack == "mem:2")
-        #expect(world.write(0, as: 11, .postEvent, "mem:2", "[\(event(1))]")?.ack == "mem:2")
+        #expect(world.write(0, as: 11, .post("/api/events"), "mem:2", "[\(event(1))]")?.ack == "mem:2")
         world.tick(0, afterMs: 5_000)
         #expect(world.responses(0, to: 8).map(\.status) == [504])
     }
@@ -116,8 +116,8 @@ struct AckTests {
     @Test("count a peer for a retry of an evicted event only if its archive, if any, has the event")
     func evictedRetry() {
         var world = NodeWorld(clocksAheadMs: [0, 0], logBytes: 16 << 10)
-        _ = world.send(0, .postEvent, event(1))
-        for _ in 0..<400 { _ = world.send(0, .postEvent, anyEvent) }
+        _ = world.send(0, .post("/api/events"), event(1))
+        for _ in 0..<400 { _ = world.send(0, .post("/api/events"), anyEvent) }
         world.run(milliseconds: 1_100)
         world.link(0, 1)
         world.run(milliseconds: 1_500)
@@ -138,7 +138,7 @@ struct AckTests {
         world.open(1, at: 0)
         let before = world.written(0)
         let requests: [(Request, String)] = [
-            (.postEvent, anyEvent), (.post("/api/graph/nodes"), #"{"type":"x"}"#),
+            (.post("/api/events"), anyEvent), (.post("/api/graph/nodes"), #"{"type":"x"}"#),
             (.patch("/api/graph/nodes/\(id(1))"), "{}"),
             (.delete("/api/graph/nodes/\(id(1))"), ""), (.post("/api/graph/nodes/\(id(1))/edges"), "{}"),
             (.delete("/api/graph/nodes/\(id(1))/edges/\(id(2))"), ""),
@@ -181,7 +181,7 @@ struct AckTests {
         #expect(world.write(1, .post("/api/graph/nodes"), level, #"{"type":"x"}"#)?.status == 503)
         #expect(world.write(1, level, after: CompactVector(ReplicaID(0xa1), sequence: 9))?.status == 503)
         let (body, ack) = (Array(anyEvent.utf8), try #require(AckLevel(level)))
-        world.feed(.request(RequestID(9), .postEvent, by: .local, ack: ack), body, to: 1)
+        world.feed(.request(RequestID(9), .post("/api/events"), by: .local, ack: ack), body, to: 1)
         #expect(world.responses(1, to: 9).map(\.status) == [503])
         #expect(world.send(1, .delete("/api/cluster/members/n7")).status == 503)
         world.open(1, at: 1)
@@ -268,7 +268,7 @@ struct AckTests {
     @Test("of a repeated write refer to the stored copy, whichever node wrote it")
     func repetition() throws {
         var world = NodeWorld.linked(3)
-        _ = world.send(1, .postEvent, event(1))
+        _ = world.send(1, .post("/api/events"), event(1))
         world.deliver()
         let shown = world.send(0, .get("/api/events/\(id(1))"))
         let there = try #require(shown.object["seq"] as? Int)
@@ -284,7 +284,7 @@ struct AckTests {
 
         // This event reaches node 2 only later.
         world.unlink(1, 2)
-        _ = world.send(1, .postEvent, event(2))
+        _ = world.send(1, .post("/api/events"), event(2))
         world.deliver()
         #expect(world.write(0, as: 9, "mem:3", event(2)) == nil)
         world.deliver()
@@ -331,11 +331,11 @@ struct AckTests {
     func causes() {
         var world = NodeWorld.linked(3)
         // Give node 2 an entry of its own, because an empty node would join the first peer that it meets.
-        _ = world.send(2, .postEvent, event(9))
+        _ = world.send(2, .post("/api/events"), event(9))
         world.deliver()
         world.unlink(1, 2)
         // Node 0 reads an entry of node 1 that node 2 lacks, and writes one that depends on it.
-        _ = world.send(1, .postEvent, event(1))
+        _ = world.send(1, .post("/api/events"), event(1))
         world.deliver()
         #expect(world.write(0, "mem:3", event(2)) == nil)
         world.deliver()

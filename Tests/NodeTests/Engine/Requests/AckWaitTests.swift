@@ -101,7 +101,7 @@ struct AckWaitTests {
     @Test("start to wait only when they are written, if they wait for their clock first")
     func afterClock() throws {
         var world = NodeWorld.linked(2)
-        _ = world.send(1, .postEvent, event(1))
+        _ = world.send(1, .post("/api/events"), event(1))
         let seen = CompactVector(ReplicaID(0xa2), sequence: 1)
         #expect(world.write(0, "mem:2", after: seen, event(2)) == nil)
         #expect(world.metric(0, "clock_waiting") == 1 && world.metric(0, "ack_waiting") == 0)
@@ -160,7 +160,7 @@ struct AckWaitTests {
     func anyOrder() {
         var world = NodeWorld.linked(4)
         _ = world.send(3, .post("/api/graph/nodes"), #"{"type":"idea","id":"\#(id(1))"}"#)
-        _ = world.send(3, .postEvent, event(2))
+        _ = world.send(3, .post("/api/events"), event(2))
         world.deliver()
         world.silent = [1, 2, 3]
         var rng = SeededRandom(seed: 5)

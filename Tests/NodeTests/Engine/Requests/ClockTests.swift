@@ -81,7 +81,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
         #expect(world.send(1, .get("/api/events/\(id(1))"), after: written) == nil)
-        #expect(world.send(1, as: 8, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, as: 8, .post("/api/events"), after: written, event) == nil)
         #expect(world.metric(1, "clock_waiting") == 2)
         world.deliver()
         let response = try #require(world.responses(1).first)
@@ -103,7 +103,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, id: id(1), "test", "{}").clock)
         #expect(world.send(1, as: 7, .get("/api/events/\(id(1))"), after: written) == nil)
-        #expect(world.send(1, as: 8, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, as: 8, .post("/api/events"), after: written, event) == nil)
         world.takeNewID(1)
         #expect(world.metric(1, "clock_waiting") == 2)
         world.link(0, 1)
@@ -138,7 +138,7 @@ struct ClockTests {
         let written = clock(world.post(0, "test", "{}").clock)
         let began = world.now
         #expect(world.send(1, after: written) == nil)
-        #expect(world.send(1, as: 8, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, as: 8, .post("/api/events"), after: written, event) == nil)
         let due = try #require(world.wakes[1])
         #expect(due <= began.advanced(milliseconds: 2_000))
 
@@ -163,7 +163,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         #expect(world.send(1, after: written)?.status == 503)
-        #expect(world.send(1, .postEvent, after: written, event)?.status == 201)
+        #expect(world.send(1, .post("/api/events"), after: written, event)?.status == 201)
     }
 
     @Test("waits for the entries of a dead member until it is removed, and then reports and drops them")
@@ -200,7 +200,7 @@ struct ClockTests {
         #expect(world.send(0, as: 5, .delete("/api/cluster/members/n2"), after: nil)?.status == 204)
         world.deliver()
         #expect(world.send(0, as: 8, after: all) == nil, "it is waited for before it is given up")
-        #expect(world.send(0, as: 9, .postEvent, after: all, event) == nil)
+        #expect(world.send(0, as: 9, .post("/api/events"), after: all, event) == nil)
         world.deliver()
         world.tick(0, afterMs: 2_000)
         let response = try #require(world.responses(0, to: 8).first)
@@ -314,14 +314,14 @@ struct ClockTests {
         let more = clock(world.post(0, "test", "{}").clock)
         let body = String(repeating: " ", count: 1 << 20)
         var waiting: UInt64 = 0
-        while waiting < 40, world.send(1, as: 10_000 + waiting, .postEvent, after: more, body) == nil {
+        while waiting < 40, world.send(1, as: 10_000 + waiting, .post("/api/events"), after: more, body) == nil {
             waiting += 1
         }
         #expect(waiting == 31)
         world.deliver()
         // The finished requests have released their slots, so new ones can wait.
         let last = clock(world.post(0, "test", "{}").clock)
-        #expect(world.send(1, as: 20_000, .postEvent, after: last, body) == nil)
+        #expect(world.send(1, as: 20_000, .post("/api/events"), after: last, body) == nil)
     }
 
     @Test("is forgotten when its client disconnects")
@@ -330,7 +330,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         #expect(world.send(1, as: 8, after: written) == nil)
-        #expect(world.send(1, as: 9, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, as: 9, .post("/api/events"), after: written, event) == nil)
         world.feed(.requestAbandoned(RequestID(9)), [], to: 1)
         world.feed(.requestAbandoned(RequestID(55)), [], to: 1)
         #expect(world.metric(1, "clock_waiting") == 1)
@@ -347,7 +347,7 @@ struct ClockTests {
         world.link(0, 1)
         let written = clock(world.post(0, "test", "{}").clock)
         #expect(world.send(1, as: 8, after: written) == nil)
-        #expect(world.send(1, as: 9, .postEvent, after: written, event) == nil)
+        #expect(world.send(1, as: 9, .post("/api/events"), after: written, event) == nil)
         world.feed(.leave, [], to: 1)
         #expect(world.responses(1, to: 8).map(\.status) == [503])
         #expect(world.responses(1, to: 9).map(\.status) == [503])

@@ -41,14 +41,14 @@ import Testing
         world.isPrompt = false
         let before = world.replies.count
         for i in 1...3 {
-            world.feed(.request(RequestID(UInt64(900 + i)), .postEvent, by: .local), StoreWorld.event(i))
+            world.feed(.request(RequestID(UInt64(900 + i)), .post("/api/events"), by: .local), StoreWorld.event(i))
         }
         world.feed(.turnEnded)
         #expect(world.replies.count == before)
         #expect(world.jobs.count == 1)
         // Writes queue for the next commit while the disk is busy. A read waits until the data that it returns is
         // durable.
-        world.feed(.request(RequestID(910), .postEvent, by: .local), StoreWorld.event(4))
+        world.feed(.request(RequestID(910), .post("/api/events"), by: .local), StoreWorld.event(4))
         world.feed(.request(RequestID(911), .get("/api/events?limit=10"), by: .local))
         world.feed(.request(RequestID(912), .get("/health"), by: .local))
         world.feed(.turnEnded)
@@ -67,7 +67,7 @@ import Testing
         var world = try StoreWorld()
         world.isPrompt = false
         func post(_ connection: UInt64, _ body: String) {
-            world.feed(.request(RequestID(connection), .postEvent, by: .local), body)
+            world.feed(.request(RequestID(connection), .post("/api/events"), by: .local), body)
         }
         func statuses(_ connection: UInt64) -> [UInt16] {
             world.replies.filter { $0.request == connection }.map(\.status)

@@ -93,7 +93,8 @@ import Testing
         for (id, name) in [("t1", "ada"), ("t3", "bob")] {
             let caller = Credential(nil, .token(id, digest: digest))
             let body = #"{"topic":"jobs","type":"t","source":"\#(name)"}"#
-            let response = world.feed(.request(RequestID(1), .postEvent, by: caller), Array(body.utf8), to: 2 - side)
+            let response = world.feed(
+                .request(RequestID(1), .post("/api/events"), by: caller), Array(body.utf8), to: 2 - side)
             #expect(response?.status == 201)
         }
         heal(&world)

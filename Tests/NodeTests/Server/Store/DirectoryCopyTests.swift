@@ -56,7 +56,7 @@ private final class NodeOnDisk {
             let body = """
                 {"type":"reward","scope":"s","trace_id":"t","agent_id":"a","payload":{"n":\(number),"value":0.1}}
                 """
-            feed(.request(RequestID(1), .postEvent, by: .local), Array(body.utf8))
+            feed(.request(RequestID(1), .post("/api/events"), by: .local), Array(body.utf8))
             feed(.turnEnded)
         }
         return answers.last

@@ -132,7 +132,7 @@ struct DurableLife: ~Copyable {
         pendingWrites[nextRequest] = count
         nextRequest += 1
         let bytes = Array(event(count).utf8)
-        feed(.request(RequestID(nextRequest - 1), .postEvent, by: .local), bytes)
+        feed(.request(RequestID(nextRequest - 1), .post("/api/events"), by: .local), bytes)
     }
 
     private mutating func workOnDisk() {

@@ -17,7 +17,8 @@ struct GroupStoreTests {
 
     private func post(_ world: inout StoreWorld, _ number: Int) {
         #expect(
-            world.send(.postEvent, #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s"}"#)?.status == 201)
+            world.send(.post("/api/events"), #"{"id":"\#(id(number))","topic":"a","type":"t","source":"s"}"#)?.status
+                == 201)
     }
 
     /// Ids and attempts that a session got.
@@ -61,7 +62,7 @@ struct GroupStoreTests {
         consume(&world, 1)
         world.isPrompt = false
         world.feed(
-            .request(RequestID(77), .postEvent, by: .local),
+            .request(RequestID(77), .post("/api/events"), by: .local),
             #"{"id":"\#(id(1))","topic":"a","type":"t","source":"s"}"#)
         world.feed(.turnEnded)
         #expect(got(world, 1).isEmpty)

@@ -126,7 +126,8 @@ struct AccessTests {
         credential.verified = world.nodes[0].core.verify(credential, now: world.now)
         let verified = try #require(credential.verified)
         let post = (
-            input: NodeCore.Input.request(RequestID(7), .postEvent, by: credential), text: event("a", by: "ada")
+            input: NodeCore.Input.request(RequestID(7), .post("/api/events"), by: credential),
+            text: event("a", by: "ada")
         )
         world.feed(batch: [post], to: 1)
         #expect(world.responses(1).map(\.status) == [401])
@@ -183,8 +184,8 @@ struct AccessTests {
         world.link(0, 1)
         #expect(create(&world, at: 0, #"{"subject":"ada","roles":["agent"]}"#).status == 201)
         world.deliver()
-        #expect(send(&world, 1, .postEvent, event("a", by: "ada")).status == 201)
-        #expect(send(&world, 1, .postEvent, event("a", by: "bob")).status == 403)
+        #expect(send(&world, 1, .post("/api/events"), event("a", by: "ada")).status == 201)
+        #expect(send(&world, 1, .post("/api/events"), event("a", by: "bob")).status == 403)
         #expect(world.send(1, .delete("/api/access/tokens/t1")).status == 204)
         #expect(send(&world, 1, .get("/api/events?limit=1")).status == 401)
         world.deliver()
@@ -219,7 +220,7 @@ struct AccessTests {
         )
         world.feed(.sessionOpened(SessionID(5), by: Credential(nil, token)), [], to: 0)
         world.sendText(5, #"{"type":"subscribe","filter":{"topic":">"}}"#, to: 0)
-        for topic in ["a", "x.b"] { _ = world.send(0, .postEvent, event(topic, by: "bob")) }
+        for topic in ["a", "x.b"] { _ = world.send(0, .post("/api/events"), event(topic, by: "bob")) }
         for namespace in ["pay", "open"] {
             _ = world.send(0, .put("/api/context/\(namespace)/k"), #"{"value":"v\#(namespace)"}"#)
         }
@@ -239,14 +240,14 @@ struct AccessTests {
             world.send(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic a","act agent {me}"]}"#).status
                 == 201)
         _ = create(&world, at: 0, #"{"subject":"ada","roles":["clerk"]}"#)
-        #expect(send(&world, 0, .postEvent, event("a", by: "ada")).status == 201)
+        #expect(send(&world, 0, .post("/api/events"), event("a", by: "ada")).status == 201)
         #expect(
             world.send(0, .put("/api/access/roles/clerk"), #"{"grants":["write topic b","act agent {me}"]}"#).status
                 == 200)
-        #expect(send(&world, 0, .postEvent, event("a", by: "ada")).status == 403)
-        #expect(send(&world, 0, .postEvent, event("b", by: "ada")).status == 201)
+        #expect(send(&world, 0, .post("/api/events"), event("a", by: "ada")).status == 403)
+        #expect(send(&world, 0, .post("/api/events"), event("b", by: "ada")).status == 201)
         #expect(world.send(0, .delete("/api/access/roles/clerk")).status == 204)
-        #expect(send(&world, 0, .postEvent, event("b", by: "ada")).status == 403)
+        #expect(send(&world, 0, .post("/api/events"), event("b", by: "ada")).status == 403)
         #expect(world.send(0, .put("/api/access/roles/agent"), #"{"grants":[]}"#).status == 409)
     }
 
