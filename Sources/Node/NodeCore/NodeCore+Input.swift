@@ -110,7 +110,7 @@ extension NodeCore.Input {
     }
 
     /// Whether the server must complete the input's request (`Request.needsAttachment`).
-    package var needsAttachment: Bool {
+    @inline(__always) package var needsAttachment: Bool {
         if case .request(_, let request, _, _, _) = self { request.needsAttachment } else { false }
     }
 

@@ -47,7 +47,7 @@ struct ServiceSet: Sendable {
     }
 
     /// The kinds of events that a service or a waiting request may need.
-    private var followedEvents: EventKinds {
+    @inline(__always) private var followedEvents: EventKinds {
         directory.hasTouched || schedule.hasOutdated ? .all : schedule.events.union(dispatcher.followedEvents)
     }
 
@@ -79,7 +79,7 @@ struct ServiceSet: Sendable {
 
     /// Runs a handler on the hot path. Such a handler has no access to a service's state, so the cached set of event
     /// kinds that services follow stays valid, and new events of other kinds are not passed to the services.
-    @inline(__always) func run(
+    @inline(__always) mutating func run(
         direct handler: DirectHandler, _ parameters: RequestParameters, _ body: RawSpan, for client: Call.Client,
         _ engine: inout Engine, _ reaction: inout Reaction
     ) throws(NodeError) {

@@ -31,20 +31,16 @@ struct ByteBuffer: ~Copyable {
     mutating func reserve(exactly extra: Int) { if capacity - end < extra { grow(by: extra, isFinal: true) } }
 
     private mutating func grow(by extra: Int, isFinal: Bool = false) {
-        if start > 0, capacity - count >= extra, start >= count {
-            memmove(base!, base! + start, count)
-        } else {
-            // Allocate the exact size at first, because most buffers are filled only once. Add 50 % when a buffer grows
-            // again.
-            let wanted = max(256, count + extra + (capacity == 0 || isFinal ? 0 : (count + extra) / 2))
-            guard let fresh = malloc(wanted) else { fatalError("out of memory: \(wanted) bytes for a buffer") }
-            if let base { memcpy(fresh, base + start, count) }
-            free(base)
-            base = fresh
-            capacity = wanted
-        }
-        end -= start
-        start = 0
+        // Moving the bytes to the front is enough only if that frees as much as it copies, which bounds the copying.
+        let hasRoom = start >= count && capacity - count >= extra
+        if start > 0 { memmove(base!, base! + start, count) }
+        (start, end) = (0, count)
+        guard !hasRoom else { return }
+        // Allocate the exact size at first, because most buffers are filled only once. Add 50 % when a buffer grows
+        // again. `realloc` can often do that in place.
+        let wanted = max(256, count + extra + (capacity == 0 || isFinal ? 0 : (count + extra) / 2))
+        guard let grown = realloc(base, wanted) else { fatalError("out of memory: \(wanted) bytes for a buffer") }
+        (base, capacity) = (grown, wanted)
     }
 
     @inline(__always) mutating func append(_ bytes: UnsafeRawBufferPointer) {

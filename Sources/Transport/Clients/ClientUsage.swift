@@ -1,5 +1,7 @@
 /// The caller to whom a connection and its buffers are charged. The server only compares the names.
-package struct ClientAccount: Hashable, Sendable {
+///
+/// It is an immutable class, because every message copies its account and compares it with that of the previous one.
+package final class ClientAccount: Hashable, Sendable {
     package enum Kind: Sendable {
         /// All clients whose credential has not been accepted. Each of their connections holds only a few KiB.
         case unverified
@@ -12,10 +14,20 @@ package struct ClientAccount: Hashable, Sendable {
     package let tenant: String
     package let name: String
 
-    package static var unverified: ClientAccount { ClientAccount(.unverified, name: "") }
+    package static let unverified = ClientAccount(.unverified, name: "")
 
     package init(_ kind: Kind, tenant: String = "", name: String) {
         (self.kind, self.tenant, self.name) = (kind, tenant, name)
+    }
+
+    package static func == (a: ClientAccount, b: ClientAccount) -> Bool {
+        a === b || a.kind == b.kind && a.tenant == b.tenant && a.name == b.name
+    }
+
+    package func hash(into hasher: inout Hasher) {
+        hasher.combine(kind)
+        hasher.combine(tenant)
+        hasher.combine(name)
     }
 }
 

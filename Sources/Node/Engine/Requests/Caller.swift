@@ -6,10 +6,12 @@ import JSON
 /// There is no default caller. The `Access` service creates one from a client's `Credential`, and code that needs the
 /// node's own authority must name `Caller.node`. Outside a request the caller is `Caller.nobody`, so an access check
 /// that runs there by mistake denies access.
-package struct Caller: Equatable, Sendable {
+///
+/// It is an immutable class, because every request copies its caller several times.
+package final class Caller: Equatable, Sendable {
     /// The agent on whose behalf the caller acts. Nil for an operator who names none, and for a caller who may not act
     /// as any agent.
-    package var agent: Name?
+    package let agent: Name?
     /// The identity in its credential, for checking it again later. Nil if no client of this node presented one.
     package let identity: Credential.Identity?
     package let rights: Rights
@@ -18,12 +20,16 @@ package struct Caller: Equatable, Sendable {
         (self.agent, self.identity, self.rights) = (agent, identity, rights)
     }
 
+    package static func == (a: Caller, b: Caller) -> Bool {
+        a.agent == b.agent && a.identity == b.identity && a.rights == b.rights
+    }
+
     /// The node itself, which may do everything. Use it for indexes and decisions, never for data that a client gets.
-    package static var node: Caller { node(as: nil) }
+    package static let node = Caller.node(as: nil)
     /// The node itself, acting as an agent.
     package static func node(as agent: Name?) -> Caller { Caller(agent, identity: nil, rights: .unrestricted) }
     /// A caller without any grant.
-    package static var nobody: Caller { Caller(nil, identity: nil, rights: .empty) }
+    package static let nobody = Caller(nil, identity: nil, rights: .empty)
 
     /// The name in its credential; nil for the node and for an operator without a credential.
     package var subject: String? { rights.subject.isEmpty ? nil : rights.subject }
@@ -38,6 +44,9 @@ package struct Caller: Equatable, Sendable {
     /// The caller's name in chats. It is nil for an operator who names no agent. For a caller who may not act as any
     /// agent it is the empty name, which matches no participant.
     package var participant: Name? { agent ?? (isOperator ? nil : "") }
+
+    /// The same caller on behalf of another agent. It checks no grant.
+    package func acting(as agent: Name?) -> Caller { Caller(agent, identity: identity, rights: rights) }
 
     /// The same caller with additional grants. Its `not` grants still take precedence.
     package func granted(_ more: [Grant]) -> Caller {
@@ -199,7 +208,7 @@ extension Caller {
     }
 
     /// Decodes a caller that `encode` has written.
-    package init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
+    package convenience init(_ cursor: inout ByteCursor, _ bytes: RawSpan) throws(DecodeError) {
         let flags = try cursor.u8(bytes)
         guard flags < 8 else { throw .badValue(field: "caller") }
         let agent = flags & 1 != 0 ? Name(try cursor.text(bytes, limit: DocumentMap.maximumNameBytes)) : nil

@@ -6,9 +6,9 @@ import JSON
 extension Engine {
     /// Sends a newly applied event to the matching subscribers. Events of private kinds are delivered by services.
     mutating func deliver(_ event: EventView, _ json: RawSpan, at position: Int, _ reaction: inout Reaction) {
-        guard fanOut.stoppedAt == nil, !index.isDeleted(position) else { return }
+        guard fanOut.stoppedAt == nil else { return }
         var channels = exchange(&fanOut.channels, with: [])
-        let (steps, isReview) = findChannels(for: event, json, into: &channels)
+        let (steps, isReview) = findChannels(for: event, json, at: position, into: &channels)
         if fanOut.admit(eventAt: position, bytes: json.byteCount, channels: channels.count, matchingSteps: steps),
             !channels.isEmpty
         {
@@ -24,12 +24,13 @@ extension Engine {
     }
 
     /// Finds the channels that match an event and may read it, and returns the cost in steps. Within a mutating method,
-    /// the compiler would copy `sessions` for each event.
+    /// the compiler would copy `sessions` and `index` for each event.
     ///
     /// For a `ChatReview`, it finds all channels that match, because the sessions of one channel act as different agents.
     @inline(never) private func findChannels(
-        for event: EventView, _ json: RawSpan, into channels: inout [ChannelID]
+        for event: EventView, _ json: RawSpan, at position: Int, into channels: inout [ChannelID]
     ) -> (steps: Int, isReview: Bool) {
+        guard !index.isDeleted(position) else { return (0, false) }
         var steps = sessions.channels(for: event, json, into: &channels)
         if !channels.isEmpty, event.isChatReview(json) { return (steps + sessions.count / 16, true) }
         guard sessions.restrictedChannels > 0 else { return (steps, false) }

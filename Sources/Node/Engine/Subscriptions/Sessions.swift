@@ -201,7 +201,7 @@ package struct Sessions: Sendable {
             if agents[old]?.isEmpty ?? false { agents[old] = nil }
         }
         sessions[id]?.agent = agent
-        sessions[id]?.caller.agent = agent
+        if let caller = caller(of: id) { sessions[id]?.caller = caller.acting(as: agent) }
         if let agent { agents[agent, default: []].insert(id) }
     }
 

@@ -25,7 +25,7 @@ struct AcceptedKeys {
 
 extension ClientAccount {
     /// The account that a node names in a response, as `TENANT/OWNER`. All tokens of a caller have the same one.
-    init?(in headers: [(name: String, value: String)]) {
+    convenience init?(in headers: [(name: String, value: String)]) {
         let value = headers.first { $0.name == "hypha-account" }?.value ?? ""
         let parts = value.split(separator: "/", maxSplits: 1, omittingEmptySubsequences: false)
         guard parts.count == 2 else { return nil }

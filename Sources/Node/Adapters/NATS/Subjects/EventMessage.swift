@@ -101,17 +101,13 @@ struct EventMessage {
         /// view that a message needs.
         mutating func scan(_ json: RawSpan) throws(JSONError) -> EventView? {
             var scanner = JSONScanner(json, isStored: true)
-            @inline(__always) func expect(_ key: StaticString) throws(JSONError) -> Range<Int>? {
-                guard scanner.skip(key: key, json) != nil else { return nil }
-                return try scanner.value(json).inner
-            }
             try scanner.enterObject(json)
             // `BusDraft.render` writes these first, in this order.
-            guard let idText = try expect("id"), let id = UUID(json.extracting(idText)),
-                let topic = try expect("topic"),
-                let type = try expect("type"), let source = try expect("source")
+            guard let idText = try scanner.expect("id", json), let id = UUID(json.extracting(idText)),
+                let topic = try scanner.expect("topic", json),
+                let type = try scanner.expect("type", json), let source = try scanner.expect("source", json)
             else { return nil }
-            let correlation = try expect("correlation_id") ?? 0..<0
+            let correlation = try scanner.expect("correlation_id", json) ?? 0..<0
             while timestamp.isEmpty, let key = try scanner.nextKey(json) {
                 let value = try scanner.value(json)
                 payload.note(key, value, json)
@@ -260,5 +256,15 @@ struct EventMessage {
                 let texts = values[name] ?? []
                 return (name.text, texts.count == 1 ? .string(texts[0]) : .texts(texts))
             })
+    }
+}
+
+extension JSONScanner {
+    /// The text of the next field, if it has this key. Transparent, because the compiler has to see the key as a constant.
+    @_transparent fileprivate mutating func expect(_ key: StaticString, _ json: RawSpan) throws(JSONError) -> Range<
+        Int
+    >? {
+        guard skip(key: key, json) != nil else { return nil }
+        return try value(json).inner
     }
 }

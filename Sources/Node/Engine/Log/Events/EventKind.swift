@@ -94,11 +94,11 @@ package struct EventKinds: OptionSet, Sendable {
     package let rawValue: UInt8
     package init(rawValue: UInt8) { self.rawValue = rawValue }
 
-    package static let semp = EventKinds(.semp)
-    package static let bus = EventKinds(.bus)
-    package static let message = EventKinds(.message)
-    package static let chat = EventKinds(.chat)
-    package static let all = EventKinds(rawValue: .max)
+    package static var semp: EventKinds { EventKinds(EventKind.semp) }
+    package static var bus: EventKinds { EventKinds(EventKind.bus) }
+    package static var message: EventKinds { EventKinds(EventKind.message) }
+    package static var chat: EventKinds { EventKinds(EventKind.chat) }
+    package static var all: EventKinds { EventKinds(rawValue: .max) }
 
     package init(_ kind: EventKind) { rawValue = 1 << kind.rawValue }
 

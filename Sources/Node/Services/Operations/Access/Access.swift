@@ -77,11 +77,10 @@ package struct Access: Service, ~Copyable {
         if let caller = Self.localOperator(credential, anonymous: tx.settings.anonymous) { return caller }
         let rights = try rights(of: credential, tx)
         signers.noteUse(of: credential.identity, tx)
-        var caller = Caller(credential.agent, identity: credential.identity, rights: rights)
+        let caller = Caller(credential.agent, identity: credential.identity, rights: rights)
         guard let grants = rights.grants, !grants.all.isEmpty else { return caller }
         guard let agent = credential.agent else {
-            if caller.may(.act, .agent, Name(rights.subject)) { caller.agent = Name(rights.subject) }
-            return caller
+            return caller.may(.act, .agent, Name(rights.subject)) ? caller.acting(as: Name(rights.subject)) : caller
         }
         guard caller.may(.act, .agent, agent) else {
             throw NodeError(
