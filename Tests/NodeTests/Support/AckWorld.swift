@@ -1,5 +1,6 @@
 @testable import Events
 import CRDT
+import JSON
 
 @testable import Gossip
 @testable import Engine

@@ -1,5 +1,6 @@
 import Foundation
 import Gossip
+import JSON
 import Testing
 @testable import Events
 
