@@ -102,7 +102,7 @@ def posts(rig: Rig, event: dict, subscribers: list[WebSocketWire]):
     return repeated(ROUNDS, PIPELINED, work)
 
 
-@operation(13_000)
+@operation(12_300)
 def publish_on_a_websocket(rig):
     publisher, subscriber = rig.socket(rig.first), rig.subscriber()
 
@@ -113,28 +113,28 @@ def publish_on_a_websocket(rig):
     return repeated(ROUNDS, PIPELINED, work)
 
 
-@operation(12_700)
+@operation(11_800)
 def post(rig):
     return posts(rig, MESSAGE, [])
 
 
-@operation(15_100)
+@operation(13_900)
 def post_to_ten_subscribers(rig):
     return posts(rig, MESSAGE, [rig.subscriber() for _ in range(10)])
 
 
-@operation(6_500)
+@operation(6_600)
 def post_in_an_array(rig):
     return repeated(ROUNDS, PIPELINED, lambda: rig.call("POST", "/api/events", [MESSAGE] * PIPELINED))
 
 
-@operation(21_400, is_secured=True)
+@operation(20_000, is_secured=True)
 def post_with_a_token_tls_and_a_disk(rig):
     rig.secure()
     return posts(rig, MESSAGE, [])
 
 
-@operation(27_500)
+@operation(26_200)
 def post_with_an_id_and_a_clock(rig):
     subscriber, clock = rig.subscriber(cursor=""), rig.call("GET", "/api/agents").headers["hypha-clock"]
 
@@ -145,7 +145,7 @@ def post_with_an_id_and_a_clock(rig):
     return repeated(300, 1, work)
 
 
-@operation(20_000)
+@operation(18_600)
 def publish_over_nats(rig):
     publisher, subscriber = nats_wire.Wire(rig.first.nats), nats_wire.Wire(rig.first.nats)
     rig.enter_context(publisher.socket)
@@ -159,23 +159,23 @@ def publish_over_nats(rig):
     return repeated(ROUNDS, PIPELINED, work)
 
 
-@operation(9_700, size=2)
+@operation(9_300, size=2)
 def event_at_a_receiving_peer(rig):
     return posts(rig, MESSAGE, [rig.subscriber()])
 
 
-@operation(19_500)
+@operation(18_800)
 def emit_a_signal(rig):
     return posts(rig, REWARD, [rig.subscriber(filter={"scope": "ui"})])
 
 
-@operation(32_300)
+@operation(29_800)
 def read_a_signal(rig):
     rig.call("POST", "/api/events", REWARD)
     return repeated(300, 1, lambda: rig.call("GET", "/api/signals/ui/passkeys"))
 
 
-@operation(113_000)
+@operation(107_000)
 def chat_message(rig):
     for agent in "ada", "bob":
         rig.call("PUT", f"/api/agents/{agent}", {})
@@ -188,14 +188,14 @@ def chat_message(rig):
     return repeated(150, 1, work)
 
 
-@operation(169_000)
+@operation(159_000)
 def change_a_manifest(rig):
     rig.call("PUT", "/api/agents/ada", {"status": "active", "capabilities": ["sql", "search"], "public_profile": {"name": "Ada"}})
     statuses = itertools.cycle(["busy", "active"])
     return repeated(100, 1, lambda: rig.call("PATCH", "/api/agents/ada", {"status": next(statuses)}, "Hypha-Agent: ada"))
 
 
-@operation(346_000)
+@operation(326_000)
 def step_of_a_journal(rig):
     rig.call("PUT", "/api/agents/ada", {})
     token, socket, steps, head = rig.claim("durable"), rig.socket(rig.first, "?agent=ada"), itertools.count(), None
@@ -208,7 +208,7 @@ def step_of_a_journal(rig):
     return repeated(60, 1, work)
 
 
-@operation(1_136_000)
+@operation(1_062_000)
 def post_claim_and_complete_a_task(rig):
     rig.call("PUT", "/api/agents/ada", {})
     names = (f"t{number}" for number in itertools.count())
