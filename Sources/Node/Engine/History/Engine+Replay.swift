@@ -20,10 +20,6 @@ struct ArchiveReplay: Sendable {
     var retryAt: Instant?
     /// The events of the last page that are left to send; nil once it is finished.
     var unsent: ArraySlice<ArchivedEvent>?
-    /// Entries that are duplicates of events already sent.
-    var duplicates: Set<EntryName> = []
-
-    static let maximumDuplicates = 65_536
 }
 
 /// Replays events from the archive in stamp order, until the client's cursor has reached the log in memory.
@@ -148,13 +144,18 @@ extension Engine {
         return true
     }
 
-    /// Whether a client has seen a duplicate of an archived event. The event lists only the duplicates that are in the archive
-    /// or were known when it was archived, so this consults the ids that are still remembered.
-    private func hasSeenCopy(of event: ArchivedEvent, _ resume: Resume) -> Bool {
-        index.positions(of: event.key).contains { position in
-            let (mine, other) = (event.stamp.milliseconds, cluster.log.stamp(at: position).milliseconds)
-            return resume.covers(position, cluster.log) && max(mine, other) - min(mine, other) <= EventIndex.sameEventMs
+    /// The other entries of an archived event. The event lists only those that are in the archive or were known when it was
+    /// archived, so this adds those whose ids are in memory.
+    private func knownCopies(of event: ArchivedEvent) -> [EntryName] {
+        var copies = event.copies
+        for position in index.positions(of: event.key) {
+            let name = entryName(at: position)
+            guard name != event.name, event.timesOfCopies.contains(cluster.log.stamp(at: position).time) else {
+                continue
+            }
+            copies.append(name)
         }
+        return copies
     }
 
     /// Receives a page of the archive for a client.
@@ -188,18 +189,16 @@ extension Engine {
         while let event = replay.unsent?.popFirst() {
             meter.charge(steps: 1, bytes: event.json.count)
             let json = event.json
+            let copies = knownCopies(of: event)
             let isKnown =
                 resume.covered[event.name.log] >= event.name.sequence
-                || event.copies.contains { resume.covered[$0.log] >= $0.sequence }
-                || replay.duplicates.contains(event.name)
-                || hasSeenCopy(of: event, resume)
+                || copies.contains { resume.covered[$0.log] >= $0.sequence }
+                || resume.duplicates.contains(event.name)
             guard !isKnown, event.view.kind.isForMembers || mayRead(event.view, json.span.bytes, for: state.caller),
                 !history.rules.isErased(event)
             else { continue }
             resume.covered.advance(event.name.log, to: event.name.sequence)
-            if !event.copies.isEmpty, replay.duplicates.count < ArchiveReplay.maximumDuplicates {
-                replay.duplicates.formUnion(event.copies)
-            }
+            if resume.duplicates.count < Resume.maximumDuplicates { resume.duplicates.formUnion(copies) }
             guard !event.view.kind.isForMembers else {
                 resume.replay = replay
                 return event

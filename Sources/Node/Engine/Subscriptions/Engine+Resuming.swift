@@ -270,6 +270,7 @@ extension Engine {
     /// Whether a resuming client has seen another copy of an event, or was just sent one.
     func hasSeenCopy(ofEventAt position: Int, _ resume: Resume) -> Bool {
         guard let key = index.key(at: position) else { return false }
+        if resume.duplicates.contains(entryName(at: position)) { return true }
         return index.positions(of: key).contains { isKnown($0, besides: position, resume) }
     }
 

@@ -36,6 +36,11 @@ package struct Resume: Sendable {
     var replay: ArchiveReplay?
     /// The entries that were already lost when the replay began, or that the client has been notified of since.
     var reported = EntrySet()
+    /// The other copies of the events that were sent from the archive. They are skipped in the log too, where the id of
+    /// the archived copy may be forgotten.
+    var duplicates: Set<EntryName> = []
+
+    static let maximumDuplicates = 65_536
 
     /// Entries of one log that are no longer kept.
     package struct Gap: Equatable, Sendable {
