@@ -54,6 +54,12 @@ def test_a_request_that_waits_does_not_delay_later_ones(one):
         assert (taken.status, taken.headers["Hypha-Request"], len(json.loads(taken.body))) == (200, "1", 1)
 
 
+def test_a_response_that_depends_on_a_gateway_arrives(one):
+    call = {"model": "unknown", "messages": [{"role": "user", "content": "Hi"}]}
+    with Requests(one) as socket:
+        assert socket.ask("POST", "/api/costs/estimate", call).status == 503
+
+
 def test_a_closed_connection_abandons_its_requests(one):
     with Requests(one) as socket:
         socket.submit("POST", "/api/bus/mailbox/gone/take?wait_ms=20000").ask("GET", "/health")

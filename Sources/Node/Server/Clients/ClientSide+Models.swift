@@ -34,6 +34,12 @@ extension ClientSide {
         }
         switch relayed.kind {
         case .response(let status, let headers):
+            if let request = requestSockets.take(RequestID(relayed.connection)) {
+                recordResponse(request.connection, status: status)
+                return requestSockets.respond(
+                    to: request, status: status, contentType: nil, clock: RawSpan(), HTTPHeaderLines(headers),
+                    body: relayed.bytes.span.bytes)
+            }
             recordResponse(connection, status: status)
             respond(connection, status, nil, lines(headers), relayed.bytes)
         case .head(let headers):

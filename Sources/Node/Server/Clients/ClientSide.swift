@@ -52,7 +52,7 @@ final class ClientSide: ClientHandler, LoopObserver {
     private(set) var exchanges: AdapterExchanges!
     private(set) var transfers: ClientTransfers!
     private(set) var nats: NATSClients!
-    private var requestSockets: RequestSockets!
+    private(set) var requestSockets: RequestSockets!
     private let node: NodeProperties
     let router: Router
     var callers = ConnectionCallers()
