@@ -235,6 +235,13 @@ def test_a_file_replaces_no_workflow_of_another_client(site, file, text):
     assert site.operator.ok("GET", "/api/workflows/payout")["steps"][0]["id"] == "pay"
 
 
+def test_a_copy_of_anothers_workflow_does_not_take_its_name(site):
+    text, owner = workflow_file(agent_id="bank"), site.cluster.agent("ann")
+    owner.ok("PUT", "/api/workflows/payout", json.loads(text))
+    await_log(site.run(site.token(), {"payout.workflow.json": text}), "the workflow payout was stored by another client")
+    owner.ok("PUT", "/api/workflows/payout", json.loads(text) | {"description": "still mine"})
+
+
 def test_a_file_takes_no_name_of_another_runner_while_replicas_share_theirs(site):
     def files(result: str) -> dict[str, str]:
         return {"bank.py": python_agent("bank", result), "payout.workflow.json": workflow_file(agent_id="bank", input=result)}

@@ -46,7 +46,8 @@ final class NameRegistry: Sendable {
 
     /// Records that a file defines a name. An agent's name is also reserved in the folder.
     ///
-    /// - Parameter isOwnDefinition: Whether a stored workflow is the one that the file defines.
+    /// - Parameter isOwnDefinition: Whether a stored workflow is the one that the file defines. Any agent can copy a
+    ///   definition, so only a runner with an operator's token, as all of 0.3.0 had, takes the name then.
     /// - Throws: `Refusal` if the name belongs to another file or client.
     func claim(
         _ kind: Kind, _ name: String, for path: String, isOwnDefinition: (JSONValue) -> Bool = { _ in false }
@@ -92,7 +93,8 @@ final class NameRegistry: Sendable {
         guard kind != .agent || name != Self.keeper else {
             throw Refusal(description: "the name \(name) is reserved; rename the agent")
         }
-        let subject = try await cluster.request(.get, "/api/access/me")["subject"]?.string ?? "operator"
+        let me = try await cluster.request(.get, "/api/access/me")
+        let (subject, isOperator) = (me["subject"]?.string ?? "operator", me["grants"] == ["everything"])
         let new = Record(owner: subject, file: AgentProgram.fileName(of: path))
         func refuse(_ reason: String, advice: String = "") throws {
             guard !takenOver.contains(name) else { return }
@@ -102,7 +104,7 @@ final class NameRegistry: Sendable {
                     + "with `hypha run --take-over \(name)`")
         }
         // A replica writes its record before it uses a name. In this order, its use is never taken for another client's.
-        let use = try await use(of: kind, name, isOwnDefinition: isOwnDefinition)
+        let use = try await use(of: kind, name) { isOperator && isOwnDefinition($0) }
         guard let old = try await record(kind, name) else {
             if let reason = use.reason { try refuse(reason) }
             if use.exists { RunnerContext.log(name, "exists already, and now belongs to \(new.file) of \(subject)") }
