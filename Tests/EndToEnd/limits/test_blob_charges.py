@@ -27,6 +27,10 @@ STUDIO = """
     def painter(_: int) -> File:
         return picture()
 
+    @agent
+    def illustrator(count: int) -> list[File]:
+        return [picture() for _ in range(count)]
+
     @agent(durable=True, concurrency=1)
     def sketcher(count: int) -> None:
         for _ in range(count):
@@ -243,7 +247,7 @@ def studio(secured, tmp_path):
     def start(*flags: str):
         cluster = secured(durable=True, flags=SPACE + flags)
         folders.append(Folder(tmp_path / "studio", cluster, "--drain", "1s", files={"studio.py": STUDIO}, HYPHA_TOKEN=cluster.operator.token))
-        poll(lambda: folders[0].log.read_text().count("takes tasks") == 5, 60, "the agents have started")
+        poll(lambda: folders[0].log.read_text().count("takes tasks") == 6, 60, "the agents have started")
         return cluster
 
     yield start
@@ -279,6 +283,19 @@ def test_a_customer_without_room_for_results_does_not_occupy_a_worker(studio):
     assert (failed["status"], failed["attempt"], failed["failure"]["code"]) == ("failed", 1, "limit")
     assert "greedy, who owns this work" in failed["reason"] and "hypha task delete" in failed["reason"]
     assert ended(modest, "/api/tasks/one")["status"] == "completed"
+
+
+def test_a_result_that_is_uploaded_only_in_part_does_not_stay_in_the_workers_share(studio):
+    cluster = studio()
+    greedy, modest = cluster.agent("greedy"), cluster.agent("modest")
+    greedy.ok("POST", "/api/agents/illustrator/execute?wait_ms=0", {"id": "many", "input": 10})
+    poll(lambda: cluster.operator.ok("GET", "/api/blobs") or "cannot be stored" in greedy.get("/api/executions/many").text, 60,
+         "the worker has begun to upload", every=0.01)
+    greedy.ok("POST", "/api/executions/many/cancel")
+    ended(greedy, "/api/executions/many")
+    modest.ok("POST", "/api/agents/illustrator/execute?wait_ms=0", {"id": "one", "input": 1})
+    assert ended(modest, "/api/executions/one")["status"] == "completed"
+    expect_charges(cluster.operator, modest=1)
 
 
 def test_a_workflow_without_room_for_its_steps_can_be_cancelled_and_deleted(studio):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import itertools
 import math
 import time
 from typing import Any, Protocol
@@ -259,14 +260,15 @@ class Job:
 
     async def _send_result(self, fields: dict[str, Any]) -> None:
         """If the cluster has no room for the result of a step, this retries until the attempt ends."""
-        while True:
+        # Each try uploads the result's blobs again.
+        for pause in itertools.chain((1, 1, 2, 4, 8), itertools.repeat(15)):
             try:
                 await self.attempt.report("complete", fields)
                 return
             except APIError as error:
                 if not _may_find_space(error) or not self.attempt.assignment.get("execution_id") or self.is_withdrawn:
                     raise
-            await self.attempt.wait_for_change(1)
+            await self.attempt.wait_for_change(pause)
 
     async def _fail_with(self, exception: BaseException) -> None:
         """Reports an error of the worker or the cluster. It is no bug of the function, so it never pauses a workflow."""

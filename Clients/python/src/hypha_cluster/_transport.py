@@ -15,7 +15,7 @@ import re
 import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
@@ -41,6 +41,7 @@ from .errors import (
     BlobLost,
     ClusterUnreachable,
     Conflict,
+    LimitReached,
     NoMajority,
     Unavailable,
     UnknownBlob,
@@ -397,8 +398,12 @@ class Transport:
 
         async def upload_and_send(node: str, files: Collection[File]) -> Reply:
             blob_ack = "peer" if replicate_blobs else common["Hypha-Ack"]
-            for file in files:
-                await self._upload_for_write(node, file, blob_ack, strict, replicate_blobs)
+            for index, file in enumerate(files):
+                try:
+                    await self._upload_for_write(node, file, blob_ack, strict, replicate_blobs)
+                except LimitReached:
+                    await self._delete_uploads(node, list(files)[:index])
+                    raise
             return await exchange(node)
 
         async def send_with_blobs(node: str) -> Reply:
@@ -544,6 +549,12 @@ class Transport:
                 raise
             # The node has the blob, and the write will wait for the same copies.
             self.nodes.note_blob(node, file.digest)
+
+    async def _delete_uploads(self, node: str, files: Iterable[File]) -> None:
+        """Frees the caller's share of the blobs of a write that is not sent. A node keeps those that are referred to."""
+        for file in files:
+            with contextlib.suppress(APIError, ClusterUnreachable):
+                await self._exchange(node, "DELETE", f"/api/blobs/{file.digest}", {}, None, RESPONSE_TIMEOUT)
 
     async def read_blob(self, file: File, start: int, end: int) -> bytes:
         """Returns a range, which is shorter only if the blob ends."""
