@@ -114,6 +114,7 @@ export const hasReason = (error, ...reasons) => error instanceof APIError && rea
  */
 export function isTransient(error) {
   if (!(error instanceof APIError)) return error instanceof ClusterUnreachable;
+  if (error.reason === "larger_than_rate_limit") return false;
   return [...DECLINED, "ack_timeout"].includes(error.code) || (hasStatus(error, 502, 503) && error.code !== "blob_lost");
 }
 

@@ -18,4 +18,6 @@ package enum ErrorReason: String, CaseIterable, Sendable {
     case upgradeUnfinished = "upgrade_unfinished"
     /// The owner of a task or execution has no room for its results. A worker must not wait for that.
     case ownerShareExceeded = "owner_share_exceeded"
+    /// The request alone has more bytes than the caller may send in one period, so no retry can succeed.
+    case largerThanRateLimit = "larger_than_rate_limit"
 }

@@ -12,7 +12,7 @@ import pytest
 from hypha_cluster import AsyncClient, Client, NewEvent, PublishFailed, _tracing, errors
 from hypha_cluster._packing import PackedBody, pack_at_once
 from hypha_cluster._request_socket import RequestSocket
-from hypha_cluster._transport import Nodes
+from hypha_cluster._transport import Nodes, Transport
 from hypha_cluster._values import random_id
 
 from support import releases
@@ -265,6 +265,33 @@ def test_a_batch_beyond_the_rate_limit_is_sent_in_parts(secured):
     with Client(secured[0].url, agent="slow", token=secured.client("slow", role="slow").token) as client:
         client.publish_many(NewEvent("slow", "t", number) for number in range(25))
     assert [it["data"] for it in secured.operator.events("slow")] == list(range(25))[::-1]
+
+
+def test_a_batch_counts_as_one_request_also_when_it_waits_or_is_refused(secured, monkeypatch):
+    sent, send = [], Transport.send
+    monkeypatch.setattr(Transport, "send", lambda transport, method, *rest, **options: sent.append(method) or send(transport, method, *rest, **options))
+    secured.role("paced", "write topic paced", "act agent paced", requests=2, within_ms=1_000)
+    with Client(secured[0].url, agent="paced", token=secured.client("paced", role="paced").token) as client:
+        client.publish_many(NewEvent("paced", "t", number) for number in range(1_500))
+        with pytest.raises(PublishFailed) as failed:
+            client.publish_many(NewEvent("other", "t") for _ in range(10))
+        assert [(type(error), error.reason) for _, error in failed.value.failures] == [(errors.Forbidden, "grant_missing")] * 10
+    assert sent.count("POST") == 4
+
+
+def test_an_error_of_the_whole_request_ends_the_call(one):
+    taken = []
+    with Client(one.url, ack="5") as client, pytest.raises(errors.APIError, match="5"):
+        client.publish_many(NewEvent("impossible", "t", taken.append(number)) for number in range(2_000))
+    assert len(taken) < 2_000
+
+
+def test_an_event_beyond_the_rate_limit_fails_at_once(secured):
+    secured.role("terse", "write topic terse", "act agent terse", bytes=2_000, within_ms=60_000)
+    with Client(secured[0].url, agent="terse", token=secured.client("terse", role="terse").token, retry_timeout=3_600) as client:
+        with pytest.raises(errors.RateLimited, match="send less") as limited:
+            client.publish("terse", "t", "x" * 2_000)
+        assert (limited.value.reason, limited.value.retry_after) == ("larger_than_rate_limit", None)
 
 
 def test_nothing_is_lost_or_doubled_if_a_node_is_killed(hypha_cluster):

@@ -10,12 +10,12 @@ from typing import Any
 from ._new_event import NewEvent, event_body
 from ._packing import PackedBody, pack_at_once
 from ._transport import Transport
-from .errors import APIError, BlobError, HyphaError, PublishFailed
+from .errors import APIError, BlobError, PublishFailed, RateLimited
 
 #: A node accepts 1,000 events and 1 MiB in one request, and also limits the work for it.
 _BATCH_EVENTS, _BATCH_BYTES = 500, 512 << 10
-#: With these statuses, a node refuses one event, and may well accept the next.
-_EVENT_STATUSES = (400, 403, 404, 409, 413, 422)
+#: With these statuses, a node refuses one event for good, and may well accept the next.
+_EVENT_STATUSES = (400, 403, 404, 409, 413)
 
 
 #: Events with their JSON. One that needs blobs, or cannot be converted, has none and is alone in its batch.
@@ -25,7 +25,7 @@ Batch = list[tuple[NewEvent, bytes | None]]
 class BulkPublisher:
     """Sends events in batches, with one line of JSON for each. A node accepts or refuses each line separately.
 
-    An event that a batch has not published is sent again on its own. So it is retried, or fails, exactly as in `publish`.
+    A batch is retried like any request. A line that may succeed later is sent again on its own, exactly as in `publish`.
     """
 
     def __init__(self, transport: Transport, source: str) -> None:
@@ -57,19 +57,24 @@ class BulkPublisher:
             yield batch
 
     async def send(self, batch: Batch) -> None:
-        accepted = await self._send_lines([line for _, line in batch if line is not None])
-        for index, (event, line) in enumerate(batch):
-            if index in accepted:
-                continue
-            body = self._body(event) if line is None else PackedBody(line)
-            try:
-                await self._transport.send("POST", "/api/events", body)
-            except (TypeError, BlobError, APIError) as error:
-                if isinstance(error, APIError) and error.status not in _EVENT_STATUSES:
-                    raise
-                self._failures.append((event, error))
-                # A value that cannot be converted fails without any I/O.
-                await asyncio.sleep(0)
+        results = iter(await self._send_lines([line for _, line in batch if line is not None]))
+        for event, line in batch:
+            if line is None:
+                await self._send_alone(event, self._body(event))
+            elif (result := next(results))["status"] in _EVENT_STATUSES:
+                self._failures.append((event, APIError.from_body(result, result["status"])))
+            elif result["status"] >= 300:
+                await self._send_alone(event, PackedBody(line))
+
+    async def _send_alone(self, event: NewEvent, body: object) -> None:
+        try:
+            await self._transport.send("POST", "/api/events", body)
+        except (TypeError, BlobError, APIError) as error:
+            if isinstance(error, APIError) and error.status not in (*_EVENT_STATUSES, 422):
+                raise
+            self._failures.append((event, error))
+            # A value that cannot be converted fails without any I/O.
+            await asyncio.sleep(0)
 
     def finish(self) -> None:
         if self._failures:
@@ -84,14 +89,15 @@ class BulkPublisher:
             return packed.content if packed and not packed.blobs else None
         return None
 
-    async def _send_lines(self, lines: list[bytes]) -> set[int]:
-        """Returns the indexes of the lines that were accepted."""
+    async def _send_lines(self, lines: list[bytes]) -> list[dict[str, Any]]:
+        """Returns the node's result for each line."""
         if not lines:
-            return set()
+            return []
         body, headers = PackedBody(b"\n".join(lines)), {"Content-Type": "application/x-ndjson"}
         try:
-            response = await self._transport.send("POST", "/api/events", body, headers=headers, retry_timeout=0)
-        except HyphaError:
-            # No retry would help a batch that is larger than the caller's rate limit.
-            return set()
-        return {index for index, result in enumerate(response.json()) if result["status"] < 300}
+            return list((await self._transport.send("POST", "/api/events", body, headers=headers)).json())
+        except RateLimited as error:
+            if error.reason != "larger_than_rate_limit" or len(lines) == 1:
+                raise
+        half = len(lines) // 2
+        return await self._send_lines(lines[:half]) + await self._send_lines(lines[half:])

@@ -331,7 +331,7 @@ class Transport:
                     raise
                 failure: Exception = error
             except APIError as error:
-                if isinstance(error, BlobLost):
+                if isinstance(error, BlobLost) or error.reason == "larger_than_rate_limit":
                     raise
                 if error.code not in {*_DECLINED, "rate_limited", "ack_timeout"} and error.status not in (502, 503):
                     raise

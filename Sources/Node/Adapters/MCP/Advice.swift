@@ -33,7 +33,9 @@ extension ErrorReason {
         case .notAMember: "it must call chat_join first"
         case .turnRequired: "call chat_take_turn first"
         case .turnEnded: "call chat_take_turn again"
-        case .chatExists, .chatClosed, .tokenMissing, .grantMissing, .upgradeUnfinished, .ownerShareExceeded: nil
+        case .chatExists, .chatClosed, .tokenMissing, .grantMissing, .upgradeUnfinished, .ownerShareExceeded,
+            .largerThanRateLimit:
+            nil
         }
     }
 }

@@ -56,8 +56,9 @@ package struct RateLimiter: Sendable {
             windowEnd = min(windowEnd, end)
             requests += added
             bytes += addedBytes
-            let maximumRequests = RateLimiter.maximumRequests(limits)
-            let maximumBytes = limits.bytes ?? RateLimiter.bytesPerMs * Int(limits.withinMs)
+            let (maximumRequests, maximumBytes) = (
+                RateLimiter.maximumRequests(limits), RateLimiter.maximumBytes(limits)
+            )
             guard requests > maximumRequests || bytes > maximumBytes else { return nil }
             let limit = requests > maximumRequests ? "\(maximumRequests) requests" : "\(maximumBytes) bytes"
             return "\(limit) in \(limits.withinMs / 1_000) s"
@@ -76,7 +77,7 @@ package struct RateLimiter: Sendable {
 
     /// Counts requests and their bytes against a caller's limits. Refused requests are not counted.
     ///
-    /// - Throws: 429, with the seconds until a retry can succeed.
+    /// - Throws: 429, with the seconds until a retry can succeed, if any can.
     package mutating func charge(requests: Int, bytes: Int, to rights: Rights, now: Instant) throws(NodeError) {
         let (limits, owner) = (rights.limits, rights.owner)
         if let error = tenantRefusal(of: owner, now) { throw error }
@@ -85,6 +86,7 @@ package struct RateLimiter: Sendable {
         let index = accounts.index(forKey: key)
         var account = index.map { accounts.values[$0] } ?? Account()
         if let limit = account.count(requests: requests, bytes: bytes, under: limits, now: now) {
+            guard bytes <= Self.maximumBytes(limits) else { throw refusal(ofBytes: bytes, owner, limits) }
             throw refusal(owner.name.shown, limit, account.windowEnd.milliseconds(since: now))
         }
         if let ms = account.time.debtMs(now) { throw refusal(owner.name.shown, "processor time", ms) }
@@ -113,6 +115,10 @@ package struct RateLimiter: Sendable {
 
     private static func maximumRequests(_ limits: Rights.Limits) -> Int {
         limits.requests ?? requestsPerMs * Int(limits.withinMs)
+    }
+
+    private static func maximumBytes(_ limits: Rights.Limits) -> Int {
+        limits.bytes ?? bytesPerMs * Int(limits.withinMs)
     }
 
     /// Deducts measured processor time from an owner's bucket and, in a tenant's core, from the common one.
@@ -158,6 +164,15 @@ package struct RateLimiter: Sendable {
         return NodeError(
             .rateLimited, "\(subject) has reached its limit of \(limit) at this node; retry in \(seconds) s",
             retrySeconds: seconds)
+    }
+
+    private mutating func refusal(ofBytes bytes: Int, _ owner: Owner, _ limits: Rights.Limits) -> NodeError {
+        refused += 1
+        let limit = "\(Self.maximumBytes(limits)) bytes in \(limits.withinMs / 1_000) s"
+        return NodeError(
+            .rateLimited, "this request has \(bytes) bytes, and \(owner.name.shown) has a limit of \(limit)"
+        )
+        .because(.largerThanRateLimit, advice: "send less at once, or ask an operator for a role with higher limits")
     }
 }
 
