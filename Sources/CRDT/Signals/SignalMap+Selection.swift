@@ -1,4 +1,8 @@
 extension SignalMap {
+    static func precedes(_ a: Name, _ b: Name) -> Bool {
+        a.scope == b.scope ? a.pattern.lexicographicallyPrecedes(b.pattern) : a.scope.lexicographicallyPrecedes(b.scope)
+    }
+
     /// Selects the first entries in an order from any number of them. It sorts and truncates its list whenever that has
     /// doubled, so its memory depends only on the limit, and most entries of a long list cost one comparison.
     struct Selection {
@@ -11,7 +15,7 @@ extension SignalMap {
         init(by order: Order, atMost limit: Int) { (self.order, self.limit) = (order, limit) }
 
         mutating func offer(_ entry: Entry) {
-            if case .names(let start?) = order, !Self.precedes(start, (entry.scope, entry.pattern)) { return }
+            if case .names(let start?) = order, !SignalMap.precedes(start, (entry.scope, entry.pattern)) { return }
             if let bound, !Self.precedes(entry, bound, in: order) { return }
             entries.append(entry)
             if entries.count / 2 >= limit { truncate() }
@@ -33,14 +37,7 @@ extension SignalMap {
             if case .strength = order, a.reading.strength != b.reading.strength {
                 return a.reading.strength > b.reading.strength
             }
-            return precedes((a.scope, a.pattern), (b.scope, b.pattern))
-        }
-
-        private static func precedes(
-            _ a: (scope: [UInt8], pattern: [UInt8]), _ b: (scope: [UInt8], pattern: [UInt8])
-        ) -> Bool {
-            a.scope == b.scope
-                ? a.pattern.lexicographicallyPrecedes(b.pattern) : a.scope.lexicographicallyPrecedes(b.scope)
+            return SignalMap.precedes((a.scope, a.pattern), (b.scope, b.pattern))
         }
     }
 }

@@ -13,6 +13,8 @@ package struct SignalMap: Sendable {
         package let rates: SignalRates
     }
 
+    package typealias Name = (scope: [UInt8], pattern: [UInt8])
+
     /// An element of `slots`: a signal together with its scope and pattern.
     struct StoredSignal: Sendable {
         var signal: Signal
@@ -20,6 +22,8 @@ package struct SignalMap: Sendable {
         let pattern: [UInt8]
         /// A hash of scope and pattern, so that equal operations of different signals have different hashes.
         let key: UInt64
+
+        var name: Name { (scope, pattern) }
 
         func entry(atMs: UInt64) -> Entry? {
             signal.reading(atMs: atMs).map { Entry(scope: scope, pattern: pattern, reading: $0, rates: signal.rates) }
@@ -50,6 +54,8 @@ package struct SignalMap: Sendable {
     /// The signals, with nil for free slots. `queue` and `scopes` refer to them by index.
     private(set) var slots: [StoredSignal?] = []
     private var freeSlots: [Int32] = []
+    /// The indices of all signals, by scope and pattern.
+    private var ordered = SortedList<Int32>()
     private var queue = SignalQueue()
     private var minuteHashes = SignalHashes()
     private var nameBytes = 0
@@ -157,17 +163,27 @@ package struct SignalMap: Sendable {
     /// The order of a list of signals.
     package enum Order: Sendable {
         /// By scope and pattern, optionally only after the given ones.
-        case names(after: (scope: [UInt8], pattern: [UInt8])? = nil)
+        case names(after: Name? = nil)
         /// The strongest first, and equal ones by scope and pattern.
         case strength
     }
 
     /// Returns the first `limit` matching signals that exist at `atMs`, which must not be before `oldestReadableMs`. The
-    /// signals of a scope that fails `isVisible` are not examined.
+    /// signals of a scope that fails `isVisible` are not examined. In the order of names, nor are those after the last result.
     package func entries(
         scope: [UInt8]?, pattern: [UInt8]?, minimumStrength: Double, atMs: UInt64, by order: Order = .names(),
         atMost limit: Int = .max, inScopes isVisible: (RawSpan) -> Bool = { _ in true }
     ) -> [Entry] {
+        if case .names(let start) = order, pattern == nil {
+            var found: [Entry] = []
+            forEachSignal(in: scope, after: start, inScopes: isVisible) { stored in
+                if let entry = stored.entry(atMs: atMs), entry.reading.strength >= minimumStrength {
+                    found.append(entry)
+                }
+                return found.count < limit
+            }
+            return found
+        }
         var found = Selection(by: order, atMost: limit)
         func collect(_ slot: Int32) {
             guard let entry = slots[Int(slot)]!.entry(atMs: atMs), entry.reading.strength >= minimumStrength else {
@@ -190,6 +206,30 @@ package struct SignalMap: Sendable {
             for s in 0..<scopes.count { collect(scope: s) }
         }
         return found.finish()
+    }
+
+    /// Visits the signals of one scope, or with nil of all, in the order of their names until `body` returns false.
+    private func forEachSignal(
+        in only: [UInt8]?, after start: Name?, inScopes isVisible: (RawSpan) -> Bool, _ body: (StoredSignal) -> Bool
+    ) {
+        var lastScope: [UInt8]?
+        func isReached(_ slot: Int32) -> Bool {
+            let name = slots[Int(slot)]!.name
+            if let lastScope { return lastScope.lexicographicallyPrecedes(name.scope) }
+            if let only, name.scope.lexicographicallyPrecedes(only) { return false }
+            return start.map { Self.precedes($0, name) } ?? true
+        }
+        var seeksNextScope = true
+        while exchange(&seeksNextScope, with: false) {
+            ordered.forEach(from: isReached) { slot in
+                let stored = slots[Int(slot)]!
+                if stored.scope != lastScope {
+                    guard only == nil || stored.scope == only else { return false }
+                    (lastScope, seeksNextScope) = (stored.scope, !isVisible(stored.scope.span.bytes))
+                }
+                return !seeksNextScope && body(stored)
+            }
+        }
     }
 
     /// Returns the `limit` strongest signals of a scope at `atMs`, strongest first, with ties sorted by pattern. `atMs`
@@ -300,6 +340,10 @@ package struct SignalMap: Sendable {
         return Int(scopes.values[s].values[p])
     }
 
+    private static func order(of slots: [StoredSignal?]) -> (Int32, Int32) -> Bool {
+        { precedes(slots[Int($0)]!.name, slots[Int($1)]!.name) }
+    }
+
     private mutating func add(_ scope: RawSpan, _ pattern: RawSpan) -> Int {
         let slot = freeSlots.popLast().map(Int.init) ?? slots.count
         let s = scopes.index(of: scope, default: ByteMap())
@@ -309,6 +353,7 @@ package struct SignalMap: Sendable {
         slots[slot] = StoredSignal(
             signal: Signal(lambda: lambda), scope: scopes.keys[s], pattern: scopes.values[s].keys[p],
             key: XXH64.hash(pattern, seed: XXH64.hash(scope)))
+        ordered.insert(Int32(slot), Self.order(of: slots))
         count += 1
         nameBytes += pattern.byteCount + (scopes.values[s].count == 1 ? scope.byteCount : 0)
         return slot
@@ -324,6 +369,7 @@ package struct SignalMap: Sendable {
             nameBytes -= stored.scope.count
         }
         queue.remove(slot)
+        ordered.remove(Int32(slot), Self.order(of: slots))
         slots[slot] = nil
         freeSlots.append(Int32(slot))
         count -= 1
@@ -337,12 +383,17 @@ package struct SignalMap: Sendable {
     /// Rebuilds `slots` without its free entries, to release the memory of deleted signals. This runs only when three
     /// quarters of the entries are free.
     private mutating func renumber() {
-        let kept = slots.compactMap { $0 }
-        (scopes, slots, freeSlots, queue) = (ByteMap(), [], [], SignalQueue())
+        var kept: [StoredSignal] = []
+        ordered.forEach { slot in
+            kept.append(slots[Int(slot)]!)
+            return true
+        }
+        (scopes, slots, freeSlots, ordered, queue) = (ByteMap(), [], [], SortedList(), SignalQueue())
         for stored in kept {
             let s = scopes.index(of: stored.scope.span.bytes, default: ByteMap())
             _ = scopes.values[s].index(of: stored.pattern.span.bytes, default: Int32(slots.count))
             queue.set(slots.count, due: stored.signal.due)
+            ordered.insert(Int32(slots.count), <)
             slots.append(stored)
         }
     }
