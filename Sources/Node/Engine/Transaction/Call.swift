@@ -22,6 +22,8 @@ package struct Call: Sendable {
     package var isClosing = false
     /// False if the limit of waiting requests is reached. A handler that writes before it waits checks this first.
     package var canWait = true
+    /// False if a long page must be built in one piece, because too many unfinished ones take memory already.
+    package var canBuildInSlices = false
     /// The `id` in the body comes from the header `Idempotency-Key`, and not from the client.
     package var hasIdempotencyKey = false
     /// Extra data for the handler: a value that only the server has (`Operation.attachment`), or the `JSONValue` that a

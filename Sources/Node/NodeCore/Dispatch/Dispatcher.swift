@@ -99,6 +99,7 @@ struct Dispatcher: Sendable {
     ) throws(NodeError) -> Outcome? {
         if job.traits.needsWritable { try engine.checkWritable() }
         job.call.canWait = job.hasWaited || parked.pool.refusal(of: job) == nil
+        job.call.canBuildInSlices = job.call.client != .none && parked.hasRoomForSlicedPage
         var coordinator: Coordinator?
         if job.invocation.isCoordinated {
             coordinator = try locate(job, &engine, &reaction)
@@ -168,6 +169,7 @@ struct Dispatcher: Sendable {
                 // A request that has waited before keeps its place, even if its owner's share has shrunk since.
                 case .general: job.hasWaited ? nil : parked.pool.refusal(of: job, bytes: kept.count)
                 case .peers: parked.peerPool.refusal(of: job, bytes: kept.count)
+                case .slices: nil
                 }
             if let refusal {
                 counters.waitsRefused += 1
@@ -203,7 +205,11 @@ struct Dispatcher: Sendable {
         }
         if let id = job.call.request { engine.noteBlobs(of: id) }
         guard let decision else { return }
-        engine.meter.charge(steps: Meter.steps(toParse: decision.body.span.bytes))
+        // Counting the values of a longer body would itself take milliseconds.
+        let counted = min(decision.body.count, 1 << 20)
+        engine.meter.charge(
+            steps: Meter.steps(toParse: decision.body.span.bytes.extracting(first: counted)),
+            bytes: decision.body.count - counted)
         finish(job, decision, head: engine.lastOwnEntry == before ? head : engine.lastOwnEntry, &engine, &reaction)
     }
 

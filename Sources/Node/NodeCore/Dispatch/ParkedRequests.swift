@@ -33,6 +33,11 @@ struct ParkedRequests: Sendable {
     private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var pool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
     private(set) var peerPool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
+    /// The pages that wait for their next slices. Each can have `Paging.maximumBytes`.
+    private var slicedPages = 0
+    private static let maximumSlicedPages = 16
+
+    var hasRoomForSlicedPage: Bool { slicedPages < Self.maximumSlicedPages }
 
     var levels: [Level] {
         let remedy = "let clients use streams instead of long polls, or spread them over more nodes"
@@ -78,6 +83,7 @@ struct ParkedRequests: Sendable {
         switch entry.pool {
         case .general: pool.count(entry.job, bytes: entry.body.count, sign)
         case .peers: peerPool.count(entry.job, bytes: entry.body.count, sign)
+        case .slices: slicedPages += sign
         }
         for case .correlation in entry.keys { correlations += sign }
     }
@@ -114,7 +120,8 @@ struct ParkedRequests: Sendable {
 
     func checkInvariants() {
         precondition(deadlines.count == entries.count, "\(entries.count) parked requests, \(deadlines.count) deadlines")
-        precondition(pool.count + peerPool.count == entries.count, "the counts of parked requests have drifted")
+        precondition(
+            pool.count + peerPool.count + slicedPages == entries.count, "the counts of parked requests have drifted")
         let indexed = byRequest.count + bySession.values.reduce(0) { $0 + $1.count }
         precondition(indexed == entries.count, "\(entries.count) parked requests, \(indexed) of them with a client")
     }

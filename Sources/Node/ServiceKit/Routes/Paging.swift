@@ -42,7 +42,7 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
 
     package static func cursor(at position: Position) -> String { Base64URL.encode(position.encoded()) }
 
-    private static func position(ofCursor text: String) -> Position? {
+    static func position(ofCursor text: String) -> Position? {
         let characters = Array(text.utf8)
         return try? Position(json: JSONValue(Base64URL.decode(characters.span.bytes)))
     }

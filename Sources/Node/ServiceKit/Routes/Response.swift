@@ -29,8 +29,9 @@ package enum Outcome {
     }
 
     package struct Wait {
-        /// The limits that a wait counts toward. Long polls cannot fill the pool of short waits for peers.
-        package enum Pool: Sendable { case general, peers }
+        /// The limits that a wait counts toward. Long polls cannot fill the pool of short waits for peers. A page
+        /// that is built in slices waits only for the next iteration of the event loop (`Call.canBuildInSlices`).
+        package enum Pool: Sendable { case general, peers, slices }
 
         package let keys: [WaitKey]
         /// The time limit, counted from `Call.startedAt`.

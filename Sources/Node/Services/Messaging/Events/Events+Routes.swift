@@ -15,9 +15,7 @@ extension Events {
         ) { (_, query: EventQuery, tx) -> Response<[Encoded<AnyEvent>]> in
             if let topic = query.topic { return try list(matching: topic, query.window, tx) }
             if let scope = query.scope { return try list(.semp, on: scope, query.window, tx) }
-            let page = try query.window.page(of: .filter(.everySEMPEvent), tx)
-            let found = try tx.search(.filter(.everySEMPEvent), before: page.cursor, most: page.lookahead)
-            return try page.response(copying: found, tx)
+            return try list(.filter(.everySEMPEvent), query.window, tx)
         },
         Route(
             .get, "/api/events/scope/{scope...}", "List the SEMP events of a scope",

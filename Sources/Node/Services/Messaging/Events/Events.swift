@@ -52,9 +52,17 @@ package struct Events: Service, ~Copyable {
             throw .notFound(
                 "\"\(address.shown)\" is not a topic; name one topic, or give a pattern to GET /api/events?topic=")
         }
-        let page = try window.page(of: .address(kind, text), tx)
-        let found = try tx.search(.address(kind, text), before: page.cursor, most: page.lookahead)
-        return try page.response(copying: found, tx)
+        return try list(.address(kind, text), window, tx)
+    }
+
+    /// The newest events that match a key and that the caller may read.
+    static func list<Event>(
+        _ key: SearchKey, _ window: EventWindow, _ tx: borrowing Transaction,
+        where matches: @escaping @Sendable (EventView, RawSpan) -> Bool = { _, _ in true }
+    ) throws(NodeError) -> Response<[Encoded<Event>]> {
+        try window.page(of: key, tx).inSlices(tx) { (page, tx) throws(NodeError) in
+            try page.response(copying: tx.search(key, before: page.cursor, most: page.lookahead, where: matches), tx)
+        }
     }
 
     /// Lists the newest events on a topic. For a pattern, lists those on all matching topics that the caller may read.
@@ -65,20 +73,12 @@ package struct Events: Service, ~Copyable {
             try tx.check(.read, .topic, topic)
             return try list(.bus, on: topic, window, tx)
         }
-        let filter = try Filter(scope: nil, topic: topic.text)
-        let page = try window.page(of: .filter(filter), tx)
-        let found = try tx.search(.filter(filter), before: page.cursor, most: page.lookahead)
-        return try page.response(copying: found, tx)
+        return try list(.filter(Filter(scope: nil, topic: topic.text)), window, tx)
     }
 
     static func trace(
         _ query: TraceQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<[Encoded<Either<AnyEvent, TracedMessage>>]> {
-        let text = query.trace.canonical
-        let page = try query.window.page(of: .trace(text), tx)
-        let found = try tx.search(.trace(text), before: page.cursor, most: page.lookahead) { view, _ in
-            !view.kind.isForMembers
-        }
-        return try page.response(copying: found, tx)
+        try list(.trace(query.trace.canonical), query.window, tx) { view, _ in !view.kind.isForMembers }
     }
 }

@@ -22,13 +22,27 @@ package struct Signals: Service, ~Copyable {
     static func list(
         _ query: SignalQuery, _ tx: borrowing Transaction
     ) throws(NodeError) -> Response<Encoded<[SignalView]>> {
-        let (atMs, caller) = (try moment(query.atMs, tx), tx.caller)
+        let atMs = try moment(query.atMs, tx)
+        guard query.strongest == nil else { return list(query, atMs: atMs, tx) }
+        return try query.page.inSlices(tx) { page, tx in
+            var slice = query
+            slice.page = page
+            return list(slice, atMs: atMs, tx)
+        }
+    }
+
+    private static func list(
+        _ query: SignalQuery, atMs: UInt64, _ tx: borrowing Transaction
+    ) -> Response<Encoded<[SignalView]>> {
+        let (caller, readsWholeScopes) = (
+            tx.caller, query.pattern == nil && (query.strongest != nil || query.minimumStrength > 0)
+        )
         let found = tx.events.signals.entries(
             scope: query.scope?.canonical, pattern: query.pattern?.canonical, minimumStrength: query.minimumStrength,
             atMs: atMs, by: query.order, atMost: query.strongest ?? query.page.lookahead
         ) { scope in
             let isReadable = caller.may(.read, .scope, scope)
-            tx.meter.charge(steps: isReadable && query.pattern == nil ? tx.events.signals.count(scope: scope) : 1)
+            tx.meter.charge(steps: isReadable && readsWholeScopes ? tx.events.signals.count(scope: scope) : 1)
             return isReadable
         }
         var (out, count, nameBytes) = ([UInt8(ascii: "[")], 0, 0)
