@@ -208,13 +208,11 @@ extension Engine {
             index.descending(before: before, log: cluster.log, visit)
             return found
         }
-        let candidates = candidates(for: key)
         var (end, size) = (before, most)
         while true {
-            let batch = highest(candidates, before: end, most: size)
-            meter.charge(steps: candidates.count / 16)
+            let batch = newest(size, for: key, before: end)
             guard batch.allSatisfy({ visit($0.position) }), batch.count == size else { return found }
-            // Each round scans all candidates, so grow the batch quickly to keep the rounds few.
+            // Each round passes the newer candidates again, so grow the batch quickly to keep the rounds few.
             (end, size) = (batch.last?.stamp, size * 8)
         }
     }
@@ -236,21 +234,16 @@ extension Engine {
         }
     }
 
-    /// The candidates with the highest stamps. Avoids sorting all candidates for a small page.
-    private func highest(_ candidates: [Int], before: HybridTimestamp?, most: Int) -> [StampOrder.Key] {
-        var found: [StampOrder.Key] = []
-        var lowest: HybridTimestamp?
-        for position in candidates {
-            let stamp = cluster.log.stamp(at: position)
-            if let before, stamp >= before { continue }
-            if let lowest, stamp < lowest { continue }
-            found.append(StampOrder.Key(stamp: stamp, position: position))
-            guard found.count >= 2 * most else { continue }
-            found.sort(by: >)
-            found.removeSubrange(most...)
-            lowest = found.last?.stamp
+    /// The candidates with the highest stamps, the newest first. For addresses, it reads hardly any older ones.
+    private func newest(_ most: Int, for key: SearchKey, before: HybridTimestamp?) -> [StampOrder.Key] {
+        var newest = NewestEvents(most, before: before)
+        switch key {
+        case .address(let kind, let text): index.select(kind, address: text.span.bytes, into: &newest, log: cluster.log)
+        case .filter(let filter) where !filter.kind.isForMembers:
+            meter.charge(steps: index.select(matching: filter, into: &newest, log: cluster.log))
+        default: for position in candidates(for: key) { newest.offer(position, cluster.log.stamp(at: position)) }
         }
-        found.sort(by: >)
-        return Array(found.prefix(most))
+        meter.charge(steps: newest.offered / 16)
+        return newest.selected
     }
 }

@@ -95,6 +95,7 @@ package struct EventIndex: Sendable {
     /// A larger index that is being built to replace `chains`.
     private var larger: ChainIndex?
     private var order = StampOrder()
+    private var highWater: HighWaterMarks
     private var addresses = Addresses()
     private var busTraces = TraceIndex()
     /// Whether any event has ever had a duplicate.
@@ -114,8 +115,9 @@ package struct EventIndex: Sendable {
     package init(start: Int = 0) {
         records = ChunkedQueue(start: start)
         chains = ChainIndex(capacity: 1 << 10, start: start)
-        chains.clear()
         heldStart = start
+        highWater = HighWaterMarks(start: start)
+        chains.clear()
     }
 
     /// One past the last position indexed.
@@ -173,6 +175,7 @@ package struct EventIndex: Sendable {
         let address = json.extracting(event.address)
         let hash = EventKey.hash(event.kind, address)
         if !event.kind.isForMembers { addresses.note(hash, event.kind, address) }
+        highWater.note(time: entry.time, at: records.end)
         // Only SEMP events are indexed by stamp.
         if event.kind == .semp { order.append(records.end, slot: Int(entry.slot), time: entry.time) }
         if event.kind == .bus, !event.trace.isEmpty {
@@ -322,6 +325,7 @@ package struct EventIndex: Sendable {
             if !busTraces.isEmpty { busTraces.remove((heldStart..<held).filter { kept[$0] == nil }) }
             heldStart = held
             order.drop(before: held)
+            highWater.drop(before: held)
             if addresses.isSweepDue {
                 addresses.keep(addresses.all.filter { holdsEvents(on: UInt32(truncatingIfNeeded: $0.hash)) })
             }
@@ -422,6 +426,27 @@ package struct EventIndex: Sendable {
     package func descending(_ kind: EventKind, address: RawSpan, _ body: (Int) -> Bool) {
         let hash = UInt32(truncatingIfNeeded: EventKey.hash(kind, address))
         walk(.address, hash) { $1.kind != kind || !$1.isCanonical || body($0) }
+    }
+
+    /// Offers the canonical events at an address, until no older one can be selected. Hashes can collide.
+    func select(_ kind: EventKind, address: RawSpan, into newest: inout NewestEvents, log: ReplicatedLog) {
+        select(addressHash: UInt32(truncatingIfNeeded: EventKey.hash(kind, address)), into: &newest, log)
+    }
+
+    /// The same for all addresses that match a filter. Returns the number of addresses that it has compared.
+    func select(matching filter: Filter, into newest: inout NewestEvents, log: ReplicatedLog) -> Int {
+        for hash in Set(addresses.matching([filter]).map { UInt32(truncatingIfNeeded: $0.hash) }).sorted() {
+            select(addressHash: hash, into: &newest, log)
+        }
+        return addresses.count
+    }
+
+    private func select(addressHash: UInt32, into newest: inout NewestEvents, _ log: ReplicatedLog) {
+        walk(.address, addressHash) { position, record in
+            guard newest.mayInclude(timeAtMost: highWater[position]) else { return false }
+            if record.isCanonical, record.isEvent { newest.offer(position, log.stamp(at: position)) }
+            return true
+        }
     }
 
     /// Up to this many records are scanned directly instead of through the address index.
