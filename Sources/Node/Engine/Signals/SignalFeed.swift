@@ -6,7 +6,7 @@ import JSON
 ///
 /// The feed queues the names of changed signals, not their values. While a client has unread output, changes to a signal
 /// are coalesced, and the signal is read when it is sent. A slow reader therefore sees fewer updates, but always ends
-/// with the current value. The work grows with changes times watchers, so it is done in batches across several event loop
+/// with the current value. The work grows with changes times their watchers, so it is done in batches across several event loop
 /// iterations.
 struct SignalFeed: Sendable {
     /// One signal, by the canonical texts of its scope and pattern.
@@ -35,20 +35,22 @@ struct SignalFeed: Sendable {
         /// Whether the client has yet to drain the last batch.
         var isWaiting = false
 
-        func includes(_ key: Key) -> Bool { scopes.isEmpty || scopes.contains { $0.matches(key.scope.span.bytes) } }
+        var filters: [Filter] { scopes.isEmpty ? [.everySEMPEvent] : scopes.map { Filter(address: $0) } }
     }
 
     /// The maximum number of signals that are queued for a watcher, or sent to it, at once.
     static let batchSize = 1_024
+    /// A batch ends once its changes have this many watchers together.
+    private static let deliveriesPerBatch = 65_536
     /// The maximum number of pending signals per client.
     static let maximumPending = 65_536
 
     private var watches: [SessionID: Watch] = [:]
+    private var watchers = FilterIndex<SessionID>()
     /// Changed signals that are in no batch yet.
     private var changed = UniqueQueue<Key>()
-    /// The batch in progress, and the watchers that have not queued it yet, in reverse order.
-    private var batch: [Key] = []
-    private var unserved: [SessionID] = []
+    /// The changes of the current batch for each watcher that has not queued them yet, in reverse order.
+    private var unserved: [(key: SessionID, value: [Key])] = []
     /// Watchers that have drained their output.
     private var ready = UniqueQueue<SessionID>()
     /// The last event loop iteration in which watchers were served, and the budget that they have left in it.
@@ -77,10 +79,16 @@ struct SignalFeed: Sendable {
         guard watch.scopes.count <= Sessions.maximumFilters else {
             throw .invalid(field: "filter", "more than \(Sessions.maximumFilters) scopes; use wider patterns")
         }
+        endWatch(of: session)
         watches[session] = watch
+        for filter in watch.filters { watchers.insert(filter, session) }
     }
 
-    mutating func endWatch(of session: SessionID) { watches[session] = nil }
+    mutating func endWatch(of session: SessionID) {
+        for filter in watches.removeValue(forKey: session)?.filters ?? [] { watchers.remove(filter, session) }
+    }
+
+    func isWatching(_ session: SessionID) -> Bool { watches[session] != nil }
 
     mutating func noteChange(scope: RawSpan, pattern: RawSpan) {
         if !watches.isEmpty { changed.append(Key(scope: scope.array, pattern: pattern.array)) }
@@ -101,15 +109,25 @@ struct SignalFeed: Sendable {
             if let session = ready.popFirst() {
                 watches[session]?.isWaiting = false
                 if let step = offer([], to: session, sessions, meter) { return step }
-            } else if let session = unserved.popLast() {
-                if let step = offer(batch, to: session, sessions, meter) { return step }
+            } else if let (session, changes) = unserved.popLast() {
+                if let step = offer(changes, to: session, sessions, meter) { return step }
             } else {
-                batch = changed.popFirst(Self.batchSize)
-                unserved = watches.keys.sorted(by: >)
-                meter.charge(steps: batch.count + unserved.count)
+                beginBatch(meter)
             }
         }
         return nil
+    }
+
+    private mutating func beginBatch(_ meter: Meter) {
+        var changes: [SessionID: [Key]] = [:]
+        var (keys, deliveries) = (0, 0)
+        while keys < Self.batchSize, deliveries < Self.deliveriesPerBatch, let key = changed.popFirst() {
+            var found: [SessionID] = []
+            meter.charge(steps: 1 + watchers.match(.semp, address: key.scope.span.bytes, into: &found))
+            for session in found { changes[session, default: []].append(key) }
+            (keys, deliveries) = (keys + 1, deliveries + found.count)
+        }
+        unserved = changes.sorted { $0.key > $1.key }
     }
 
     /// Queues changes for a watcher, and takes its next batch if it has read the previous one.
@@ -120,9 +138,12 @@ struct SignalFeed: Sendable {
         guard var watch = watches.removeValue(forKey: session) else { return nil }
         let reader = sessions[session]?.caller ?? .nobody
         func isReadable(_ key: Key) -> Bool { reader.may(.read, .scope, key.scope.span.bytes) }
-        meter.charge(steps: 4 + changes.count * (4 + watch.scopes.count / 2))
-        for key in changes where isReadable(key) && watch.includes(key) { watch.pending.append(key) }
-        guard watch.pending.count <= Self.maximumPending else { return .overran(session) }
+        meter.charge(steps: 4 + 4 * changes.count)
+        for key in changes where isReadable(key) { watch.pending.append(key) }
+        guard watch.pending.count <= Self.maximumPending else {
+            for filter in watch.filters { watchers.remove(filter, session) }
+            return .overran(session)
+        }
         defer { watches[session] = watch }
         guard !watch.isWaiting, !watch.pending.isEmpty else { return nil }
         watch.isWaiting = true

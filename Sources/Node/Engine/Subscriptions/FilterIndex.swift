@@ -5,7 +5,8 @@ import CRDT
 /// total.
 ///
 /// Each kind of event has a trie of the segments of address patterns. The node at the end of a pattern holds its
-/// filters in a table keyed by agent and type, so filters for other agents or types cost nothing either.
+/// filters in a table keyed by agent and type, and then by one required field of the payload. So filters for other agents,
+/// types or payloads cost nothing either.
 package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
     /// The hashes of a filter's agent and type; zero matches any.
     private struct Key: Hashable {
@@ -13,11 +14,35 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         let type: UInt64
     }
 
+    /// The filters with the same pattern, agent and type.
+    private struct Group: Sendable {
+        /// By one of the `PayloadFingerprints` that each filter requires; nil if it requires none.
+        var filters: [UInt64?: [Target: [Filter]]] = [:]
+
+        var testsPayloads: Bool { filters.count > (filters[nil] == nil ? 0 : 1) }
+
+        /// Takes the filter's least used fingerprint, because others may require the same value of one field.
+        mutating func insert(_ filter: Filter, _ target: Target) {
+            let rarest = filter.payload?.fingerprints.min { filters[$0]?.count ?? 0 < filters[$1]?.count ?? 0 }
+            filters[rarest, default: [:]][target, default: []].append(filter)
+        }
+
+        mutating func remove(_ filter: Filter, _ target: Target) {
+            for fingerprint in [nil] + (filter.payload?.fingerprints ?? []).map(Optional.some) {
+                guard let at = filters[fingerprint]?[target]?.lastIndex(of: filter) else { continue }
+                filters[fingerprint]?[target]?.remove(at: at)
+                if filters[fingerprint]?[target]?.isEmpty == true { filters[fingerprint]?[target] = nil }
+                if filters[fingerprint]?.isEmpty == true { filters[fingerprint] = nil }
+                return
+            }
+        }
+    }
+
     /// The filters with the same pattern.
     private struct Bucket: Sendable {
         /// The targets of the filters that have no further criteria, sorted.
         var unconditional: [Target] = []
-        var entries: [Key: [Target: [Filter]]] = [:]
+        var entries: [Key: Group] = [:]
         /// How many filters here name agents, and how many name types.
         var namesAgents = 0
         var namesTypes = 0
@@ -65,9 +90,7 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
                 let at = bucket.unconditional.partitionPoint { $0 > target }
                 return bucket.unconditional.insert(target, at: at)
             }
-            for key in Self.keys(of: filter) {
-                bucket.entries[key, default: [:]][target, default: []].append(filter)
-            }
+            for key in Self.keys(of: filter) { bucket.entries[key, default: Group()].insert(filter, target) }
         }
     }
 
@@ -82,10 +105,8 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
                 return
             }
             for key in Self.keys(of: filter) {
-                guard let at = bucket.entries[key]?[target]?.lastIndex(of: filter) else { continue }
-                bucket.entries[key]?[target]?.remove(at: at)
-                if bucket.entries[key]?[target]?.isEmpty == true { bucket.entries[key]?[target] = nil }
-                if bucket.entries[key]?.isEmpty == true { bucket.entries[key] = nil }
+                bucket.entries[key]?.remove(filter, target)
+                if bucket.entries[key]?.filters.isEmpty == true { bucket.entries[key] = nil }
             }
         }
     }
@@ -186,6 +207,13 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         return search.steps
     }
 
+    /// Like `match(_:_:into:)`, for an index whose filters test nothing but the address.
+    func match(_ kind: EventKind, address: RawSpan, into targets: inout [Target]) -> Int {
+        var event = EventView(id: UUID(high: 0, low: 0), kind: kind)
+        event.address = 0..<address.byteCount
+        return match(event, address, into: &targets)
+    }
+
     private func walk(
         _ at: Int, _ address: RawSpan, from start: Int, _ event: EventView, _ json: RawSpan, _ search: inout Search,
         into targets: inout [Target]
@@ -229,13 +257,22 @@ package struct FilterIndex<Target: Hashable & Comparable & Sendable>: Sendable {
         _ bucket: Bucket, _ key: Key, _ event: EventView, _ json: RawSpan, _ search: inout Search,
         into targets: inout [Target]
     ) {
-        guard let entries = bucket.entries[key] else { return }
-        for (target, filters) in entries {
-            search.steps += 1 + filters.count
-            // Keys are hashes and can collide, so check the filter itself.
-            if filters.contains(where: { $0.matches(event, json, &search.fields) }) {
-                targets.append(target)
+        guard let group = bucket.entries[key] else { return }
+        func take(_ fingerprint: UInt64?) {
+            for (target, filters) in group.filters[fingerprint] ?? [:] {
+                search.steps += 1 + filters.count
+                // Keys are hashes and can collide, so check the filter itself.
+                if filters.contains(where: { $0.matches(event, json, &search.fields) }) { targets.append(target) }
             }
+        }
+        take(nil)
+        guard group.testsPayloads else { return }
+        let present = search.fields.all(event.kind, json)
+        search.steps += min(present.count, group.filters.count)
+        if present.count < group.filters.count {
+            for fingerprint in present { take(fingerprint) }
+        } else {
+            for case let fingerprint? in group.filters.keys where present.contains(fingerprint) { take(fingerprint) }
         }
     }
 

@@ -18,9 +18,14 @@ package struct PayloadFingerprints {
 
     /// Whether the payload of the event has all of these fingerprints.
     mutating func contains(_ required: [UInt64], _ kind: EventKind, _ json: RawSpan) -> Bool {
+        let found = all(kind, json)
+        return required.allSatisfy { found.contains($0) }
+    }
+
+    mutating func all(_ kind: EventKind, _ json: RawSpan) -> Set<UInt64> {
         let found = fingerprints ?? Self.scan(kind, json)
         fingerprints = found
-        return required.allSatisfy { found.contains($0) }
+        return found
     }
 
     /// The fingerprints that a filter requires, computed from its JSON object of paths and values.
