@@ -90,6 +90,8 @@ package enum Occurrence: Sendable {
     case consumersChanged
     /// This node has caught up with its peers and can serve again.
     case caughtUp
+    /// This node has merged a snapshot, whose events no subscriber receives.
+    case eventsSkipped
     /// A frame of a type that the engine does not handle. It is addressed to the local instance of the sending service.
     case frame(Frame.FrameType, from: ReplicaID, [UInt8])
     /// A peer no longer waits for the outcome of a request that it has forwarded to this node.

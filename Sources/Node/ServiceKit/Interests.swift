@@ -56,6 +56,7 @@ extension Occurrence {
         case .blobs: .group(.blobs)
         case .stored(let kind, _): .document(kind)
         case .frame(let type, _, _): .frame(type)
+        case .eventsSkipped: .everyone
         case .linked, .unlinked, .membersChanged, .keysChanged, .upgraded, .caughtUp, .leaving, .stopping: .everyone
         }
     }

@@ -136,12 +136,21 @@ extension Engine {
         endSessions(code: 1_001, reason: "this node is shutting down; connect to another one", &reaction)
     }
 
-    /// Disconnects the clients that have cursors, because this node has merged a peer's state in place of entries that
-    /// it cannot deliver. When they resume, here or elsewhere, they are notified of any gaps.
+    /// Disconnects all subscribers, because this node has merged a peer's state in place of entries that it cannot
+    /// deliver. Those that resume from a cursor, here or elsewhere, are notified of any gaps.
     mutating func disconnectReaders(_ reaction: inout Reaction) {
-        for session in sessions.ids where sessions[session]?.wantsCursors == true {
-            end(session, code: 1_012, "this node has caught up from a snapshot; resume from the last cursor", &reaction)
+        let cause = "this node has caught up from a snapshot"
+        for id in sessions.ids {
+            guard let session = sessions[id] else { continue }
+            if session.wantsCursors {
+                end(id, code: 1_012, "\(cause); resume from the last cursor", &reaction)
+            } else if session.channel != nil || session.resume != nil || signals.feed.isWatching(id) {
+                end(
+                    id, code: 1_012, "\(cause), so you may have missed events; list them, and subscribe again",
+                    &reaction)
+            }
         }
+        note(.eventsSkipped)
     }
 
     mutating func endSessions(code: UInt16, reason: String, _ reaction: inout Reaction) {

@@ -399,6 +399,11 @@ package struct Subjects: Service, ~Copyable {
             isLameDuck = true
             announce(&tx)
             awaitMovingClients(&tx)
+        case .eventsSkipped:
+            // NATS has no notice of a gap. Its clients report a lost connection, and then subscribe again.
+            for session in sessions where clients[session]?.subscriptions.isEmpty == false {
+                tx.clients.disconnect(session, code: 1_012, "")
+            }
         case .stopping:
             for session in clients.keys.sorted() { tx.clients.disconnect(session, code: 1_001, "") }
         default: break
