@@ -63,6 +63,8 @@ struct Chat: Sendable {
     var timeline = ChatTimeline()
     /// Whether the receipts document has changed since it was last read.
     var hasStaleReceipts = true
+    /// The revisions of the receipts documents that were read last, by their keys.
+    private var receiptRevisions: [Name: DocumentMap.Revision] = [:]
     /// The chat's sort key in the list of chats.
     var listedAt: UInt64?
 
@@ -271,19 +273,41 @@ struct Chat: Sendable {
         return nil
     }
 
-    /// Reloads the receipts documents if they have changed.
+    /// Reads the receipts that were written since the last call. They only rise, so one that has expired changes nothing. If a
+    /// document was removed or replaced, it reads them all again.
     mutating func readReceipts(_ tx: borrowing Transaction) {
-        guard hasStaleReceipts else { return }
-        hasStaleReceipts = false
-        for number in participants.values.indices {
-            (participants.values[number].read, participants.values[number].delivered) = (0, 0)
-        }
-        for key in identity?.keys ?? [] { addReceipts(of: key, tx) }
+        guard exchange(&hasStaleReceipts, with: false) else { return }
+        var revisions: [Name: DocumentMap.Revision] = [:]
+        for key in identity?.keys ?? [] { revisions[key] = tx.documents.revision(of: DocumentKind.receipts.name(key)) }
+        let earlier = exchange(&receiptRevisions, with: revisions)
+        if earlier.contains(where: { revisions[$0]?.continues($1) != true }) { forgetReceipts() }
+        for key in revisions.keys.sorted() { addReceipts(of: key, tx) }
     }
 
+    /// Makes `readReceipts` read all receipts again, because a merge may have changed any.
+    mutating func noteMergedReceipts() {
+        forgetReceipts()
+        hasStaleReceipts = true
+    }
+
+    private mutating func forgetReceipts() {
+        for number in participants.values.indices {
+            participants.values[number].receipts = []
+            (participants.values[number].read, participants.values[number].delivered) = (0, 0)
+        }
+    }
+
+    /// Each restart of a node adds fields to a participant's receipts, and lets others expire.
+    private static let usualReceiptFields = 16
+
     private mutating func addReceipts(of key: Name, _ tx: borrowing Transaction) {
-        let name = Array(DocumentKind.receipts.name(key).utf8)
-        tx.documents.readFields(of: name.span.bytes, inOrder: false) { field, value, _ in
+        let document = DocumentKind.receipts.name(key)
+        func isKnown(_ field: RawSpan, _ stamp: HybridTimestamp) -> Bool {
+            guard let agent = Receipt.agent(in: field), let number = participants.index(of: field.extracting(agent))
+            else { return false }
+            return self[number].receipts.contains { $0.stamp == stamp && $0.key == key && field.isEqual(to: $0.name) }
+        }
+        tx.documents.readFields(of: document, after: isKnown) { field, value, stamp in
             guard let receipt = Receipt(field, value), let number = number(of: field.extracting(receipt.agent)) else {
                 return
             }
@@ -292,6 +316,12 @@ struct Chat: Sendable {
             } else {
                 participants.values[number].delivered = max(self[number].delivered, receipt.time)
             }
+            let (name, hasMany) = (field.array, self[number].receipts.count >= Self.usualReceiptFields)
+            participants.values[number].receipts.removeAll {
+                $0.key == key && ($0.name == name || hasMany && !$0.exists(tx))
+            }
+            participants.values[number].receipts.append(
+                ReceiptField(key: key, name: name, stamp: stamp, receipt: receipt))
         }
     }
 }

@@ -221,7 +221,7 @@ struct ChatIndex: Sendable {
         for id in tx.keys(of: .chat) { _ = add(id.bytes) }
         for (chat, key) in all.keys.enumerated() {
             _ = read(Name(bytes: key), tx, isAnew: true)
-            all.values[chat].hasStaleReceipts = true
+            all.values[chat].noteMergedReceipts()
             all.values[chat].timeline.setCopies(tx.events) { !tx.events.index.isCanonical($0) }
         }
         for position in tx.events.index.positions(of: .chat) where position >= filedThrough {

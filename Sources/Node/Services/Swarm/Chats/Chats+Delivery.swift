@@ -202,13 +202,16 @@ extension Chats {
             let node = tx.cluster.node(of: log)
             return node == tx.cluster.me || tx.cluster.member(node) == nil
         }
-        tx.documents.readFields(of: Array(name.utf8).span.bytes, inOrder: false) { field, value, stamp in
-            guard field.range(after: prefix) != nil, let receipt = Receipt(field, value),
-                receipt.log != tx.cluster.myLog, hasEnded(receipt.log),
-                let participant = index[chat].participants.index(of: field.extracting(receipt.agent)),
-                times[participant].map({ receipt.time <= $0 }) ?? false
-            else { return }
-            changes.append(.expire(field: String(decoding: field.array, as: UTF8.self), written: stamp))
+        index[chat].readReceipts(tx)
+        for (participant, time) in times.sorted(by: { $0.key < $1.key }) {
+            for field in index[chat][participant].receipts
+            where field.key == index.key(of: chat) && field.name.starts(with: prefix.utf8) && field.receipt.time <= time
+            {
+                guard field.receipt.log != tx.cluster.myLog, hasEnded(field.receipt.log), field.exists(tx) else {
+                    continue
+                }
+                changes.append(.expire(field: field.text, written: field.stamp))
+            }
         }
         let stamp = try tx.put(name, Array(changes.prefix(DocumentMap.maximumChanges)))
         index[chat].hasStaleReceipts = true

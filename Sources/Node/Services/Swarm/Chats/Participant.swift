@@ -1,4 +1,5 @@
 import CRDT
+import Engine
 import JSON
 
 /// The state of one agent in a chat: a member, a former member, or an agent known only from messages.
@@ -26,6 +27,8 @@ struct Participant: Sendable {
     var read: UInt64 = 0
     /// The hybrid clock time up to which messages were delivered to the agent.
     var delivered: UInt64 = 0
+    /// The fields from which `read` and `delivered` were computed. Some may have expired since.
+    var receipts: [ReceiptField] = []
 
     var isMember: Bool { isAgent && membership?.isIn == true }
 
@@ -46,8 +49,22 @@ struct Participant: Sendable {
     var inThrough: UInt64 { membership == nil ? 0 : min(changed.time, membership?.away.first?.from ?? .max) }
 }
 
+/// The last write to a field of a participant's receipts that this node has read.
+struct ReceiptField: Sendable {
+    /// The key of the field's document, and its name.
+    let key: Name, name: [UInt8]
+    let stamp: HybridTimestamp
+    let receipt: Receipt
+
+    var text: String { String(decoding: name, as: UTF8.self) }
+
+    func exists(_ tx: borrowing Transaction) -> Bool {
+        tx.documents.value(of: text, in: DocumentKind.receipts.name(key)) != nil
+    }
+}
+
 /// One field of the document `marks/<chat>`: an agent's read or delivery position, as recorded by one node.
-struct Receipt {
+struct Receipt: Sendable {
     static let readPrefix = "r/"
     static let deliveredPrefix = "d/"
 
@@ -62,14 +79,17 @@ struct Receipt {
 
     /// Nil for a malformed field.
     init?(_ field: RawSpan, _ value: RawSpan) {
-        let nameEnd = field.byteCount - 17
-        guard nameEnd > 2, let time = value.packedTime,
-            let log = ReplicaID(text: String(decoding: field.extracting((nameEnd + 1)...).array, as: UTF8.self))
+        guard let agent = Self.agent(in: field), let time = value.packedTime,
+            let log = ReplicaID(
+                text: String(decoding: field.extracting((agent.upperBound + 1)...).array, as: UTF8.self))
         else { return nil }
         isRead = field.range(after: Self.readPrefix) != nil
         guard isRead || field.range(after: Self.deliveredPrefix) != nil else { return nil }
-        (agent, self.log, self.time) = (2..<nameEnd, log, time)
+        (self.agent, self.log, self.time) = (agent, log, time)
     }
+
+    /// The range between a field's prefix and its last 17 bytes, which are a slash and a log's id.
+    static func agent(in field: RawSpan) -> Range<Int>? { field.byteCount > 19 ? 2..<field.byteCount - 17 : nil }
 }
 
 extension RawSpan {
