@@ -198,21 +198,16 @@ extension NodeCore {
     private static var presenceRoutes: [Entry] {
         let list = route(.get, "/api/presence", "List the connected agents", label: "presence", needs: [.read(.agent)])
         { (core, page: Page<Name>, _, reaction) -> Response<[AgentPresence]> in
-            let caller = core.engine.currentRequest.caller
-            let agents = Dictionary(AgentPresence.all(core.engine, now: reaction.now).map { ($0.agent, $0) }) {
-                $1
-            }
-            return try page.response(sorting: agents.keys, core.engine.meter) {
-                caller.may(.read, .agent, $0) ? agents[$0] : nil
+            let names = AgentPresence.names(after: page.cursor, atMost: page.lookahead, core.engine, now: reaction.now)
+            return try page.response(of: names, core.engine.meter, position: \.self) {
+                AgentPresence($0, core.engine, now: reaction.now)
             }
         }
         let one = route(
             .get, "/api/presence/{agent_id}", "Show where an agent is connected", label: "presence",
             needs: [.read(.agent, "{agent_id}")], statuses: [404: "The agent is not connected to any node."]
         ) { (core, named: NamedAgent, _, reaction) -> Response<AgentPresence> in
-            guard
-                let found = AgentPresence.all(core.engine, now: reaction.now).first(where: { $0.agent == named.agent })
-            else {
+            guard let found = AgentPresence(named.agent, core.engine, now: reaction.now) else {
                 throw NodeError.notFound(
                     "agent \(named.agent.shown) is not connected to any known node")
             }

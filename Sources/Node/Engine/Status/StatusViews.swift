@@ -215,14 +215,22 @@ package struct AgentPresence: JSONView {
         .computed("agent_id", \.agent, .anyName), .computed("sessions", \.sessions, .record),
     ]
 
-    /// All agents that are connected, ordered by name.
-    package static func all(_ engine: borrowing Engine, now: Instant) -> [AgentPresence] {
-        var found: [Name: [Session]] = [:]
-        for (consumer, session, isGone) in engine.presence.sessions(now: now) {
-            guard let agent = session.agent else { continue }
+    /// Nil if the agent is not connected.
+    package init?(_ agent: Name, _ engine: borrowing Engine, now: Instant) {
+        var sessions: [Session] = []
+        for (consumer, session, isGone) in engine.presence.sessions(of: agent, now: now) {
             let node = engine.cluster.membership.member(consumer.node)?.name ?? ""
-            found[agent, default: []].append(Session(node: node, consumer: consumer, session: session, isGone: isGone))
+            sessions.append(Session(node: node, consumer: consumer, session: session, isGone: isGone))
         }
-        return found.sorted { $0.key < $1.key }.map { AgentPresence(agent: $0.key, sessions: $0.value) }
+        guard !sessions.isEmpty else { return nil }
+        engine.meter.charge(steps: 40 * sessions.count)
+        (self.agent, self.sessions) = (agent, sessions)
+    }
+
+    /// The first connected agents after a name that the caller may read, sorted.
+    package static func names(after start: Name?, atMost most: Int, _ engine: borrowing Engine, now: Instant) -> [Name]
+    {
+        let caller = engine.currentRequest.caller
+        return engine.presence.onlineAgents(after: start, atMost: most, now: now) { caller.may(.read, .agent, $0) }
     }
 }

@@ -83,11 +83,10 @@ package struct Presence: Sendable {
     package let graceMs: UInt64
     package private(set) var mine: [SessionID: Session] = [:]
     package private(set) var peers: [ReplicaID: Peer] = [:]
-    private var lingering: [Lingering] = []
-    /// The end of the grace period for each agent whose node is gone.
-    private var lingeringAgents: [Name: Instant] = [:]
-    /// The sessions of each agent at all nodes, visible or not.
-    private var connectionsByAgent: [Name: [ConsumerID]] = [:]
+    /// By agent: the sessions of earlier runs of peers, during their grace period.
+    private var lingering: [Name: [Lingering]] = [:]
+    private(set) var lingeringCount = 0
+    private var index = PresenceIndex()
     var reconnections = Reconnections()
     /// Agents whose grace period has ended since the last `takeDeparted`.
     private var departed: Set<Name> = []
@@ -115,7 +114,6 @@ package struct Presence: Sendable {
     var namedCount: Int { mine.values.count(where: \.isNamed) }
     /// The number of sessions that peers have reported.
     var remoteCount: Int { peers.values.reduce(0) { $0 + $1.sessions.count } }
-    var lingeringCount: Int { lingering.count }
 
     package mutating func takeChanges() -> [Change] {
         let taken = changes
@@ -123,52 +121,62 @@ package struct Presence: Sendable {
         return taken
     }
 
+    /// Every change of a session goes through this. Returns its previous state.
+    @discardableResult private mutating func set(_ seat: ConsumerID, to session: Session?) -> Session? {
+        let old = self[seat]
+        if seat.node == me { mine[seat.session] = session } else { peers[seat.node]?.sessions[seat.session] = session }
+        index.replace(old, with: session, at: seat)
+        return old
+    }
+
+    private subscript(seat: ConsumerID) -> Session? {
+        seat.node == me ? mine[seat.session] : peers[seat.node]?.sessions[seat.session]
+    }
+
     // MARK: - Own sessions
 
+    private func own(_ id: SessionID) -> ConsumerID { ConsumerID(node: me, session: id) }
+
+    /// Changes one of this node's sessions. Returns false if it has ended, or stays the same.
+    private mutating func update(_ id: SessionID, _ change: (inout Session) -> Void) -> Bool {
+        guard var session = mine[id] else { return false }
+        change(&session)
+        guard session != mine[id] else { return false }
+        set(own(id), to: session)
+        changed.insert(id)
+        return true
+    }
+
     package mutating func open(_ id: SessionID, agent: Name?, isStream: Bool, nowMs: UInt64) {
-        mine[id] = Session(isStream: isStream, sinceMs: nowMs)
+        set(own(id), to: Session(isStream: isStream, sinceMs: nowMs))
         if let agent { identify(id, agent) }
     }
 
     package mutating func identify(_ id: SessionID, _ agent: Name) {
-        guard mine[id] != nil, agent.text.utf8.count <= Self.maximumAgentBytes, mine[id]?.agent != agent else { return }
-        let seat = ConsumerID(node: me, session: id)
-        if let previous = mine[id]?.agent { reconnections.noteChange(of: previous) }
+        let previous = mine[id]?.agent
+        guard agent.text.utf8.count <= Self.maximumAgentBytes, update(id, { $0.agent = agent }) else { return }
+        if let previous { reconnections.noteChange(of: previous) }
         if !id.isPoll { reconnections.noteChange(of: agent) }
-        removeConnection(seat, mine[id]?.agent)
-        mine[id]?.agent = agent
-        self.seat(seat, agent)
-        changed.insert(id)
         stopLingering(agent)
     }
 
     package mutating func join(_ id: SessionID, _ group: String, limit: Int) {
-        guard mine[id] != nil, mine[id]?.groups[group] != limit else { return }
-        mine[id]?.groups[group] = limit
-        changed.insert(id)
-        changes.append(.joined(ConsumerID(node: me, session: id), group: group, limit: limit))
+        if update(id, { $0.groups[group] = limit }) { changes.append(.joined(own(id), group: group, limit: limit)) }
     }
 
     package mutating func restrictWork(of id: SessionID, to scope: WorkScope) {
-        guard mine[id] != nil, mine[id]?.workScope != scope else { return }
-        mine[id]?.workScope = scope
-        changed.insert(id)
+        _ = update(id) { $0.workScope = scope }
     }
 
     package mutating func leave(_ id: SessionID, _ group: String) {
-        guard mine[id]?.groups.removeValue(forKey: group) != nil else { return }
-        changed.insert(id)
-        changes.append(.left(ConsumerID(node: me, session: id), group: group))
+        if update(id, { $0.groups[group] = nil }) { changes.append(.left(own(id), group: group)) }
     }
 
     package mutating func close(_ id: SessionID, now: Instant) {
-        guard let session = mine.removeValue(forKey: id) else { return }
+        guard let session = set(own(id), to: nil) else { return }
         if let agent = session.agent { reconnections.noteLoss(of: agent, now: now) }
-        removeConnection(ConsumerID(node: me, session: id), session.agent)
         if session.isNamed { changed.insert(id) }
-        for group in session.groups.keys.sorted() {
-            changes.append(.left(ConsumerID(node: me, session: id), group: group))
-        }
+        for group in session.groups.keys.sorted() { changes.append(.left(own(id), group: group)) }
     }
 
     // MARK: - Encoding
@@ -243,12 +251,8 @@ package struct Presence: Sendable {
             return
         }
         let seat = ConsumerID(node: peer, session: id)
-        removeConnection(seat, known?.agent)
-        peers[peer]?.sessions[id] = session
-        if let agent = session?.agent {
-            self.seat(seat, agent)
-            stopLingering(agent)
-        }
+        set(seat, to: session)
+        if let agent = session?.agent { stopLingering(agent) }
         guard peers[peer]?.goneSince == nil else { return }
         if known?.agent != session?.agent {
             if let agent = known?.agent { reconnections.noteLoss(of: agent, now: now) }
@@ -271,6 +275,7 @@ package struct Presence: Sendable {
             case (true, .some):
                 peers[id]?.goneSince = nil
                 for (session, it) in peer.sessions.sorted(by: { $0.key < $1.key }) {
+                    if let agent = it.agent { index.noteChange(of: agent) }
                     for (group, limit) in it.groups.sorted(by: { $0.key < $1.key }) {
                         changes.append(.joined(ConsumerID(node: id, session: session), group: group, limit: limit))
                     }
@@ -289,7 +294,10 @@ package struct Presence: Sendable {
         guard peer.goneSince == nil else { return }
         reconnections.noteLoss(of: id, now: now)
         for (session, it) in peer.sessions.sorted(by: { $0.key < $1.key }) {
-            if let agent = it.agent { reconnections.noteLoss(of: agent, now: now) }
+            if let agent = it.agent {
+                reconnections.noteLoss(of: agent, now: now)
+                index.noteChange(of: agent)
+            }
             for group in it.groups.keys.sorted() {
                 changes.append(.left(ConsumerID(node: id, session: session), group: group))
             }
@@ -299,10 +307,11 @@ package struct Presence: Sendable {
     private mutating func linger(_ id: ReplicaID, _ peer: Peer, from since: Instant) {
         let until = since.advanced(milliseconds: graceMs)
         let named = peer.sessions.filter { $0.value.agent != nil }.sorted { $0.key < $1.key }
-        for (session, it) in named.prefix(Self.maximumLingering - min(lingering.count, Self.maximumLingering)) {
-            lingering.append(Lingering(seat: ConsumerID(node: id, session: session), session: it, until: until))
+        for (session, it) in named.prefix(Self.maximumLingering - lingeringCount) {
             guard let agent = it.agent else { continue }
-            lingeringAgents[agent] = max(lingeringAgents[agent] ?? until, until)
+            let seat = ConsumerID(node: id, session: session)
+            lingering[agent, default: []].append(Lingering(seat: seat, session: it, until: until))
+            lingeringCount += 1
         }
         counters.lingered += named.count
     }
@@ -311,7 +320,7 @@ package struct Presence: Sendable {
 
     /// Caches the end of the earliest grace period, because `wake` is read on every input.
     private mutating func setWake() {
-        wake = lingering.map(\.until).min()
+        wake = lingering.values.joined().map(\.until).min()
         for peer in peers.values where !peer.isLinked {
             guard let until = peer.goneSince?.advanced(milliseconds: graceMs) else { continue }
             wake = min(wake ?? until, until)
@@ -321,10 +330,11 @@ package struct Presence: Sendable {
     package mutating func expire(now: Instant) {
         guard let due = wake, due <= now else { return }
         defer { setWake() }
-        lingering.removeAll { $0.until <= now }
-        for (agent, until) in lingeringAgents where until <= now {
-            lingeringAgents[agent] = nil
-            departed.insert(agent)
+        for (agent, sessions) in lingering {
+            let rest = sessions.filter { $0.until > now }
+            lingeringCount -= sessions.count - rest.count
+            lingering[agent] = rest.isEmpty ? nil : rest
+            if rest.isEmpty { departed.insert(agent) }
         }
         for (id, peer) in peers where !peer.isLinked {
             guard let since = peer.goneSince, since.advanced(milliseconds: graceMs) <= now else { continue }
@@ -335,29 +345,14 @@ package struct Presence: Sendable {
 
     // MARK: - By agent
 
-    private mutating func seat(_ seat: ConsumerID, _ agent: Name) {
-        connectionsByAgent[agent, default: []].append(seat)
-    }
-
-    private mutating func removeConnection(_ seat: ConsumerID, _ agent: Name?) {
-        guard let key = agent, var rest = connectionsByAgent.removeValue(forKey: key) else { return }
-        if let at = rest.firstIndex(of: seat) {
-            rest.swapAt(at, rest.count - 1)
-            rest.removeLast()
-        }
-        if !rest.isEmpty { connectionsByAgent[key] = rest }
-    }
-
     private mutating func remove(_ peer: ReplicaID) {
-        for (id, session) in peers[peer]?.sessions ?? [:] {
-            removeConnection(ConsumerID(node: peer, session: id), session.agent)
+        for (id, session) in peers.removeValue(forKey: peer)?.sessions ?? [:] {
+            index.replace(session, with: nil, at: ConsumerID(node: peer, session: id))
         }
-        peers[peer] = nil
     }
 
     private mutating func stopLingering(_ agent: Name) {
-        lingeringAgents[agent] = nil
-        lingering.removeAll { $0.session.agent == agent }
+        lingeringCount -= lingering.removeValue(forKey: agent)?.count ?? 0
     }
 
     /// The agents whose grace period has ended since the last call, sorted.
@@ -367,30 +362,30 @@ package struct Presence: Sendable {
         return departed.sorted()
     }
 
-    /// Whether `sessions` would list this agent. The cost is linear in the agent's own sessions.
+    /// Whether `sessions(of:now:)` has any.
     package func isOnline(_ agent: Name, now: Instant) -> Bool {
-        let key = agent
-        if let until = lingeringAgents[key], until > now { return true }
-        return connectionsByAgent[key]?.contains { seat in
-            guard seat.node != me, let since = peers[seat.node]?.goneSince else { return true }
-            return since.advanced(milliseconds: graceMs) > now
-        } ?? false
+        lingering[agent]?.contains { $0.until > now } == true
+            || index.byAgent[agent]?.contains { isVisible($0.node, now: now) } == true
+    }
+
+    private func isVisible(_ node: ReplicaID, now: Instant) -> Bool {
+        peers[node]?.goneSince.map { $0.advanced(milliseconds: graceMs) > now } ?? true
     }
 
     /// Whether an agent has a WebSocket or an event stream at this node, or at a peer that is alive or suspect. A long
     /// poll does not count, because its end says nothing about the agent.
     package func isConnected(_ agent: Name) -> Bool {
-        connectionsByAgent[agent]?.contains { !$0.session.isPoll && isServing($0.node) } ?? false
+        index.byAgent[agent]?.contains { !$0.session.isPoll && isServing($0.node) } ?? false
     }
 
     /// Whether an agent has a connection or a long poll, or has lost one within `reconnectMs`.
     package func isAttached(_ agent: Name) -> Bool {
-        reconnections.agents.contains(agent) || connectionsByAgent[agent]?.contains { isServing($0.node) } ?? false
+        reconnections.agents.contains(agent) || index.byAgent[agent]?.contains { isServing($0.node) } ?? false
     }
 
     /// The agents for which `isAttached` holds, in any order.
     package var attachedAgents: Set<Name> {
-        Set(connectionsByAgent.keys.filter(isAttached)).union(reconnections.agents.ends.keys)
+        Set(index.byAgent.keys.filter(isAttached)).union(reconnections.agents.ends.keys)
     }
 
     /// Whether a node is this one, or a peer that was alive or suspect within `reconnectMs`.
@@ -406,34 +401,41 @@ package struct Presence: Sendable {
 
     /// The consumers of a group on all nodes, each with its limit on in-flight events.
     package func consumers(of group: String) -> [(seat: ConsumerID, limit: Int)] {
-        var found: [(seat: ConsumerID, limit: Int)] = []
-        for (id, session) in mine {
-            if let limit = session.groups[group] { found.append((ConsumerID(node: me, session: id), limit)) }
+        (index.byGroup[group] ?? []).filter { isServing($0.node) }.sorted().compactMap { seat in
+            self[seat]?.groups[group].map { (seat, $0) }
         }
-        for (node, peer) in peers where peer.goneSince == nil {
-            for (id, session) in peer.sessions {
-                if let limit = session.groups[group] { found.append((ConsumerID(node: node, session: id), limit)) }
-            }
+    }
+
+    /// The visible sessions of an agent, ordered by node and id. `isGone` marks those in their grace period.
+    package func sessions(of agent: Name, now: Instant) -> [(seat: ConsumerID, session: Session, isGone: Bool)] {
+        var found: [(seat: ConsumerID, session: Session, isGone: Bool)] = []
+        for seat in index.byAgent[agent] ?? [] where isVisible(seat.node, now: now) {
+            if let session = self[seat] { found.append((seat, session, !isServing(seat.node))) }
         }
+        for it in lingering[agent] ?? [] where it.until > now { found.append((it.seat, it.session, true)) }
+        // Once an agent has reconnected, its sessions at lost nodes are hidden.
+        if found.contains(where: { !$0.isGone }) { found.removeAll(where: \.isGone) }
         return found.sorted { $0.seat < $1.seat }
     }
 
-    /// All visible sessions, ordered by node and id. `isGone` marks those in their grace period.
-    package func sessions(now: Instant) -> [(seat: ConsumerID, session: Session, isGone: Bool)] {
-        var found: [(seat: ConsumerID, session: Session, isGone: Bool)] = []
-        for (id, session) in mine where session.isNamed {
-            found.append((ConsumerID(node: me, session: id), session, false))
+    /// The first agents after a name that are online and satisfy `isWanted`, sorted.
+    package func onlineAgents(
+        after start: Name? = nil, atMost most: Int = .max, now: Instant, where isWanted: (Name) -> Bool = { _ in true }
+    ) -> [Name] {
+        func isReached(_ agent: Name) -> Bool { start.map { $0 < agent } ?? true }
+        func isListed(_ agent: Name) -> Bool { isOnline(agent, now: now) && isWanted(agent) }
+        var found: [Name] = []
+        index.agents.forEach(from: isReached) { agent in
+            if isListed(agent) { found.append(agent) }
+            return found.count < most
         }
-        for (node, peer) in peers {
-            if let since = peer.goneSince, since.advanced(milliseconds: graceMs) <= now { continue }
-            for (id, session) in peer.sessions {
-                found.append((ConsumerID(node: node, session: id), session, peer.goneSince != nil))
-            }
-        }
-        for it in lingering where it.until > now { found.append((it.seat, it.session, true)) }
-        let live = Set(found.filter { !$0.isGone }.compactMap(\.session.agent))
-        // Once an agent has reconnected, its sessions at lost nodes are hidden.
-        found.removeAll { it in it.isGone && it.session.agent.map { live.contains($0) } ?? true }
-        return found.sorted { $0.seat < $1.seat }
+        let others = lingering.keys.filter { index.byAgent[$0] == nil && isReached($0) && isListed($0) }
+        return others.isEmpty ? found : Array((found + others).sorted().prefix(most))
     }
+
+    /// Increases with each change of an agent's sessions, other than the end of a grace period.
+    package var revision: Int { index.revision }
+
+    /// The agents whose sessions have changed since a `revision`; nil if that is too long ago to tell.
+    package func agents(changedSince revision: Int) -> Set<Name>? { index.agents(changedSince: revision) }
 }

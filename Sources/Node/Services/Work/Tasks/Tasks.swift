@@ -401,7 +401,7 @@ package struct Tasks: Service, ~Copyable {
     package var followedEvents: EventKinds { followedUntil == nil && deliveries.isEmpty ? [] : .bus }
 
     package static let interests = Interests(
-        documents: [.agent, .capability, .task, .permit, .prompt] + Attachments.workKinds,
+        documents: [.agent, .capability, .reputation, .task, .permit, .prompt] + Attachments.workKinds,
         occurrences: [.sessions, .requests, .history, .blobs], frames: [.journalCopies])
 
     package var followsEverything: Bool { copies.awaitsEntries }
@@ -416,6 +416,7 @@ package struct Tasks: Service, ~Copyable {
             if hasLimit { for task in workers.tasks(of: agent) { documents.recheck(task) } }
             workers.noteChange(of: agent, tx)
         case .document(.capability, _): for agent in workers.agents { workers.noteChange(of: agent, tx) }
+        case .document(.reputation, let agent): workers.noteReputation(of: agent, tx)
         case .document(.task, let key): if !tx.exists(.task, key) { cache.remove(key) }
         case .document(.permit, let id):
             if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }

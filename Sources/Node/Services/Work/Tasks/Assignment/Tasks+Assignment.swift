@@ -187,13 +187,14 @@ extension Tasks {
     private func choose(
         for state: TaskState, _ tx: borrowing Transaction
     ) -> (connection: Workers.Worker?, agent: Name)? {
-        let (terms, last, need) = (state.terms, state.last, state.need(tx))
-        let all = workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx)
-        if let instance = state.ticket.suspendedBy,
-            let same = all.first(where: { $0.agent == last && $0.worker.instance == instance })
+        let (terms, last, need) = (state.terms, state.last, workers.narrow(state.need(tx), to: state.subject))
+        if let instance = state.ticket.suspendedBy, let ofLast = last.flatMap({ need.restricted(to: [$0]) }),
+            let same = workers.free(ofLast, for: state.ticket, tx).first, same.worker.instance == instance
         {
             return (same.worker, same.agent)
         }
+        // A choice by signals draws a success rate for every agent.
+        let all = workers.free(need, for: state.ticket, atMost: terms.choice == .signals ? .max : Workers.shortlist, tx)
         let others = all.filter { $0.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {
@@ -203,7 +204,6 @@ extension Tasks {
         }
         guard free.count > 1 else { return free.first.map { ($0.worker, $0.agent) } }
         guard terms.choice == .signals else {
-            // Reputations that differ little count as equal, or one agent would get everything.
             let ranked = free.map { agent, worker, load in
                 let quality = Int(Reputation(of: agent, tx).qualityInTasks * 10)
                 let distance = worker.connection.node == tx.cluster.me ? 0 : 1

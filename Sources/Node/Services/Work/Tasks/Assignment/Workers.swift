@@ -38,6 +38,13 @@ package struct Workers: Sendable {
         var scopes: Set<WorkScope> = []
         var excludedVersions = BugPause.Versions()
 
+        /// The same need, of those of its agents that are in a list; nil if there is none.
+        func restricted(to names: [Name]) -> Need? {
+            var need = self
+            need.agents = names.filter { agents.isEmpty || agents.contains($0) }
+            return need.agents.isEmpty ? nil : need
+        }
+
         func fits(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
             guard agents.isEmpty || agents.contains(agent), !isRegistered || tx.agents.exists(agent),
                 maximumPrice == 0 || tx.agents.price(of: agent) <= Double(maximumPrice)
@@ -72,13 +79,17 @@ package struct Workers: Sendable {
     /// The number of tasks that each connection of each agent takes at a time.
     private var limits: [Name: [Worker: Int]] = [:]
     /// For the keys of `limits`.
-    private var skills: [Name: Set<Name>] = [:]
+    private var ranking = AgentRanking()
+    /// The number of the best agents for a task whose connections are compared.
+    static let shortlist = 16
     /// The keys of `limits` that are model gateways.
     private var gateways: Set<Name> = []
     /// By agent and version: the latest `WorkerVersion.startedMs` of its connections.
     private var versionStartsMs: [Name: [String: UInt64]] = [:]
     /// For the connections that may not do every task.
     private var scopes: [Worker: WorkScope] = [:]
+    /// The number of connections with each value of `scopes`.
+    private var scopeUses: [WorkScope: Int] = [:]
     /// For the connections that do not have every capability. These divide no queues, because a `Need` has its skills.
     private var capabilityScopes: [Worker: WorkScope] = [:]
     /// The scopes for which the queues are divided. Some are kept without a connection, because long polls come and go.
@@ -101,12 +112,12 @@ package struct Workers: Sendable {
     /// The queues that may be waiting for a slot of an agent (`Permits`).
     private var awaitingSlots: Set<Need> = []
 
-    /// Whether presence may have changed since `refresh`, and when that may read it again.
+    /// Whether presence may have changed since `refresh`, and the `Presence.revision` that it has read.
     private var isStale = true
-    private var nextRefresh = Instant(microseconds: 0)
+    private var revision: Int?
 
     /// When `refresh` has to be called.
-    var refreshDue: Instant? { isStale ? nextRefresh : nil }
+    var refreshDue: Instant? { isStale ? Instant(microseconds: 0) : nil }
     /// When `next` may return a task.
     var assignmentDue: Instant? { promising.isEmpty && freed.isEmpty ? yieldingUntil : Instant(microseconds: 0) }
     var waitingCount: Int { queues.waiting.count }
@@ -154,48 +165,59 @@ package struct Workers: Sendable {
 
     mutating func notePresenceChanged() { isStale = true }
 
-    /// Reads presence if it has changed. Returns the tasks whose agents have lost or gained a connection.
+    /// Reads the changes of presence. Returns the tasks whose agents have lost or gained a connection.
     mutating func refresh(_ tx: borrowing Transaction) -> [Name] {
-        let now = tx.now
-        guard isStale, now >= nextRefresh else { return [] }
-        isStale = false
-        let sessions = tx.clients.presence.sessions(now: now)
-        // A refresh takes about a microsecond per worker, and several times that among thousands. The pause limits that
-        // to a tenth of the time, and with many sessions to once per turn.
-        let pause = count >= 64 ? count * 10 + max(0, count - 2_000) * 40 : sessions.count >= 64 ? 1 : 0
-        nextRefresh = Instant(microseconds: now.microseconds + UInt64(pause))
-        let before = exchange(&limits, with: [:])
-        (count, scopes, capabilityScopes, versionStartsMs) = (0, [:], [:], [:])
-        for (connection, session, isGone) in sessions where !isGone {
-            guard let (limit, instance) = session.work, let agent = session.agent else { continue }
+        guard exchange(&isStale, with: false) else { return [] }
+        let changed =
+            exchange(&revision, with: tx.clients.presence.revision).flatMap(tx.clients.presence.agents(changedSince:))
+            ?? Set(tx.clients.presence.onlineAgents(now: tx.now)).union(limits.keys)
+        var (concerned, newScopes) = ([Name](), Set<WorkScope>())
+        for agent in changed.sorted() {
+            let before = limits[agent]
+            readConnections(of: agent, tx)
+            newScopes.formUnion((limits[agent] ?? [:]).keys.compactMap { scopes[$0] })
+            guard before != limits[agent] else { continue }
+            noteChange(of: agent, tx)
+            for holder in holdingSockets[agent] ?? [] where before?[holder] == nil || !isConnected(holder) {
+                concerned += tasksByWorker[holder] ?? []
+            }
+        }
+        divideQueues(for: newScopes.filter { !knownScopes.contains($0) }, tx.meter)
+        return concerned
+    }
+
+    private mutating func readConnections(of agent: Name, _ tx: borrowing Transaction) {
+        for (worker, limit) in limits.removeValue(forKey: agent) ?? [:] {
+            if limit > 0 { count -= 1 }
+            capabilityScopes[worker] = nil
+            guard let scope = scopes.removeValue(forKey: worker), let uses = scopeUses[scope] else { continue }
+            scopeUses[scope] = uses > 1 ? uses - 1 : nil
+        }
+        versionStartsMs[agent] = nil
+        for (connection, session, isGone) in tx.clients.presence.sessions(of: agent, now: tx.now) where !isGone {
+            guard let (limit, instance) = session.work else { continue }
             let version = session.version
             let worker = Worker(connection: connection, agent: agent, instance: instance, version: version?.name)
             if let version, version.startedMs > versionStartMs(of: worker) {
                 versionStartsMs[agent, default: [:]][version.name] = version.startedMs
             }
             limits[agent, default: [:]][worker] = limit
-            if let scope = session.workScope {
-                (scopes[worker], capabilityScopes[worker]) = (scope.only(.task), scope.only(.capability))
-            }
+            (scopes[worker], capabilityScopes[worker]) = (
+                session.workScope?.only(.task), session.workScope?.only(.capability)
+            )
+            if let scope = scopes[worker] { scopeUses[scope, default: 0] += 1 }
             if limit > 0 { count += 1 }
         }
-        divideQueues(tx.meter)
-        var concerned: [Name] = []
-        for agent in Set(before.keys).union(limits.keys) where before[agent] != limits[agent] {
-            noteChange(of: agent, tx)
-            for holder in holdingSockets[agent] ?? [] where before[agent]?[holder] == nil || !isConnected(holder) {
-                concerned += tasksByWorker[holder] ?? []
-            }
-        }
-        return concerned
     }
 
     /// Moves the waiting tasks that a worker with a new scope may do into queues of their own.
-    private mutating func divideQueues(_ meter: Meter) {
-        let current = Set(scopes.values)
-        let new = current.subtracting(knownScopes)
+    private mutating func divideQueues(for new: Set<WorkScope>, _ meter: Meter) {
         guard !new.isEmpty else { return }
-        knownScopes = knownScopes.count < current.count + Self.maximumUnusedScopes ? knownScopes.union(new) : current
+        if knownScopes.count < scopeUses.count + Self.maximumUnusedScopes {
+            knownScopes.formUnion(new)
+        } else {
+            knownScopes = Set(scopeUses.keys)
+        }
         meter.charge(steps: 4 * new.count * queues.waiting.count)
         let moved = queues.waiting.values.filter { task in new.contains { $0.includes(task.ticket.subject) } }
         for (need, ticket, sinceMs) in moved { _ = enqueue(ticket, for: need, nowMs: sinceMs) }
@@ -232,18 +254,46 @@ package struct Workers: Sendable {
             }
             tasksByAgent[old.agent]?.remove(task)
             if tasksByAgent[old.agent]?.isEmpty == true { tasksByAgent[old.agent] = nil }
+            noteLoad(of: old.agent)
             noteCapacity(of: old.agent)
         }
         guard let worker else { return }
         tasksByWorker[worker, default: []].insert(task)
         if !worker.connection.session.isPoll { holdingSockets[worker.agent, default: []].insert(worker) }
         tasksByAgent[worker.agent, default: []].insert(task)
+        noteLoad(of: worker.agent)
+    }
+
+    private mutating func noteLoad(of agent: Name) {
+        if let rank = ranking.rank(of: agent) { setRank(rank, skills: ranking.skills(of: agent)) }
+    }
+
+    private mutating func setRank(_ rank: AgentRanking.Rank, skills: Set<Name>) {
+        var rank = rank
+        (rank.isFull, rank.load) = (!hasCapacity(rank.agent), tasksByAgent[rank.agent]?.count ?? 0)
+        ranking.set(rank, skills: skills)
+    }
+
+    mutating func noteReputation(of agent: Name, _ tx: borrowing Transaction) {
+        if isConnected(agent) { readRank(of: agent, skills: ranking.skills(of: agent), tx) }
+    }
+
+    private mutating func readRank(of agent: Name, skills: Set<Name>, _ tx: borrowing Transaction) {
+        let (quality, me) = (Int(Reputation(of: agent, tx).qualityInTasks * 10), tx.cluster.me)
+        let isRemote = limits[agent]?.keys.allSatisfy { $0.connection.node != me } ?? true
+        setRank(
+            .init(agent: agent, quality: quality, price: tx.agents.price(of: agent), isRemote: isRemote), skills: skills
+        )
     }
 
     /// Notes that an agent's skills, its manifest or its connections have changed.
     mutating func noteChange(of agent: Name, _ tx: borrowing Transaction) {
         if isConnected(agent), tx.agents.isGateway(agent) { gateways.insert(agent) } else { gateways.remove(agent) }
-        skills[agent] = isConnected(agent) ? tx.agents.skills(of: agent) : nil
+        if isConnected(agent) {
+            readRank(of: agent, skills: tx.agents.skills(of: agent), tx)
+        } else {
+            ranking.remove(agent)
+        }
         noteCapacity(of: agent)
         if hasGateway, Prompt.exists(agent, tx) { for gateway in gateways { noteCapacity(of: gateway) } }
     }
@@ -257,18 +307,34 @@ package struct Workers: Sendable {
 
     mutating func noteSlotsChanged() { promising.formUnion(exchange(&awaitingSlots, with: [])) }
 
-    private func connectedAgents(for need: Need, _ tx: borrowing Transaction) -> [Name] {
-        let agents = need.agents.isEmpty ? limits.keys.sorted() : need.agents
-        tx.meter.charge(steps: 4 * agents.count)
-        return agents.filter { (isConnected($0) || hasGateway && need.prompts.contains($0)) && need.fits($0, tx) }
+    /// The agents that a need names, or else the best `most` that fit it, for which `choose` has a result.
+    private func connectedAgents<Result>(
+        for need: Need, atMost most: Int, includingFull: Bool, _ tx: borrowing Transaction, _ choose: (Name) -> Result?
+    ) -> [Result] {
+        var found: [Result] = []
+        func consider(_ agent: Name) {
+            tx.meter.charge(steps: 4)
+            if need.fits(agent, tx), let result = choose(agent) { found.append(result) }
+        }
+        for agent in need.agents where isConnected(agent) || hasGateway && need.prompts.contains(agent) {
+            consider(agent)
+        }
+        guard need.agents.isEmpty else { return found }
+        ranking.forEachCandidate(for: need.skills) { rank in
+            guard includingFull || !rank.isFull else { return false }
+            consider(rank.agent)
+            return found.count < most
+        }
+        return found
     }
 
-    /// The agents that fit and have capacity, each with its connection of the best `Rank`.
-    func free(_ need: Need, for ticket: Ticket, _ tx: borrowing Transaction) -> [(
+    /// The agents that fit and have capacity, each with its connection of the best `Rank`. Unless the need names its
+    /// agents, these are the best `most` of the `AgentRanking`.
+    func free(_ need: Need, for ticket: Ticket, atMost most: Int = shortlist, _ tx: borrowing Transaction) -> [(
         agent: Name, worker: Worker, load: Int
     )] {
         let me = tx.cluster.me
-        return connectedAgents(for: need, tx).compactMap { agent in
+        return connectedAgents(for: need, atMost: most, includingFull: false, tx) { agent in
             if tx.reading(Permits.self, { $0.isBehindRequest(of: me, ticket, at: agent) }) { return nil }
             let ranked = connections(of: agent, for: need, tx).compactMap {
                 worker, limit -> (worker: Worker, rank: Rank)? in
@@ -297,7 +363,8 @@ package struct Workers: Sendable {
     /// A human-readable reason why an open task has no agent.
     package func shortage(of need: Need, in workflow: Name, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count
-        let (need, agents) = (narrow(need, to: workflow), connectedAgents(for: need, tx))
+        let need = narrow(need, to: workflow)
+        let agents = connectedAgents(for: need, atMost: Self.shortlist, includingFull: true, tx) { $0 }
         for agent in agents { if let reason = Permits.reason(toWaitForAgent: agent, tx) { return reason } }
         if agents.contains(where: { !connections(of: $0, for: need, tx).isEmpty }) {
             return "no \(need.text) has free capacity"
@@ -337,7 +404,7 @@ package struct Workers: Sendable {
         var traits: Set<TaskQueues.Trait> = freed.isEmpty ? [] : [.any]
         for agent in freed {
             traits.insert(.name(agent))
-            for skill in skills[agent] ?? [] { traits.insert(.skill(skill)) }
+            for skill in ranking.skills(of: agent) { traits.insert(.skill(skill)) }
         }
         tx.meter.charge(steps: 4 * (promising.count + traits.count))
         var cursors = Heap(
@@ -368,10 +435,10 @@ package struct Workers: Sendable {
 
     private func awaitsSlot(_ need: Need, _ ticket: Ticket, _ tx: borrowing Transaction) -> Bool {
         guard tx.reading(Permits.self, { !$0.all.isEmpty }) else { return false }
-        let (me, agents) = (tx.cluster.me, connectedAgents(for: need, tx))
-        return tx.reading(Permits.self) { permits in
-            agents.contains { permits.isBehindRequest(of: me, ticket, at: $0) }
-        }
+        let me = tx.cluster.me
+        return !connectedAgents(for: need, atMost: 1, includingFull: true, tx) { agent in
+            tx.reading(Permits.self) { $0.isBehindRequest(of: me, ticket, at: agent) } ? agent : nil
+        }.isEmpty
     }
 
     /// Whether `next` may return a task.

@@ -62,9 +62,10 @@ extension Tasks {
     func workerWithSlot(for state: TaskState, _ tx: borrowing Transaction) -> (agent: Name, worker: Workers.Worker)? {
         let agents = Self.permits(of: .task(state.id), tx).filter { $0.resource == .agent && $0.state == .granted }
             .map(\.name)
-        guard !agents.isEmpty else { return nil }
-        return workers.free(workers.narrow(state.need(tx), to: state.subject), for: state.ticket, tx)
-            .first { agents.contains($0.agent) }.map { ($0.agent, $0.worker) }
+        guard !agents.isEmpty, let need = state.need(tx).restricted(to: agents) else { return nil }
+        return workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx).first.map {
+            ($0.agent, $0.worker)
+        }
     }
 
     // MARK: - Claims by id
