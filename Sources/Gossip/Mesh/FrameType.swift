@@ -71,6 +71,10 @@ extension Frame {
         case readBarrier = 42
         /// A request to confirm an entry of a journal, or a confirmation (`PeerCopies`).
         case journalCopies = 43
+        /// The latest heartbeats of agents (`Heartbeats`).
+        case heartbeats = 44
+        /// The sender's clock, and how late its peers' frames reach it (`Pace`).
+        case pace = 45
 
         // MARK: Sent only by release 0.3.0
 

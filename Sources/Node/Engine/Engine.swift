@@ -40,6 +40,7 @@ package struct Engine: ~Copyable, Sendable {
     package internal(set) var sessions = Sessions()
     /// The clients that are connected anywhere in the cluster.
     var presence: Presence
+    var heartbeats: Heartbeats
     package var counters = Counters()
     var departure = Departure.staying
     /// The optional schemas of bus events, by topic and type as canonical JSON text.
@@ -78,6 +79,7 @@ package struct Engine: ~Copyable, Sendable {
     var transfers = SnapshotTransfers()
     var recovering: Recovering?
     var lag = ReplicationLag()
+    var pace = Pace()
     var staleness = Staleness()
     var joining = JoinProgress()
     var diskWatch = DiskWatch()
@@ -122,6 +124,7 @@ package struct Engine: ~Copyable, Sendable {
         origin = JSONText.canonical(settings.name)
         signals = SignalState(decay: settings.decay)
         presence = Presence(me: settings.replica, profile: settings.profile)
+        heartbeats = Heartbeats(startedMs: wallMilliseconds)
         handover = Handover(settings.profile)
         cluster = Cluster(
             Cluster.Settings(settings, affiliation, nonce: rng.next()), wallMs: wallMilliseconds, now: now,
@@ -200,6 +203,7 @@ package struct Engine: ~Copyable, Sendable {
         if wal != nil { tickStore(&reaction) }
         tickSearches(&reaction)
         renewLease(&reaction)
+        measurePace(&reaction)
         confirmDroppedKeys()
         createKeysetIfNeeded(&reaction)
         announceStatus(&reaction)
@@ -254,7 +258,7 @@ package struct Engine: ~Copyable, Sendable {
     /// Ends an input: sends presence changes to the peers, and sets one wake-up for all parts, never in the past.
     /// `wake` is the deadline of the services.
     package mutating func finish(_ wake: Instant?, _ reaction: inout Reaction) {
-        if presence.hasDelta { sendPresence(&reaction) }
+        if presence.hasDelta || heartbeats.hasUnsent { sendPresence(&reaction) }
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         // Compute the minimum without allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster
@@ -274,6 +278,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(presence.wake)
         consider(presence.reconnections.wake)
         consider(lease.wake)
+        consider(pace.wake)
         if !isLeaving { consider(joining.linksUntil) }
         consider(handover.wake)
         consider(partitions.due)
@@ -413,6 +418,7 @@ package struct Engine: ~Copyable, Sendable {
     ) -> Int {
         precondition(dryRun == nil, "a dry run writes nothing")
         meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.byteCount)
+        pace.noteEntry(bytes: body.byteCount)
         let position = cluster.write(
             kind, time: time, body: body, by: writer ?? currentRequest.caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
@@ -441,6 +447,7 @@ package struct Engine: ~Copyable, Sendable {
             let stamp = cluster.log.stamp(at: position)
             cluster.observe(stamp.time, now: reaction.now)
             let (kind, body) = head(of: position)
+            pace.noteEntry(bytes: body.count)
             if kind == .writer { documents.leads = cluster.log.leads }
             if partitions.isWatching, !isInSnapshot(position) { watch(position, kind, body, at: stamp) }
             if EventKind(kind) != nil {

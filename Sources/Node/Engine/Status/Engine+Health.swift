@@ -16,6 +16,7 @@ package enum HealthProblem: String, Sendable {
     case diskFull = "read-only"
     case diskStuck = "disk stuck"
     case farBehind = "far behind"
+    case lagging
     case notReplicating = "not replicating"
     case keyOnTrial = "key not accepted"
     case tenantFailed = "tenant failed"
@@ -73,6 +74,9 @@ package enum HealthProblem: String, Sendable {
         case .diskFull: "the disk of this node is full; free some space there"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node is far behind its peers in applying entries; check its disk and its network"
+        case .lagging:
+            "this node applies the cluster's writes seconds later than its peers; check its processor, memory and network, or "
+                + "move clients and other programs off its machine"
         case .notReplicating:
             "no peer applies the writes of this node, or no link to a peer opens; check that TCP packets of all sizes "
                 + "pass between the nodes, and the logs of the peers"
@@ -151,11 +155,20 @@ extension Engine {
         return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
+    mutating func measurePace(_ reaction: inout Reaction) {
+        guard pace.isDue(now: reaction.now) else { return }
+        let linked = cluster.version.active >= Pace.firstVersion ? cluster.mesh.linkedPeers : []
+        let peers = linked.map { (id: $0, isImpaired: cluster.membership.member($0)?.isImpaired ?? true) }
+        let due = pace.check(Pace.Limits(settings), peers: peers, now: reaction.now)
+        let frame = pace.frame(now: reaction.now)
+        for peer in due { send(.pace, to: peer, &reaction) { $0 += frame } }
+    }
+
     /// Notifies the cluster when this node's admission or health has changed.
     mutating func announceStatus(_ reaction: inout Reaction) {
         announceRecovery(&reaction)
         vetoRemovals(&reaction)
-        lag.check(cluster, settings.profile, now: reaction.now)
+        lag.check(cluster, settings.profile, isLagging: pace.isLagging, now: reaction.now)
         diskWatch.check(writingSince: wal?.hasCapacity == true ? wal?.flight?.since : nil, now: reaction.now)
         advanceAdmission(&reaction)
         let (me, problem) = (cluster.membership.me, serviceProblem)

@@ -10,6 +10,8 @@ import Gossip
 /// - No peer applies an entry of the node (`HealthProblem.notReplicating`).
 /// - Peers respond to the node's probes, but it has no link (also `notReplicating`).
 ///
+/// It also reports the verdict of `Pace`, which notices a slow node much earlier (`HealthProblem.lagging`).
+///
 /// A node that is alone in a partition has none of them, because it has no reports and its probes fail.
 ///
 /// A problem sends clients to other nodes, so it is reported only while another voter is healthy. If all nodes report
@@ -71,8 +73,8 @@ struct ReplicationLag: Sendable {
     }
 
     /// Takes a measurement, at most once in each probe interval.
-    mutating func check(_ node: some ReplicatingNode, _ profile: Profile, now: Instant) {
-        guard now >= nextCheck else { return }
+    mutating func check(_ node: some ReplicatingNode, _ profile: Profile, isLagging: Bool = false, now: Instant) {
+        guard now >= nextCheck || isLagging && state == .healthy else { return }
         nextCheck = now.advanced(milliseconds: profile.probeIntervalMs)
         func hasLasted(_ since: Instant?, _ delays: UInt64) -> Bool {
             since.map { now.milliseconds(since: $0) >= profile.repairDelayMs * delays } ?? false
@@ -94,6 +96,8 @@ struct ReplicationLag: Sendable {
             state = .reporting(.farBehind)
         } else if hasLasted(unlinked?.since, Self.patience) || hasLasted(outbound?.wait.since, 2 * Self.patience) {
             state = .reporting(.notReplicating)
+        } else if isLagging {
+            state = .reporting(.lagging)
         } else {
             state = .healthy
         }

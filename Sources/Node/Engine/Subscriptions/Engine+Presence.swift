@@ -18,8 +18,10 @@ extension Engine {
         presence.follow(now: reaction.now) { members.member($0)?.isPresent ?? false }
     }
 
-    /// Sends the peers the changes to this node's sessions.
+    /// Sends the peers the changes to this node's sessions, and the heartbeats that it has taken.
     mutating func sendPresence(_ reaction: inout Reaction) {
         for body in presence.takeDelta() { broadcast(.presence, body, &reaction) }
+        guard heartbeats.hasUnsent else { return }
+        for body in heartbeats.takeUnsent() { broadcast(.heartbeats, body, &reaction) }
     }
 }

@@ -11,6 +11,10 @@ extension Engine {
         noteLinkWhileJoining(to: peer, &reaction)
         presence.linked(peer, nonce: nonce, now: reaction.now)
         for body in presence.whole() { send(.presence, to: peer, &reaction) { $0 += body } }
+        if cluster.version.active >= Heartbeats.firstVersion {
+            for body in heartbeats.whole() { send(.heartbeats, to: peer, &reaction) { $0 += body } }
+        }
+        pace.forget(peer)
         requestLease(from: peer, &reaction)
         restartCopying(linkedTo: peer)
         noteArchive(of: peer)
@@ -22,6 +26,7 @@ extension Engine {
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
         handover.unlinked(peer)
+        pace.forget(peer)
         history.archive?.copying.unlinked(peer)
         notifications.occurrences.append(.unlinked(peer))
     }
@@ -35,6 +40,8 @@ extension Engine {
             case .presence:
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
                 try presence.receiveUpdate(peer, bytes, now: reaction.now)
+            case .heartbeats: try heartbeats.receive(bytes, nowMs: nowMs(reaction))
+            case .pace: try pace.receive(bytes, from: peer, now: reaction.now)
             case .lease: try receiveLease(bytes, from: peer, &reaction)
             case .handover: try receiveHandover(bytes, from: peer, now: reaction.now)
             case .history: try receiveHistory(bytes, from: peer, &reaction)
@@ -46,6 +53,8 @@ extension Engine {
             let name =
                 switch type {
                 case .presence: "session list"
+                case .heartbeats: "list of heartbeats"
+                case .pace: "timing"
                 case .history: "history"
                 case .handover: "handover"
                 case .search: "search"

@@ -7,12 +7,14 @@ package enum PresenceField {
     package static let registered: StaticString = "registered"
     package static let heartbeat: StaticString = "heartbeat"
     package static let connected: StaticString = "connected"
+    /// The time from which the agent's heartbeats are not written (`Heartbeats`). It is removed when they have ended.
+    package static let beating: StaticString = "beating"
 }
 
 /// The one definition of "present", for searches, turns and the console (docs/reference/agents.md).
 ///
-/// This value is the replicated half, from the agent's document. The other half is the agent's connections, which are soft
-/// state (`Presence`). Two sides of a partition therefore disagree about who is present, and neither writes its opinion.
+/// This value is the replicated half, from the agent's document. The other half is soft state: the agent's connections
+/// (`Presence`) and `Heartbeats`. Two sides of a partition therefore disagree about who is present, and neither writes its opinion.
 package struct PresenceRecord: Sendable {
     /// How long a registration or a heartbeat keeps an agent present, in milliseconds.
     package static let heartbeatTimeoutMs: UInt64 = 300_000
@@ -26,8 +28,16 @@ package struct PresenceRecord: Sendable {
     package var hasConnected = false
     /// The latest of its creation, registration and heartbeat, in milliseconds since the Unix epoch.
     package var aliveMs: UInt64 = 0
+    /// Whether it has sent heartbeats that were not written.
+    package var isBeating = false
 
     package init() {}
+
+    /// Raises `aliveMs` to the agent's latest heartbeat. If that was lost in a restart of all nodes, it may have been sent
+    /// just before.
+    package mutating func add(heartbeatMs: UInt64?, of table: borrowing Heartbeats) {
+        aliveMs = max(aliveMs, heartbeatMs ?? (isBeating ? table.completeSinceMs : 0))
+    }
 
     /// `isAttached` is `Presence.isAttached` for the agent, and `hasGateway` is `AgentDirectory.isGatewayPresent`.
     package func isPresent(nowMs: UInt64, isAttached: @autoclosure () -> Bool, hasGateway: Bool) -> Bool {
@@ -60,19 +70,22 @@ extension AgentDirectory {
         return cluster.presentNodes.isSubset(of: cluster.linkedPeers + [cluster.me])
     }
 
-    /// Nil if the agent is not registered.
+    /// The agent's record with its latest heartbeat; nil if it is not registered.
     package func presence(of agent: Name) -> PresenceRecord? {
         let name = DocumentKind.agent.name(agent)
         guard let created = engine.documents.created(name) else { return nil }
         engine.meter.charge(steps: 12)
         func value(_ field: StaticString) -> [UInt8]? { engine.documents.value(of: "\(field)", in: name) }
-        let times = [value(PresenceField.registered), value(PresenceField.heartbeat)]
+        let beating = value(PresenceField.beating)
+        let times = [value(PresenceField.registered), value(PresenceField.heartbeat), beating]
         var stored = PresenceRecord()
         stored.isOffline = value(PresenceField.status) == JSONValue.string(PresenceRecord.offlineStatus).encoded()
         stored.hasPrompt = engine.documents.exists(DocumentKind.prompt.name(agent))
         stored.hasConnected = value(PresenceField.connected) != nil
         stored.aliveMs = times.compactMap { $0.flatMap { $0.span.bytes.jsonNumber } }
             .reduce(engine.wallMs(of: created), max)
+        stored.isBeating = beating != nil
+        stored.add(heartbeatMs: engine.heartbeats[agent], of: engine.heartbeats)
         return stored
     }
 

@@ -101,7 +101,7 @@ package struct SoormaRegistry: Service, ~Copyable {
         return try tx.with(Agents.self) { agents, tx in
             var listing = Listing<SoormaAgent>()
             func add(_ id: Name) {
-                guard let shownID = scope.shown(id), tx.may(.read, .agent, id), let view = AgentView(id, tx.documents)
+                guard let shownID = scope.shown(id), tx.may(.read, .agent, id), let view = AgentView(id, tx)
                 else { return }
                 var agent = SoormaAgent(view)
                 agent.id = shownID
@@ -109,7 +109,7 @@ package struct SoormaRegistry: Service, ~Copyable {
                 if agent.matches(query) { listing.append(agent.encoded()) }
             }
             if let id = query.id {
-                let view = scope.candidates(id).compactMap { AgentView($0, tx.documents) }.first
+                let view = scope.candidates(id).compactMap { AgentView($0, tx) }.first
                 if let view, query.includesExpired || tx.agents.isPresent(view.id) { add(view.id) }
                 return listing
             }

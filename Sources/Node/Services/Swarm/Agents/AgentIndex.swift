@@ -18,6 +18,9 @@ package enum AgentTerm: UInt8, Sendable {
 /// Nodes with the same agent documents have the same index.
 struct AgentIndex: Sendable {
 
+    /// The numbers of agents, sorted by their ids.
+    private typealias OrderedNumbers = SortedList<UInt32>
+
     /// The indexed state of one agent.
     private struct Entry: Sendable {
         /// The agent's terms in ascending order, kept so that the agent can be removed from their lists.
@@ -49,7 +52,7 @@ struct AgentIndex: Sendable {
         return XXH64.hash(id.span.bytes)
     }
     func presence(_ number: UInt32) -> PresenceRecord { entries.values[Int(number)].presence }
-    /// When an agent was last seen or registered; nil if it has never had a session or sent a heartbeat.
+    /// When an agent was last seen or registered, by its document; nil if it has never had a session or sent a heartbeat.
     func seenMs(_ number: UInt32) -> UInt64? {
         entries.values[Int(number)].seenMs == 0
             ? nil : max(entries.values[Int(number)].seenMs, presence(number).aliveMs)
@@ -116,7 +119,8 @@ struct AgentIndex: Sendable {
                 add(events)
                 guard let name = definition["name"]?.string.map({ Name($0) }) else { return }
                 for name in [name, AgentEvents.unversioned(name)] { add(.label, name.bytes) }
-            case .registered, .heartbeat, .lastSeen:
+            case .registered, .heartbeat, .beating, .lastSeen:
+                if field == .beating { presence.isBeating = true }
                 if field != .lastSeen { presence.aliveMs = max(presence.aliveMs, value.jsonNumber ?? 0) }
                 if field != .registered { seenMs = max(seenMs, value.jsonNumber ?? 0) }
             case .connected: presence.hasConnected = true

@@ -28,7 +28,7 @@ struct ManifestView: JSONView {
     private let profile: Profile, rooms: [Name], focus: Name?
     private var agent: AgentView { profile.agent }
     private var lastSeenMs: UInt64? {
-        let (seenMs, heartbeatMs) = (agent.number(.lastSeen), agent.number(.heartbeat))
+        let (seenMs, heartbeatMs) = (agent.number(.lastSeen), agent.heartbeatMs)
         return seenMs.map { max($0, heartbeatMs ?? 0) } ?? heartbeatMs
     }
 

@@ -14,11 +14,17 @@ package struct AgentView: Sendable {
     package let createdMs: UInt64
     /// When the agent was last changed, in milliseconds since the Unix epoch. Heartbeats do not count.
     let updatedMs: UInt64
+    private let unwrittenHeartbeatMs: UInt64?
     /// Sorted by field, and then by name. A field with a single value has an empty name.
     private let entries: [(field: AgentField, member: Member)]
 
     /// Reads an agent's document; nil if it does not exist.
-    package init?(_ id: Name, _ documents: borrowing DocumentMap) {
+    package init?(_ id: Name, _ tx: borrowing Transaction) {
+        self.init(id, tx.documents, heartbeatMs: tx.agents.heartbeats[id])
+    }
+
+    private init?(_ id: Name, _ documents: borrowing DocumentMap, heartbeatMs: UInt64?) {
+        unwrittenHeartbeatMs = heartbeatMs
         var (updatedMs, entries) = (UInt64(0), [(field: AgentField, member: Member)]())
         entries.reserveCapacity(16)
         let (name, leads) = (DocumentKind.agent.name(id), documents.leads)
@@ -37,7 +43,7 @@ package struct AgentView: Sendable {
 
     /// Reads an agent's document. Throws 404 if the agent is not registered.
     package init(existing id: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        guard let view = AgentView(id, tx.documents) else { throw .unknownAgent(id) }
+        guard let view = AgentView(id, tx) else { throw .unknownAgent(id) }
         self = view
     }
 
@@ -67,7 +73,15 @@ package struct AgentView: Sendable {
     package var status: String { text(.status) ?? Self.defaultStatus }
     /// When the agent was last known to be alive, in milliseconds since the Unix epoch: the latest of its creation, its
     /// last registration and its last heartbeat.
-    package var aliveMs: UInt64 { max(number(.registered) ?? 0, number(.heartbeat) ?? 0, createdMs) }
+    package var aliveMs: UInt64 { max(number(.registered) ?? 0, heartbeatMs ?? 0, createdMs) }
+
+    /// The time of the last heartbeat that this node knows of.
+    var heartbeatMs: UInt64? {
+        // The table may still have one of an earlier agent with this id.
+        [number(.heartbeat), number(.beating), unwrittenHeartbeatMs.flatMap { $0 > createdMs ? $0 : nil }].compactMap(
+            \.self
+        ).max()
+    }
 
     func onlineStatus(_ tx: borrowing Transaction) -> String {
         tx.clients.presence.isOnline(id, now: tx.now) || Agents.isRunByGateway(id, tx) ? "online" : "offline"

@@ -15,7 +15,7 @@ extension Agents {
         .entries(.capability),
         ExportRule(.agent) { document, options, tx in
             let agent = document.filter { !$0.name.hasPrefix(chatPrefix) && !$0.name.hasPrefix(creations.prefix) }
-            let times = [AgentField.registered, .heartbeat, .lastSeen, .updated].map { $0.name() }
+            let times = [AgentField.registered, .heartbeat, .beating, .lastSeen, .updated].map { $0.name() }
             for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)
             }

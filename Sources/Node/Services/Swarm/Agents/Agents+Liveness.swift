@@ -16,10 +16,25 @@ extension Agents {
         guard let view = changes.view else { throw .unknownAgent(agent) }
         let isSilent = tx.nowMs > view.aliveMs + PresenceRecord.heartbeatTimeoutMs && !tx.agents.isPresent(agent)
         let isBack = isSilent || view.status == PresenceRecord.offlineStatus
-        let isDue = tx.nowMs >= (view.number(.heartbeat) ?? 0) + Self.heartbeatIntervalMs
-        if isBack || isDue || changes.hasLostConnection(tx) { changes.noteAlive(in: .heartbeat, tx) }
+        changes.renew(.heartbeat, tx)
         if isBack { changes.set(.status, .string(AgentView.defaultStatus)) }
         return try write(changes, by: caller, &tx)
+    }
+
+    /// Writes the last heartbeat of an agent once it has timed out, and removes `PresenceField.beating`.
+    static func endHeartbeats(of agent: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
+        let (name, beating) = (DocumentKind.agent.name(agent), AgentField.beating.name())
+        guard let (written, value) = tx.documents.write(to: beating, of: name), value != nil,
+            let record = tx.agents.presence(of: agent)
+        else { return .onChange }
+        let endMs = record.aliveMs + PresenceRecord.heartbeatTimeoutMs
+        guard tx.nowMs > endMs else { return NextCheck(atMs: endMs + 1, isLive: false) }
+        let later = NextCheck(atMs: tx.nowMs + PresenceRecord.heartbeatTimeoutMs / 4, isLive: false)
+        guard tx.cluster.coordinator(of: agent.text, preferred: nil) == tx.cluster.me else { return later }
+        guard let lastMs = AgentView(agent, tx)?.heartbeatMs else { return .onChange }
+        let last = DocumentMap.Change.set(
+            field: AgentField.heartbeat.name(), value: JSONValue.number(Int(lastMs)).encoded())
+        return (try? tx.put(name, [last, .expire(field: beating, written: written)])) == nil ? later : .onChange
     }
 
     /// Lists the agents that match a filter, and renders each with `show`. Omits agents that the caller may not read.
@@ -41,7 +56,7 @@ extension Agents {
             return hasStatus && filter.isAlive.map { liveness.isPresent(number) == $0 } ?? true
         }
         return try filter.page.response(of: ids, tx.meter, position: \.self) { id in
-            guard let view = AgentView(id, tx.documents) else { return nil }
+            guard let view = AgentView(id, tx) else { return nil }
             tx.meter.charge(steps: view.steps)
             return try show(self, view, &tx)
         }
@@ -59,15 +74,17 @@ extension Agents {
     /// minutes. An agent that has retired or set its status to `offline` has left on purpose, and is not gone.
     package mutating func measureAgents(into out: inout MetricsWriter, _ tx: borrowing Transaction) {
         if tx.cluster.allows(.read) { index.refresh(tx.documents) }
-        let online = Set(
-            tx.clients.presence.sessions(now: tx.now).compactMap { $0.session.agent.flatMap(index.number) })
         var gone: [(seenMs: UInt64, number: UInt32)] = []
+        let (liveness, presence, now) = (Liveness(index, tx), tx.clients.presence, tx.now)
         index.find([]) { number in
-            if let seenMs = index.seenMs(number), tx.nowMs > seenMs + PresenceRecord.heartbeatTimeoutMs,
-                !online.contains(number),
-                !index.presence(number).isOffline
+            guard let seenMs = index.seenMs(number), tx.nowMs > seenMs + PresenceRecord.heartbeatTimeoutMs else {
+                return true
+            }
+            let (record, id) = liveness.record(number)
+            if !record.isOffline, tx.nowMs > record.aliveMs + PresenceRecord.heartbeatTimeoutMs,
+                !(id.map { presence.isOnline($0, now: now) } ?? false)
             {
-                gone.append((seenMs, number))
+                gone.append((max(seenMs, record.aliveMs), number))
             }
             return true
         }
@@ -90,7 +107,7 @@ extension Agents {
         let best = try tx.with(Tasks.self) { tasks, tx in
             try tx.with(Mailboxes.self) { leastBusy(query, liveness, tasks, &$0, $1) }
         }
-        guard let (id, load) = best, let view = AgentView(id, tx.documents) else {
+        guard let (id, load) = best, let view = AgentView(id, tx) else {
             let having = query.capability.map { " with the capability \($0.shown)" } ?? ""
             throw NodeError.notFound(
                 "no agent\(having) is available; see GET /api/agents, or wait for a heartbeat")

@@ -71,7 +71,7 @@ extension Agents {
     package func deletePrompt(of agent: Name, _ tx: inout Transaction) throws(NodeError) -> HybridTimestamp {
         try tx.check(.act, .agent, agent)
         guard Prompt.exists(agent, tx) else { throw Self.missingPrompt(agent) }
-        guard AgentView(agent, tx.documents)?.text(.type) == Self.promptType else {
+        guard AgentView(agent, tx)?.text(.type) == Self.promptType else {
             return try tx.put(DocumentKind.prompt.name(agent), [.remove])
         }
         return try remove(agent, by: tx.caller, &tx)

@@ -14,7 +14,7 @@ import Tasks
 package struct Agents: Service, ~Copyable {
     package static let declarations = Declarations(
         containerKinds: [.capability, .reputation],
-        reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered", "connected"])],
+        reportedFields: [.agent: .except(["heartbeat", "last_seen", "registered", "connected", "beating"])],
         reports: [Report(AgentIntroduced.topic, on: .agent), Report(AgentStatusUpdated.topic, on: .agent)],
         limits: [
             CountLimit(
@@ -23,7 +23,7 @@ package struct Agents: Service, ~Copyable {
                 "prompt_agents", 10_000, of: [.prompt], remedy: "delete some with DELETE /api/prompt-agents/{agent_id}"),
         ])
 
-    /// The minimum interval between stored heartbeats. Each one is an entry in the log of every node.
+    /// The minimum interval between writes of one sign of life. Each one is an entry in the log of every node.
     package static let heartbeatIntervalMs: UInt64 = 10_000
 
     /// The size limit of an agent's document. Most requests about an agent read all of it.
@@ -32,10 +32,12 @@ package struct Agents: Service, ~Copyable {
     package static let reconcilers = [
         Reconciler<Self>(
             queue: { $1(&$0.reputations) },
-            decide: { try RetiredMark.reconcile($1, in: &$0.reputations, &$3) { _ in true } })
+            decide: { try RetiredMark.reconcile($1, in: &$0.reputations, &$3) { _ in true } }),
+        Reconciler(queue: { $1(&$0.beating) }, decide: { _, agent, _, tx in try endHeartbeats(of: agent, &tx) }),
     ]
 
     private var reputations = ReconcileQueue(.reputation)
+    private var beating = ReconcileQueue(.agent)
     var index = AgentIndex()
     private var marks = ConnectionMarks()
     /// Retired agents whose sessions at this node must be closed.
@@ -134,9 +136,13 @@ package struct Agents: Service, ~Copyable {
         try tx.agents.checkMayWork(for: changes.offered)
         let name = DocumentKind.agent.name(agent)
         if let old = changes.view {
-            guard !list.isEmpty else { return (old, Reply(status: 200)) }
-            try tx.checkSize(of: name, after: list, atMost: Self.maximumBytes, "an agent")
-            let reply = Reply(status: 200, stamp: try tx.put(name, list))
+            guard !list.isEmpty || changes.isHeartbeat else { return (old, Reply(status: 200)) }
+            var reply = Reply(status: 200)
+            if !list.isEmpty {
+                try tx.checkSize(of: name, after: list, atMost: Self.maximumBytes, "an agent")
+                reply.stamp = try tx.put(name, list)
+            }
+            if changes.isHeartbeat { tx.agents.noteHeartbeat(of: agent) }
             let view = try AgentView(existing: agent, tx)
             if !view.status.isSame(as: old.status) {
                 try view.publishStatus(before: old.status, by: caller, &tx)

@@ -56,10 +56,19 @@ extension AgentChanges {
         if hasLostConnection(tx) { set(.connected, .null) }
     }
 
-    /// Like `noteAlive`, but writes nothing if the agent's stored sign of life is recent and still counts.
+    /// Records a sign of life of a registered agent. It writes only a change of the agent's condition: its first heartbeat,
+    /// or the first after a silence or a connection. Until an upgrade is finished, it sets `field` every ten seconds.
     package mutating func renew(_ field: AgentField, _ tx: borrowing Transaction) {
-        guard let view, tx.nowMs >= view.aliveMs + Agents.heartbeatIntervalMs || hasLostConnection(tx) else { return }
-        noteAlive(in: field, tx)
+        guard let view else { return }
+        let lastMs = field == .heartbeat ? view.heartbeatMs ?? 0 : view.aliveMs
+        let isDue = tx.nowMs >= lastMs + Agents.heartbeatIntervalMs || hasLostConnection(tx)
+        guard tx.cluster.hasVersion(Heartbeats.firstVersion) else {
+            if isDue { noteAlive(in: field, tx) }
+            return
+        }
+        // A program often registers several times as it starts.
+        isHeartbeat = isDue || field == .heartbeat
+        if isHeartbeat, view.value(.beating) == nil || hasLostConnection(tx) { noteAlive(in: .beating, tx) }
     }
 
     /// Whether the agent's last sign of life was a connection that has ended.

@@ -32,11 +32,12 @@ import JSON
 /// | `cluster_concurrency` | a number of tasks |
 /// | (`definition`) | the object that an adapter registered: the agent's name, ordered capabilities and events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
+/// | `beating` | the same: since when its heartbeats are not written (`Heartbeats`) |
 /// | `connected` | `true`: it has connected since its last registration or heartbeat (`ConnectionMarks`) |
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
 package enum AgentField: Int, CaseIterable, Sendable {
     case status, type, description, price, clusterConcurrency, definition, registered, heartbeat, lastSeen, updated
-    case connected
+    case connected, beating
     case activity, room, resource, capability, profile, metadata
 
     /// The field's name, or its prefix including the trailing slash.
@@ -51,6 +52,7 @@ package enum AgentField: Int, CaseIterable, Sendable {
         case .registered: PresenceField.registered
         case .heartbeat: PresenceField.heartbeat
         case .connected: PresenceField.connected
+        case .beating: PresenceField.beating
         case .lastSeen: "last_seen"
         case .updated: "updated"
         case .activity: "activity/"
@@ -70,7 +72,12 @@ package enum AgentField: Int, CaseIterable, Sendable {
     var hasMembers: Bool { word.utf8Start[prefixBytes - 1] == UInt8(ascii: "/") }
 
     /// Whether the field only records that the agent was alive, and is no part of its manifest.
-    var isSignOfLife: Bool { self == .registered || self == .heartbeat || self == .lastSeen || self == .connected }
+    var isSignOfLife: Bool {
+        switch self {
+        case .registered, .heartbeat, .lastSeen, .connected, .beating: true
+        default: false
+        }
+    }
 
     /// The name of the document field, or of the field for one element.
     func name(_ member: Name = "") -> String { word.description + member.text }
@@ -106,10 +113,12 @@ package struct AgentChanges {
     private var list: [DocumentMap.Change] = []
     /// The capabilities and resources that the request offers, whether or not they are stored already.
     private(set) var offered: [Name] = []
+    /// Whether the request counts as a heartbeat that is not written.
+    var isHeartbeat = false
 
     package init(of agent: Name, _ tx: borrowing Transaction) {
         self.agent = agent
-        view = AgentView(agent, tx.documents)
+        view = AgentView(agent, tx)
     }
 
     /// Returns the accumulated changes, which are empty if the document is already up to date.

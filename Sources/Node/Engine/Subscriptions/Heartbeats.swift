@@ -1,0 +1,90 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The time of each agent's latest heartbeat, at any node (docs/reference/agents.md).
+///
+/// Like `Presence`, this is soft state. A node sends the heartbeats that it takes to its peers, and the whole table over each
+/// new link. The table merges by maximum. Only the beginning and the end of an agent's heartbeats are written to the log
+/// (`PresenceField.beating`). From these, a node that starts without peers knows who may have sent one just before.
+///
+/// A frame is `completeSinceMs`, a count, and for each heartbeat the agent's name and the time. Numbers are varints.
+package struct Heartbeats: Sendable {
+    /// Nodes of an earlier release read heartbeats only from the log.
+    package static let firstVersion: UInt8 = 12
+    /// For each of the two generations. It is the default limit of agents.
+    private static let maximumCount = 1_000_000
+    private static let perFrame = 1_000
+    /// How long a heartbeat is kept at least. Its end has normally been written after half of this.
+    private static let generationMs = 2 * PresenceRecord.heartbeatTimeoutMs
+
+    /// Times are in milliseconds since the Unix epoch. `recent` becomes `older` at `rotateAtMs`, which drops that table.
+    private var recent: [Name: UInt64] = [:], older: [Name: UInt64] = [:]
+    private var rotateAtMs: UInt64 = 0
+    /// Heartbeats before this time may be missing: the earliest start of this node and of the peers that it has heard from.
+    private(set) var completeSinceMs: UInt64
+    private var unsent: [(agent: Name, atMs: UInt64)] = []
+
+    init(startedMs: UInt64) { completeSinceMs = startedMs }
+
+    package subscript(agent: Name) -> UInt64? { recent[agent] ?? older[agent] }
+
+    /// An upper bound for the number of agents.
+    package var count: Int { recent.count + older.count }
+    package var agents: some Sequence<Name> { [recent.keys, older.keys].joined() }
+    var hasUnsent: Bool { !unsent.isEmpty }
+
+    /// Records a heartbeat that this node has taken.
+    mutating func add(_ agent: Name, nowMs: UInt64) {
+        merge(agent, atMs: nowMs, nowMs: nowMs)
+        unsent.append((agent, nowMs))
+    }
+
+    private mutating func merge(_ agent: Name, atMs: UInt64, nowMs: UInt64) {
+        if nowMs >= rotateAtMs { (older, recent, rotateAtMs) = (recent, [:], nowMs + Self.generationMs) }
+        guard atMs > self[agent] ?? 0, atMs + Self.generationMs > nowMs else { return }
+        if recent.count < Self.maximumCount || recent[agent] != nil { recent[agent] = atMs }
+    }
+
+    // MARK: - Peers
+
+    /// The frames with the heartbeats that this node has taken since the last call.
+    mutating func takeUnsent() -> [[UInt8]] { frames(exchange(&unsent, with: [])) }
+
+    /// The frames for a peer that has just been linked.
+    func whole() -> [[UInt8]] { frames(older.merging(recent) { $1 }.sorted { $0.key < $1.key }.map { ($0, $1) }) }
+
+    /// Only the last frame has this node's `completeSinceMs`, because the receiver's table is not complete before.
+    private func frames(_ heartbeats: [(agent: Name, atMs: UInt64)]) -> [[UInt8]] {
+        stride(from: 0, to: max(1, heartbeats.count), by: Self.perFrame).map { start in
+            let part = heartbeats[start...].prefix(Self.perFrame)
+            var out: [UInt8] = []
+            out.append(varint: part.endIndex == heartbeats.endIndex ? completeSinceMs : .max)
+            out.append(varint: UInt64(part.count))
+            for (agent, atMs) in part {
+                out.append(varint: UInt64(agent.text.utf8.count))
+                out += agent.text.utf8
+                out.append(varint: atMs)
+            }
+            return out
+        }
+    }
+
+    mutating func receive(_ bytes: RawSpan, nowMs: UInt64) throws(DecodeError) {
+        var cursor = ByteCursor(bytes)
+        let sinceMs = try cursor.varint(bytes)
+        for _ in 0..<(try cursor.count(bytes, limit: Self.perFrame)) {
+            let agent = Name(try cursor.text(bytes, limit: 64 << 10))
+            // A time from a clock that runs ahead would keep the agent present for too long.
+            merge(agent, atMs: min(try cursor.varint(bytes), nowMs + PresenceRecord.heartbeatTimeoutMs), nowMs: nowMs)
+        }
+        completeSinceMs = min(completeSinceMs, sinceMs)
+    }
+}
+
+extension AgentDirectory {
+    package var heartbeats: Heartbeats { _read { yield engine.heartbeats } }
+
+    /// Records a heartbeat here and at the peers, without a write.
+    package func noteHeartbeat(of agent: Name) { engine.heartbeats.add(agent, nowMs: engine.nowMs(reaction)) }
+}
