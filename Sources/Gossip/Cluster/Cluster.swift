@@ -426,7 +426,8 @@ package struct Cluster: Sendable {
                 replication.noteProgress(link, now: now)
                 effects.append(.state(link, type, cursor.offset..<cursor.end))
             case .presence, .groups, .forward, .handover, .view, .creditShares, .subjects, .lease, .history,
-                .budgetShares, .search, .blobCopies, .idReservation, .readBarrier, .journalCopies, .heartbeats, .pace:
+                .budgetShares, .search, .blobCopies, .idReservation, .readBarrier, .journalCopies, .heartbeats, .pace,
+                .topicInterests, .liveEvent:
                 effects.append(.frame(peer, type, cursor.offset..<cursor.end))
             case .reservedPrune, .reservedAnswers, .reservedPurpose, .reservedNoticeCounts: break
             }

@@ -75,6 +75,10 @@ extension Frame {
         case heartbeats = 44
         /// The sender's clock, and how late its peers' frames reach it (`Pace`).
         case pace = 45
+        /// The topic patterns to which the sender has subscribers (`TopicInterests`).
+        case topicInterests = 46
+        /// An event that is not stored (`LiveTopics`).
+        case liveEvent = 47
 
         // MARK: Sent only by release 0.3.0
 

@@ -90,6 +90,8 @@ package enum Occurrence: Sendable {
     case consumersChanged
     /// This node has caught up with its peers and can serve again.
     case caughtUp
+    /// The JSON of an event on a live topic, while some service follows bus events. `isOwn` if this node has accepted it.
+    indirect case liveEvent([UInt8], id: UUID, isOwn: Bool)
     /// This node has merged a snapshot, whose events no subscriber receives.
     case eventsSkipped
     /// A frame of a type that the engine does not handle. It is addressed to the local instance of the sending service.

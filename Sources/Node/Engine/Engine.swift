@@ -41,6 +41,7 @@ package struct Engine: ~Copyable, Sendable {
     /// The clients that are connected anywhere in the cluster.
     var presence: Presence
     var heartbeats: Heartbeats
+    var live = LiveTopics()
     package var counters = Counters()
     var departure = Departure.staying
     /// The optional schemas of bus events, by topic and type as canonical JSON text.
@@ -259,6 +260,7 @@ package struct Engine: ~Copyable, Sendable {
     /// `wake` is the deadline of the services.
     package mutating func finish(_ wake: Instant?, _ reaction: inout Reaction) {
         if presence.hasDelta || heartbeats.hasUnsent { sendPresence(&reaction) }
+        if sessions.topicInterests.hasChanges || !live.uninformedPeers.isEmpty { sendInterests(&reaction) }
         if !clusterEffects.isEmpty { flushCluster(RawSpan(), &reaction) }
         // Compute the minimum without allocating an array of deadlines, because this runs after every input.
         var due = wakes.cluster

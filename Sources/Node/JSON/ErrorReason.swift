@@ -20,4 +20,6 @@ package enum ErrorReason: String, CaseIterable, Sendable {
     case ownerShareExceeded = "owner_share_exceeded"
     /// The request alone has more bytes than the caller may send in one period, so no retry can succeed.
     case largerThanRateLimit = "larger_than_rate_limit"
+    /// The request needs stored events, and their topic is live.
+    case topicIsLive = "topic_is_live"
 }

@@ -551,6 +551,7 @@ package struct NodeCore: ~Copyable, Sendable {
             try services.admit(
                 credential, request, bodyBytes: stage.hasWaited ? nil : bytes.byteCount, &engine, reaction)
             goal = try engine.goal(of: ack)
+            engine.currentRequest.ackLevel = ack
             if traits.needsState, !isWrite || !engine.allows(.read) { try engine.checkReadable() }
             if traits.isList, stage != .afterBacklog, let round = services.backlog(for: request) {
                 try addEarlyList(id, round: round)

@@ -11,7 +11,6 @@ struct ServeCommand: Command, Equatable {
     var http = [HostPort(host: "127.0.0.1", port: 5000)]
     var nats: [HostPort] = []
     var channels: [HostPort] = []
-    var natsPassed: [String] = []
     var gossip = HostPort(host: "127.0.0.1", port: 7946)
     var advertise: HostPort?
     /// The address advertised to clients, such as that of a proxy; empty for the first of `http`.
@@ -95,9 +94,6 @@ struct ServeCommand: Command, Equatable {
             .value("name", "NAME", \.name, "Display name of the node", default: "this host's name", Read.name),
             .list("http", "HOST:PORT", \.http, "Listen address for clients", default: "127.0.0.1:5000", Read.hostPort),
             .list("nats", "HOST:PORT", \.nats, "Listen address for NATS clients, usually port 4222", Read.hostPort),
-            .list(
-                "nats-pass", "SUBJECT,…", \.natsPassed, "NATS subjects like log.> that are not stored",
-                subject),
             .list(
                 "channels", "HOST:PORT", \.channels, "Listen address for Aethermind's dashboard",
                 Read.hostPort),
@@ -239,13 +235,6 @@ struct ServeCommand: Command, Equatable {
             maxSkewMs: maxSkewMs)
     }
 
-    private static func subject(_ text: String) throws(BadValue) -> String {
-        guard AddressPattern(Array(text.utf8)) != nil else {
-            throw BadValue(expected: "dot-separated segments; * matches one segment, and a final > the rest")
-        }
-        return text
-    }
-
     func check() throws(UsageError) {
         if let twice = http.indices.first(where: { http[$0].port != 0 && http[..<$0].contains(http[$0]) }) {
             throw Self.usageError("--http: \(http[twice]) is given twice")
@@ -259,7 +248,6 @@ struct ServeCommand: Command, Equatable {
         if webTokens.file.isEmpty, webTokens != Self().webTokens {
             throw Self.usageError("--jwt-issuer and --jwt-audience apply to the tokens of --jwks; name that file")
         }
-        if nats.isEmpty, !natsPassed.isEmpty { throw Self.usageError("--nats-pass applies to --nats; add that flag") }
         if lan, data.isEmpty {
             throw Self.usageError("--lan keeps the cluster's key in the data directory; name one with --data")
         }

@@ -336,7 +336,6 @@ final class Shell {
             // Prefer to advertise an address that other machines can reach.
             if pubSubAddress.isEmpty || !place.isLoopback { pubSubAddress = Self.advertised(address, options) }
         }
-        clients.nats.settings.passed = options.natsPassed.compactMap { AddressPattern(Array($0.utf8)) }
         clients.nats.settings.name = options.name
         clients.nats.settings.address = HostPort(pubSubAddress)
         clients.publicURL = options.publicURL

@@ -36,6 +36,7 @@ extension Occurrence {
         /// Events are evicted or deleted, or the archive has a result.
         case history
         case blobs
+        case liveEvents
     }
 
     /// The services that get an occurrence.
@@ -56,6 +57,7 @@ extension Occurrence {
         case .blobs: .group(.blobs)
         case .stored(let kind, _): .document(kind)
         case .frame(let type, _, _): .frame(type)
+        case .liveEvent: .group(.liveEvents)
         case .eventsSkipped: .everyone
         case .linked, .unlinked, .membersChanged, .keysChanged, .upgraded, .caughtUp, .leaving, .stopping: .everyone
         }

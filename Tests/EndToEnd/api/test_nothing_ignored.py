@@ -90,7 +90,7 @@ def test_headers_are_checked_where_they_would_have_no_effect(node):
 
 
 @pytest.mark.parametrize("line", [
-    "serve --client-ca /nowhere", "serve --jwt-issuer x", "serve --jwt-audience x", "serve --nats-pass a.>",
+    "serve --client-ca /nowhere", "serve --jwt-issuer x", "serve --jwt-audience x",
     "serve --key-optional",
 ])
 def test_a_flag_without_an_effect_is_refused(line):

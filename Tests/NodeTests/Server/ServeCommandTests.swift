@@ -55,7 +55,6 @@ struct ServeCommandTests {
         ),
         ("nats", "127.0.0.1:4222", { $0.nats = [HostPort(host: "127.0.0.1", port: 4222)] }),
         ("channels", "127.0.0.1:3001", { $0.channels = [HostPort(host: "127.0.0.1", port: 3001)] }),
-        ("nats-pass", "log.>,noise", { $0.natsPassed = ["log.>", "noise"] }),
         ("gossip", "127.0.0.7:0", { $0.gossip = HostPort(host: "127.0.0.7", port: 0) }),
         ("public-url", "https://hypha.example/", { $0.publicURL = "https://hypha.example" }),
         ("otlp-endpoint", "http://localhost:4318", { $0.otlpEndpoint = "http://localhost:4318" }),
@@ -108,7 +107,7 @@ struct ServeCommandTests {
         for row in Self.rows {
             // These flags are refused without their counterparts.
             let counterparts = [
-                "nats-pass": "nats", "jwt-issuer": "jwks", "jwt-audience": "jwks", "history-bytes": "data",
+                "jwt-issuer": "jwks", "jwt-audience": "jwks", "history-bytes": "data",
             ]
             let other = Self.rows.first { $0.flag == counterparts[row.flag] }
             let base = other.map { ["--\($0.flag)", $0.text] } ?? []
@@ -201,7 +200,7 @@ struct ServeCommandTests {
         (["--log", "x"], [:], "", "--log is not a flag of hypha serve; did you mean --log-bytes?"),
         (
             ["--exit"], [:], "",
-            "--exit is not a flag of hypha serve; the flags are --name --http --nats --nats-pass --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
+            "--exit is not a flag of hypha serve; the flags are --name --http --nats --channels --gossip --advertise --public-url --otlp-endpoint --host --origin --insecure --lan --key-file --replace-keys --key-optional --anonymous --network-anonymous --tls-cert --tls-key --client-ca --jwks --jwt-issuer --jwt-audience --discover --join --profile --config --data --accept-loss --safe-mode --cluster --cluster-size --decay --max-skew --log-bytes --history-bytes --blob-size --blob-bytes --blob-grace --log-events --documents-bytes --limit --log-age --forget-after --keep-finished --mailbox-size --mailbox-history --clock-wait --ack-timeout --log-file --log-format --log-level"
         ),
         (["now"], [:], "", "unexpected argument 'now'; every setting is a flag, for example --name NAME"),
         (["--", "x"], [:], "", "unexpected arguments after '--': x"),
@@ -268,7 +267,7 @@ struct ServeCommandTests {
         (["--config", "f"], [:], "nmae = x", "f:1: unknown key 'nmae'; did you mean 'name'?"),
         (
             ["--config", "f"], [:], "config = g",
-            "f:1: unknown key 'config'; the keys are name, http, nats, nats-pass, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, decay, max-skew, log-bytes, history-bytes, blob-size, blob-bytes, blob-grace, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
+            "f:1: unknown key 'config'; the keys are name, http, nats, channels, gossip, advertise, public-url, otlp-endpoint, host, origin, insecure, lan, key-file, key-optional, anonymous, network-anonymous, tls-cert, tls-key, client-ca, jwks, jwt-issuer, jwt-audience, discover, join, profile, data, safe-mode, cluster, cluster-size, decay, max-skew, log-bytes, history-bytes, blob-size, blob-bytes, blob-grace, log-events, documents-bytes, limit, log-age, forget-after, keep-finished, mailbox-size, mailbox-history, clock-wait, ack-timeout, log-file, log-format, log-level"
         ),
         (
             ["--config", "f"], [:], "# a\ndecay = much",

@@ -34,7 +34,7 @@ extension ErrorReason {
         case .turnRequired: "call chat_take_turn first"
         case .turnEnded: "call chat_take_turn again"
         case .chatExists, .chatClosed, .tokenMissing, .grantMissing, .upgradeUnfinished, .ownerShareExceeded,
-            .largerThanRateLimit:
+            .largerThanRateLimit, .topicIsLive:
             nil
         }
     }

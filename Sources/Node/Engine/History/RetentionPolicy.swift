@@ -10,6 +10,8 @@ package struct RetentionPolicy: JSONRecord, Equatable {
     package var maxBytes: Int?
     package var untilAcknowledged = false
     package var whenFull = WhenFull.refuse
+    /// Omitted unless it is true, because an earlier release could not read the field.
+    private var isMarkedLive: Bool?
 
     package static let fields: [JSONField<Self>] = [
         .field("max_age_ms", \.maxAgeMs, .optional(.integer(1_000...1 << 46)), "Older events are deleted."),
@@ -22,11 +24,29 @@ package struct RetentionPolicy: JSONRecord, Equatable {
         .field(
             "when_full", \.whenFull, .choice,
             "Whether to refuse new events or to drop the oldest when pending events reach a limit."),
+        .ifSet(
+            "live", \.isMarkedLive, JSONType<Bool>.bool,
+            "Deliver the events only to current subscribers, at most once, and do not store them."),
     ]
 
     package init() {}
 
     init(days: UInt64) { maxAgeMs = days * 86_400_000 }
+
+    static var live: RetentionPolicy {
+        var policy = RetentionPolicy()
+        policy.isMarkedLive = true
+        return policy
+    }
+
+    package var isLive: Bool { isMarkedLive == true }
+
+    /// The form in which it is stored.
+    package var normalized: RetentionPolicy {
+        var policy = self
+        policy.isMarkedLive = isLive ? true : nil
+        return policy
+    }
 
     package var hasLimits: Bool { maxAgeMs != nil || maxBytes != nil || untilAcknowledged }
 }

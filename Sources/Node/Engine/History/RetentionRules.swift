@@ -78,6 +78,8 @@ package struct RetentionRules: Sendable {
     private(set) var erased: [UUID: UInt64] = [:]
     /// The highest hybrid time of a purge or erasure; zero if there is none.
     private(set) var lastDeletion: UInt64 = 0
+    /// Whether any policy is live.
+    private(set) var hasLiveTopics = false
     /// Increases when `all` changes.
     package private(set) var policyVersion = 0
     /// Increases with every change.
@@ -94,6 +96,17 @@ package struct RetentionRules: Sendable {
                 topic: $0.topic, pattern: $0.pattern, policy: RetentionPolicy(), isStored: $0.isStored,
                 isProtected: $0.isProtected)
         }
+        return rules
+    }
+
+    /// The rules as they would be with a live policy for a pattern.
+    package func makingLive(_ topic: Name) -> RetentionRules {
+        guard let pattern = TopicPattern(topic) else { return self }
+        var rules = self
+        rules.all.removeAll { $0.topic == topic }
+        rules.all.append(Rule(topic: topic, pattern: pattern, policy: .live, isStored: true, isProtected: false))
+        rules.all.sort { $0.pattern.isMoreSpecific(than: $1.pattern) }
+        rules.hasLiveTopics = true
         return rules
     }
 
@@ -122,6 +135,7 @@ package struct RetentionRules: Sendable {
         if rules != all { policyVersion += 1 }
         if rules != all || purges != purged || erasures != erased { version += 1 }
         (all, purged, erased) = (rules, purges, erasures)
+        hasLiveTopics = rules.contains(where: \.policy.isLive)
         lastDeletion = max(purges.map(\.time).max() ?? 0, erasures.values.max() ?? 0)
     }
 
@@ -129,6 +143,19 @@ package struct RetentionRules: Sendable {
     package func index(_ kind: EventKind, _ address: RawSpan) -> Int {
         for at in all.indices where all[at].pattern.matches(kind, address) { return at }
         return all.count - 1
+    }
+
+    /// Whether a client's events on a topic enter no log (`LiveTopics`).
+    func isLive(_ topic: RawSpan) -> Bool { all[index(.bus, topic)].policy.isLive }
+
+    /// Whether that holds for every topic that matches a pattern.
+    package func isLive(all pattern: AddressPattern) -> Bool {
+        guard hasLiveTopics, pattern.segments.first != .text(Array("hypha".utf8)) else { return false }
+        for rule in all where !rule.pattern.isSystem && rule.pattern.pattern.overlaps(pattern) {
+            guard rule.policy.isLive else { return false }
+            if rule.pattern.pattern.covers(pattern) { return true }
+        }
+        return false
     }
 
     /// The hybrid time up to which the events at an address are purged; zero if none is.

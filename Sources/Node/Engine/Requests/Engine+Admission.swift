@@ -271,6 +271,8 @@ extension Engine {
         unmet.finish(&reply, from: start, &reaction.bytes)
         reaction.effects.append(.reply(id, reply, body: body))
         guard let goal else { return }
+        // A request whose events are all live has nothing to wait for.
+        if written == nil, exchange(&currentRequest.hasLiveEvent, with: false), acks.repeats.isEmpty { return }
         var entries = reading.vector
         if let written {
             entries = VersionVector()

@@ -16,17 +16,25 @@ package struct RequestState: Sendable {
     var blobKeeper: Owner?
     /// The text of the trace context that new events keep (`EventWriter.keep`).
     var traceparent: [UInt8]?
+    /// The level that the request has asked for.
+    package var ackLevel = AckLevel.local
+    var liveEvents = LiveEventRule.refused
+    var hasLiveEvent = false
     /// Set during `Transaction.observingWrites`.
     var observedWrites: ObservedWrites?
     /// When the request has arrived, if it has then waited for blobs. Earlier searches for them do not count.
     package var heldSince: Instant?
 
-    /// Discards the blobs of earlier work.
-    @inline(__always) package mutating func beginWrite() { if !blobs.isEmpty { blobs = [] } }
+    /// Discards what earlier work has noted.
+    @inline(__always) package mutating func beginWrite() {
+        if !blobs.isEmpty { blobs = [] }
+        hasLiveEvent = false
+    }
 
     func checkInvariants() {
         precondition(caller.rights === Caller.nobody.rights, "a caller has outlived its request")
         precondition(!isHandlingClient, "a request is still being handled")
+        precondition(liveEvents == .refused, "a request may still publish on live topics")
         precondition(traceparent == nil, "a trace context has outlived its request")
     }
 }

@@ -16,6 +16,10 @@ extension Engine {
         writeWaits(into: &out)
         sessions.writeMetrics(counters, into: &out)
         presence.writeMetrics(into: &out)
+        live.writeMetrics(into: &out)
+        out.gauge(
+            "lag_milliseconds", "How long the frames of the worst link wait before this node reads them.",
+            Int(pace.lagMs))
         // State.
         writeEvents(into: &out)
         signals.writeMetrics(foldedOperations: counters.foldedOperations, into: &out)

@@ -2,7 +2,7 @@ import CRDT
 import Gossip
 import JSON
 
-/// Live delivery of events from the log to subscribers.
+/// Delivery of new events to subscribers.
 extension Engine {
     /// Sends a newly applied event to the matching subscribers. Events of private kinds are delivered by services.
     mutating func deliver(_ event: EventView, _ json: RawSpan, at position: Int, _ reaction: inout Reaction) {
@@ -23,14 +23,59 @@ extension Engine {
         fanOut.channels = channels
     }
 
+    /// Delivers an event of a live topic that this node has accepted, and sends it to the peers that have a subscriber.
+    mutating func pass(live event: EventView, _ json: RawSpan, mayRepeat: Bool, _ reaction: inout Reaction) {
+        live.counters.accepted += 1
+        // Only a client that has chosen the id can send the event again.
+        guard !mayRepeat || live.isFirstCopy(EventKey(event, json)) else { return }
+        deliver(live: event, json, isOwn: true, &reaction)
+        var peers: [ReplicaID] = []
+        let steps = live.interests.peers(for: json.extracting(event.address), into: &peers)
+        meter.charge(steps: steps, bytes: json.byteCount * (1 + peers.count))
+        let number = live.nextNumber()
+        for peer in peers {
+            let isSent =
+                cluster.unsentBytes(to: peer) < LiveTopics.maximumUnsentBytes
+                && send(.liveEvent, to: peer, &reaction) { out in
+                    out.append(varint: number)
+                    out.append(copying: json)
+                }
+            if isSent { live.counters.sent += 1 } else { live.counters.dropped += 1 }
+        }
+    }
+
+    mutating func receive(liveEvent bytes: RawSpan, from peer: ReplicaID, _ reaction: inout Reaction)
+        throws(DecodeError)
+    {
+        var cursor = ByteCursor(bytes)
+        let number = try cursor.varint(bytes)
+        let json = bytes.extracting(last: cursor.remaining)
+        guard let event = EventView(json), event.kind == .bus else { throw .badValue(field: "event") }
+        live.counters.received += 1
+        guard live.isInOrder(number, from: peer), live.isFirstCopy(EventKey(event, json)) else { return }
+        deliver(live: event, json, isOwn: false, &reaction)
+    }
+
+    /// Its frames have the cursor of the last stored event that the channels have got.
+    private mutating func deliver(live event: EventView, _ json: RawSpan, isOwn: Bool, _ reaction: inout Reaction) {
+        if notifications.followed.contains(.bus) { note(.liveEvent(json.array, id: event.id, isOwn: isOwn)) }
+        var channels: [ChannelID] = []
+        let (steps, isReview) = findChannels(for: event, json, at: nil, into: &channels)
+        guard !channels.isEmpty, !isReview else { return }
+        guard fanOut.admitLiveEvent(bytes: json.byteCount, channels: channels.count, matchingSteps: steps) else {
+            return live.counters.dropped += channels.count
+        }
+        broadcast(json, at: (fanOut.stoppedAt ?? index.end) - 1, on: channels, &reaction)
+    }
+
     /// Finds the channels that match an event and may read it, and returns the cost in steps. Within a mutating method,
     /// the compiler would copy `sessions` and `index` for each event.
     ///
     /// For a `ChatReview`, it finds all channels that match, because the sessions of one channel act as different agents.
     @inline(never) private func findChannels(
-        for event: EventView, _ json: RawSpan, at position: Int, into channels: inout [ChannelID]
+        for event: EventView, _ json: RawSpan, at position: Int?, into channels: inout [ChannelID]
     ) -> (steps: Int, isReview: Bool) {
-        guard !index.isDeleted(position) else { return (0, false) }
+        if let position, index.isDeleted(position) { return (0, false) }
         var steps = sessions.channels(for: event, json, into: &channels)
         if !channels.isEmpty, event.isChatReview(json) { return (steps + sessions.count / 16, true) }
         guard sessions.restrictedChannels > 0 else { return (steps, false) }
@@ -51,7 +96,7 @@ extension Engine {
             let frame = frames.frame(
                 of: json, form, wantsCursors: wantsCursors, cursor: cursorText(through: position), into: &reaction.bytes
             )
-            reaction.effects.append(.broadcast(channel, frame, mark: UInt64(position) + 1))
+            reaction.effects.append(.broadcast(channel, frame, mark: UInt64(position + 1)))
         }
         counters.delivered += channels.count
     }

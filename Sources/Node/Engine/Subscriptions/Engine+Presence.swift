@@ -16,6 +16,8 @@ extension Engine {
         notifications.occurrences.append(.membersChanged)
         let members = cluster.membership
         presence.follow(now: reaction.now) { members.member($0)?.isPresent ?? false }
+        let linked = cluster.mesh.linkedPeers
+        live.keepSenders { members.member($0) != nil || linked.contains($0) }
     }
 
     /// Sends the peers the changes to this node's sessions, and the heartbeats that it has taken.
@@ -23,5 +25,17 @@ extension Engine {
         for body in presence.takeDelta() { broadcast(.presence, body, &reaction) }
         guard heartbeats.hasUnsent else { return }
         for body in heartbeats.takeUnsent() { broadcast(.heartbeats, body, &reaction) }
+    }
+
+    /// Sends the peers the changes to the topic patterns of this node's subscribers, and all patterns to new peers.
+    mutating func sendInterests(_ reaction: inout Reaction) {
+        let changes = sessions.topicInterests.hasChanges ? sessions.topicInterests.takeChanges() : []
+        guard cluster.version.active >= LiveTopics.firstVersion else { return }
+        for body in changes { broadcast(.topicInterests, body, &reaction) }
+        guard !live.uninformedPeers.isEmpty else { return }
+        let whole = sessions.topicInterests.whole()
+        for peer in exchange(&live.uninformedPeers, with: []).sorted() {
+            for body in whole { send(.topicInterests, to: peer, &reaction) { $0 += body } }
+        }
     }
 }

@@ -24,10 +24,20 @@ struct FanOut: Sendable {
     /// Counts the work of matching an event and of sending it on some channels. Returns false if that exceeds the limit
     /// of this input; the subscribers will then read the event from the log.
     mutating func admit(eventAt position: Int, bytes: Int, channels: Int, matchingSteps: Int) -> Bool {
-        // The publisher's request is charged for the first copy of the event, so only further copies count here.
-        steps += matchingSteps + max(0, channels - 1) * (2 + bytes / Meter.bytesPerStep / 4)
+        steps += matchingSteps + Self.steps(toCopy: bytes, to: channels)
         if steps > Self.stepsPerInput { stoppedAt = stoppedAt ?? position }
         return stoppedAt == nil
+    }
+
+    /// The same for an event of a live topic. It is lost if the result is false, so it gets a higher limit.
+    mutating func admitLiveEvent(bytes: Int, channels: Int, matchingSteps: Int) -> Bool {
+        steps += matchingSteps + Self.steps(toCopy: bytes, to: channels)
+        return steps <= 2 * Self.stepsPerInput
+    }
+
+    /// The publisher's request is charged for the first copy of an event, so only further copies count here.
+    private static func steps(toCopy bytes: Int, to channels: Int) -> Int {
+        max(0, channels - 1) * (2 + bytes / Meter.bytesPerStep / 4)
     }
 
     /// Renews the budget at the end of an input. Returns the position at which delivery has stopped, if it has.

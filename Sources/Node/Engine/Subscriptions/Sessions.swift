@@ -62,6 +62,8 @@ package struct Sessions: Sendable {
     private var freeChannels: [UInt32] = []
     private var numbers: [Subscription: ChannelID] = [:]
     private var index = FilterIndex<ChannelID>()
+    /// The topic patterns of the channels, and of the subscribers that services serve.
+    var topicInterests = TopicInterests.Own()
     /// Sessions that are replaying missed events.
     package private(set) var resuming: Set<SessionID> = []
     /// The resuming sessions that are ready for more events, in the order in which they are served. The queue may also
@@ -320,7 +322,10 @@ package struct Sessions: Sendable {
         channels[Int(number)] = Channel(subscription: subscription)
         let id = ChannelID(number)
         numbers[subscription] = id
-        for filter in subscription.filters { index.insert(filter, id) }
+        for filter in subscription.filters {
+            index.insert(filter, id)
+            topicInterests.add(filter, times: 1)
+        }
         if subscription.wantsCursors { cursorChannels.insert(id) }
         if subscription.grants != nil { restrictedChannels += 1 }
         if let agent = subscription.agent { chatChannels[agent, default: []].insert(id) }
@@ -334,7 +339,10 @@ package struct Sessions: Sendable {
         channels[Int(channel.rawValue)] = nil
         freeChannels.append(channel.rawValue)
         numbers[left.subscription] = nil
-        for filter in left.subscription.filters.reversed() { index.remove(filter, channel) }
+        for filter in left.subscription.filters.reversed() {
+            index.remove(filter, channel)
+            topicInterests.add(filter, times: -1)
+        }
         cursorChannels.remove(channel)
         if left.subscription.grants != nil { restrictedChannels -= 1 }
         if let agent = left.subscription.agent {

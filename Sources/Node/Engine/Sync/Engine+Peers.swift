@@ -15,6 +15,7 @@ extension Engine {
             for body in heartbeats.whole() { send(.heartbeats, to: peer, &reaction) { $0 += body } }
         }
         pace.forget(peer)
+        live.linked(peer, nonce: nonce)
         requestLease(from: peer, &reaction)
         restartCopying(linkedTo: peer)
         noteArchive(of: peer)
@@ -26,6 +27,7 @@ extension Engine {
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
         handover.unlinked(peer)
+        live.unlinked(peer)
         pace.forget(peer)
         history.archive?.copying.unlinked(peer)
         notifications.occurrences.append(.unlinked(peer))
@@ -42,6 +44,8 @@ extension Engine {
                 try presence.receiveUpdate(peer, bytes, now: reaction.now)
             case .heartbeats: try heartbeats.receive(bytes, nowMs: nowMs(reaction))
             case .pace: try pace.receive(bytes, from: peer, now: reaction.now)
+            case .topicInterests: try live.interests.receive(bytes, from: peer)
+            case .liveEvent: try receive(liveEvent: bytes, from: peer, &reaction)
             case .lease: try receiveLease(bytes, from: peer, &reaction)
             case .handover: try receiveHandover(bytes, from: peer, now: reaction.now)
             case .history: try receiveHistory(bytes, from: peer, &reaction)
@@ -55,6 +59,8 @@ extension Engine {
                 case .presence: "session list"
                 case .heartbeats: "list of heartbeats"
                 case .pace: "timing"
+                case .topicInterests: "list of topics"
+                case .liveEvent: "live event"
                 case .history: "history"
                 case .handover: "handover"
                 case .search: "search"

@@ -14,18 +14,29 @@ package struct EventWriter: ~Copyable, EngineView {
     /// the handler returns.
     package func keep(_ header: String?) { engine.currentRequest.traceparent = header.flatMap(TraceContext.normalized) }
 
+    /// Lets the events that are accepted from now on be live. Call `endLiveEvents` before the handler returns.
+    ///
+    /// - Parameter waivingAck: Whether the request's acknowledgement level applies only to its stored events.
+    package func beginLiveEvents(waivingAck: Bool) {
+        engine.currentRequest.liveEvents = LiveEventRule(ack: waivingAck ? .local : engine.currentRequest.ackLevel)
+    }
+
+    package func endLiveEvents() { engine.currentRequest.liveEvents = .refused }
+
     /// Accepts one SEMP or bus event.
     @discardableResult package mutating func accept(_ json: RawSpan) throws(NodeError) -> AcceptedEvent {
         try engine.accept(json, &reaction)
     }
 
-    /// Accepts an event that an adapter has written. The core has not seen it, so this also checks its references to blobs.
+    /// Publishes an event that an adapter has written, also on a live topic. The core has not seen it, so this also checks its references to blobs.
     package mutating func accept(written event: borrowing BusEventText) throws(NodeError) -> AcceptedEvent {
         let text = event.bytes
         let json = text.span.bytes
         try checkReferences(in: json)
         try engine.checkWritable()
-        return try engine.accept(draft: try engine.busDraft(event.fields, json), json, &reaction)
+        engine.currentRequest.liveEvents = .allowed
+        defer { endLiveEvents() }
+        return try engine.accept(bus: try engine.busDraft(event.fields, json), json, &reaction)
     }
 
     /// Accepts one SEMP or bus event.
@@ -73,6 +84,8 @@ package struct EventWriter: ~Copyable, EngineView {
     ) throws(NodeError) {
         let goal = try engine.goal(of: level)
         try engine.checkWritable()
+        engine.currentRequest.liveEvents = LiveEventRule(ack: level)
+        defer { endLiveEvents() }
         let accepted = try engine.accept(fields, message, &reaction)
         engine.confirmPublished(session, ref: ref, accepted, goal, &reaction)
     }

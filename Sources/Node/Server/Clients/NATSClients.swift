@@ -29,8 +29,6 @@ final class NATSClients {
     }
 
     struct Settings {
-        /// The subjects whose messages are delivered but not stored (`--nats-pass`).
-        var passed: [AddressPattern] = []
         var name = ""
         /// The address that is advertised to clients.
         var address: HostPort?
@@ -294,12 +292,10 @@ final class NATSClients {
         case .connect, .pong: return nil
         case .ping: return .ping
         case .publish(let subject, let reply, let headers, let payload):
-            // Store a publish as an event, unless it has a reply subject, its subject starts with `_` or `$`, or its
-            // subject matches `--nats-pass`.
+            // A publish is an event, unless it has a reply subject, or its subject starts with `_` or `$`.
             let first = bytes.unsafeLoad(fromByteOffset: subject.lowerBound, as: UInt8.self)
             let isStored =
                 reply.isEmpty && first != UInt8(ascii: "_") && first != UInt8(ascii: "$")
-                && !settings.passed.contains { $0.matches(bytes.extracting(subject)) }
             return .publish(subject: subject, reply: reply, headers: headers, payload: payload, isStored: isStored)
         case .subscribe(let subject, let queue, let id):
             guard let number = number(of: bytes.extracting(id), connection) else {

@@ -52,7 +52,7 @@ package enum SubjectCommand: Sendable {
     case subscribe(number: UInt32, subject: Range<Int>, queue: Range<Int>)
     /// End a subscription once it has received `after` messages in total, or immediately if `after` is 0.
     case unsubscribe(number: UInt32, after: Int)
-    /// With `isStored`, the message becomes an event in the replicated log. Otherwise it is transient.
+    /// With `isStored`, the message becomes an event, which is stored unless its topic is live. Otherwise it is transient.
     case publish(subject: Range<Int>, reply: Range<Int>, headers: Range<Int>, payload: Range<Int>, isStored: Bool)
     /// An adapter handles the command. The core only acknowledges it to a verbose client, in order.
     case acknowledge

@@ -14,7 +14,9 @@ package struct AcceptedFields: JSONRecord {
         .required("origin", \.origin, .text, "The name of the node that accepted the event, or `data import`."),
         .required(
             "replica", \.replica, .text(bytes: 0...Int.max, pattern: "^[0-9a-f]{16}$"), "The log that holds the event."),
-        .required("seq", \.seq, .integer(1...Int.max), "The event's sequence number in that log."),
+        .required(
+            "seq", \.seq, .integer(0...Int.max),
+            "The event's sequence number in that log; 0 for an event of a live topic."),
         .required(
             "stamp", \.stamp, .text(bytes: 0...Int.max, pattern: "^[0-9a-f]{16}-[0-9a-f]{16}$"),
             "Stamps sort as text, in the same order at every node."),

@@ -285,6 +285,8 @@ extension Subjects {
 
     private mutating func serveClients(_ tx: inout Transaction) {
         deliverPendingEvents(within: tx.meter.slice(steps: Meter.stepsPerUnit / 4), &tx)
+        // The engine reports no event that is a repeat, or that has no subscriber here.
+        if !silentLive.isEmpty { silentLive = [:] }
         announceInterests(&tx)
         if isLameDuck { awaitMovingClients(&tx) }
     }
@@ -301,27 +303,37 @@ extension Subjects {
         if let next = news.first { silent = silent.filter { $0.key >= next } } else { silent = [:] }
     }
 
-    private var wake: Instant? { news.isEmpty ? nil : Instant(microseconds: 0) }
+    private var wake: Instant? { news.isEmpty && silentLive.isEmpty ? nil : Instant(microseconds: 0) }
 
     /// Delivers an event to local subscribers. Every node has the event in its log, so it is forwarded only for queue
     /// groups, and only the node that accepted the event serves those.
     private mutating func show(_ position: Int, _ message: inout EventMessage, _ tx: inout Transaction) {
         guard tx.events.read(at: position, for: .node, { message.read(event: $0) }) == true
         else { return }
-        show(message, position, &tx)
+        let (publisher, isOwn) = (silent[position], tx.events.name(ofEntryAt: position).log == tx.cluster.myLog)
+        show(message, except: publisher, isOwn: isOwn, &tx)
         guard message.kind == .semp else { return }
         for signal in tx.events.signals(changedAt: position) where message.read(signal: signal) {
-            show(message, position, &tx)
+            show(message, except: publisher, isOwn: isOwn, &tx)
         }
     }
 
-    private mutating func show(_ event: EventMessage, _ position: Int, _ tx: inout Transaction) {
+    /// Delivers an event of a live topic in the same way. It does not overtake the stored events that wait.
+    mutating func show(live json: [UInt8], id: UUID, isOwn: Bool, _ tx: inout Transaction) {
+        let publisher = silentLive.removeValue(forKey: id)
+        guard hasSubscriptions || isOwn && remote.count > 0 else { return }
+        deliverPendingEvents(within: tx.meter.slice(), &tx)
+        var message = EventMessage()
+        if message.read(event: json.span.bytes) { show(message, except: publisher, isOwn: isOwn, &tx) }
+        announceInterests(&tx)
+    }
+
+    private mutating func show(
+        _ event: EventMessage, except publisher: SessionID?, isOwn: Bool, _ tx: inout Transaction
+    ) {
         let bytes = event.bytes.span.bytes
-        let publisher = silent[position]
         var route = route(bytes.extracting(event.parts.subject), tx.meter, without: publisher)
-        if route.hasQueues, tx.events.name(ofEntryAt: position).log != tx.cluster.myLog {
-            (route.queues, route.peerQueues) = ([], [])
-        }
+        if route.hasQueues, !isOwn { (route.queues, route.peerQueues) = ([], []) }
         if event.parts.restriction != nil { hide(event.parts, bytes, from: &route, tx) }
         var written = WrittenMessage(event.parts)
         _ = deliver(&written, bytes, to: route, except: publisher, &tx)
@@ -338,7 +350,9 @@ extension Subjects {
         try EventMessage.write(message, bytes, source: sender.source, to: &eventText)
         let accepted = try tx.posting.accept(written: eventText)
         counters.stored += 1
-        if let session = sender.silent, let position = accepted.position { silent[position] = session }
+        guard let session = sender.silent else { return }
+        if let position = accepted.position { silent[position] = session }
+        if accepted.isLive { silentLive[accepted.id] = session }
     }
 }
 

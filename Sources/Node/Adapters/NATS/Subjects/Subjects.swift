@@ -6,8 +6,8 @@ import ServiceKit
 
 /// Core NATS: subscriptions, queue groups and at-most-once delivery across the cluster (docs/guides/nats.md).
 ///
-/// A plain publish becomes a bus event, and each node delivers it from its own log. Requests and replies are not
-/// stored. To route them, every node announces its clients' subscriptions, and a message is forwarded only to the nodes
+/// A plain publish becomes a bus event. Each node delivers it from its own log or, on a live topic, as the engine passes it
+/// on. Requests and replies are no events. To route them, every node announces its clients' subscriptions, and a message is forwarded only to the nodes
 /// that have a matching one.
 ///
 /// NATS clients close their connection permanently after an unknown `-ERR`, so every error here starts with a text that
@@ -108,6 +108,8 @@ package struct Subjects: Service, ~Copyable {
     var news: [Int] = []
     /// By log position: the publisher of a waiting event, if it has turned echo off.
     var silent: [Int: SessionID] = [:]
+    /// The same for the events of live topics, by id.
+    var silentLive: [UUID: SessionID] = [:]
     /// The buffer for the event that is being stored.
     var eventText = BusEventText()
     /// The work budget for the commands of the current input.
@@ -352,6 +354,14 @@ package struct Subjects: Service, ~Copyable {
     }
 
     private mutating func announce(_ tx: inout Transaction) {
+        // The node that accepts an event serves its queue groups, and no event has a subject with these beginnings.
+        for change in changes where change.interest.queue.isEmpty {
+            let text = change.interest.pattern
+            guard !text.starts(with: Self.inbox), !text.starts(with: Self.nodePrefix),
+                let pattern = AddressPattern(JSONText.canonical(String(decoding: text, as: UTF8.self)))
+            else { continue }
+            tx.clients.countSubscriber(to: pattern, times: change.isNew ? 1 : -1)
+        }
         for frame in Self.frames(changes, isComplete: false, advertisedAddress(tx)) {
             tx.cluster.broadcast(.subjects, frame)
         }
@@ -376,7 +386,7 @@ package struct Subjects: Service, ~Copyable {
         }
     }
 
-    package static let interests = Interests(frames: [.subjects])
+    package static let interests = Interests(occurrences: [.liveEvents], frames: [.subjects])
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         switch occurrence {
@@ -399,6 +409,7 @@ package struct Subjects: Service, ~Copyable {
             isLameDuck = true
             announce(&tx)
             awaitMovingClients(&tx)
+        case .liveEvent(let json, let id, let isOwn): show(live: json, id: id, isOwn: isOwn, &tx)
         case .eventsSkipped:
             // NATS has no notice of a gap. Its clients report a lost connection, and then subscribe again.
             for session in sessions where clients[session]?.subscriptions.isEmpty == false {
@@ -478,8 +489,9 @@ package struct Subjects: Service, ~Copyable {
         out.gauge("nats_subscriptions", "Subscriptions of connected NATS clients.", subscriptions.count)
         out.gauge("nats_peer_interests", "Subscriptions of NATS clients at other nodes.", remote.count)
         out.counter(
-            "nats_published_total", "Published messages that are not stored.", counters.published)
-        out.counter("nats_stored_total", "Client messages that were stored as events.", counters.stored)
+            "nats_published_total", "Published messages that are no events, such as requests and replies.",
+            counters.published)
+        out.counter("nats_stored_total", "Client messages that became events.", counters.stored)
         out.counter("nats_delivered_total", "Messages and events delivered to this node's clients.", counters.delivered)
         out.counter("nats_forwarded_total", "Messages sent to other nodes.", counters.forwarded)
         out.counter("nats_dropped_total", "Messages dropped because a link was too slow.", counters.dropped)

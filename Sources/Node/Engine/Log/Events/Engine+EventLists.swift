@@ -28,6 +28,7 @@ extension Engine {
         let drafts = try readList(bytes)
         // Do a dry run first if an event could still be refused.
         if !currentRequest.caller.isOperator || !history.backlogs.isEmpty || drafts.hasIDs
+            || history.rules.hasLiveTopics
             || drafts.takesSignals && drafts.findsSignals
         {
             beginDryRun()
@@ -181,7 +182,7 @@ extension Engine {
         let event = bytes.extracting(range)
         let accepted =
             isBus
-            ? try accept(draft: drafts.bus[index], event, &reaction)
+            ? try accept(bus: drafts.bus[index], event, &reaction)
             : try accept(listed: drafts.semp[index], event, &reaction)
         guard dryRun == nil else { return }
         out.append(atMost: 64) { out in

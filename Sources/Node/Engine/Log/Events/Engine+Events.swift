@@ -9,7 +9,7 @@ extension Engine {
     /// Accepts one SEMP or bus event, which must be all of the bytes.
     ///
     /// Like all methods that return an `AcceptedEvent`, it leaves the JSON for the client in `scratch`, unless the
-    /// result has no position.
+    /// request is a dry run.
     mutating func accept(_ bytes: RawSpan, _ reaction: inout Reaction) throws(NodeError) -> AcceptedEvent {
         try checkWritable()
         var fields = EventFields()
@@ -21,7 +21,7 @@ extension Engine {
     mutating func accept(
         _ fields: borrowing EventFields, _ bytes: RawSpan, _ reaction: inout Reaction
     ) throws(NodeError) -> AcceptedEvent {
-        if fields.isBus { return try accept(draft: try busDraft(fields.bus, bytes), bytes, &reaction) }
+        if fields.isBus { return try accept(bus: try busDraft(fields.bus, bytes), bytes, &reaction) }
         let draft = try SEMPDraft(fields.semp, bytes)
         if let known = try repeated(draft, bytes, reaction) { return known }
         try checkCapacity()
@@ -37,6 +37,32 @@ extension Engine {
         try checkIsNoForgedReview(draft, bytes)
         if !payloadRules.isEmpty { try draft.check(payloadRules, bytes, meter) }
         return draft
+    }
+
+    /// Accepts a client's bus event, and stores it unless its topic is live.
+    @inline(__always) mutating func accept(
+        bus draft: BusDraft, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> AcceptedEvent {
+        guard history.rules.hasLiveTopics, JSONText.withCanonical(draft.topic, bytes, { history.rules.isLive($0) })
+        else {
+            return try accept(draft: draft, bytes, &reaction)
+        }
+        return try accept(live: draft, bytes, &reaction)
+    }
+
+    @inline(never) private mutating func accept(
+        live draft: BusDraft, _ bytes: RawSpan, _ reaction: inout Reaction
+    ) throws(NodeError) -> AcceptedEvent {
+        try checkMayWrite(draft, bytes)
+        try currentRequest.liveEvents.check(JSONText.text(draft.topic, bytes))
+        guard bytes.byteCount + 4_096 <= LogEntry.maximumBodyBytes else { throw Self.eventTooLarge }
+        let accepted = AcceptedEvent(id: draft.id ?? newID(), isNew: true, position: nil, isLive: true)
+        guard dryRun == nil else { return accepted }
+        let view = render(draft, bytes, id: accepted.id, patterns: [], isLive: true, reaction).view
+        let json = scratch
+        currentRequest.hasLiveEvent = true
+        pass(live: view, json.span.bytes, mayRepeat: draft.id != nil, &reaction)
+        return accepted
     }
 
     /// Accepts a SEMP event of a list, whose request has checked the memory limit.
@@ -100,9 +126,11 @@ extension Engine {
 
     /// Stamps an event and renders it into `scratch`.
     @inline(__always) private mutating func render(
-        _ draft: some EventDraft, _ bytes: RawSpan, id: UUID, patterns: [[UInt8]], _ reaction: borrowing Reaction
+        _ draft: some EventDraft, _ bytes: RawSpan, id: UUID, patterns: [[UInt8]], isLive: Bool = false,
+        _ reaction: borrowing Reaction
     ) -> (view: EventView, stamp: HybridTimestamp) {
         var acceptance = nextAcceptance(signals: patterns, reaction)
+        if isLive { acceptance.sequence = 0 }
         if !patterns.isEmpty {
             acceptance.alpha = draft.ownAlpha(bytes, signals.map, atMs: acceptance.stamp.milliseconds)
             acceptance.rankingClock = rankingClock(for: draft, bytes, patterns: patterns)

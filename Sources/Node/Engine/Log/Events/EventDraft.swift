@@ -76,7 +76,8 @@ extension [UInt8] {
 /// The metadata that the accepting node adds to an event.
 package struct Acceptance {
     package let stamp: HybridTimestamp
-    package let sequence: UInt64
+    /// Zero for an event of a live topic, which is in no log.
+    package var sequence: UInt64
     package let opening: Opening
     /// The patterns of the signals that a SEMP event updates, as canonical JSON text.
     package let signals: [[UInt8]]

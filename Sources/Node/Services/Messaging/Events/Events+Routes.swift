@@ -59,8 +59,10 @@ extension Events {
             traits: RequestTraits(.write, needsState: false, needsWritable: false),
             statuses: [
                 201: "The event as it was accepted.",
-                409: "The id already exists with different content, or `ack` requires more nodes than exist.",
-            ], audit: .exempt(.content), input: RequestLayout<TraceHeader>(pathNames: [], hasBody: false),
+                202: "The event of a live topic, as it was passed to its subscribers.",
+                409:
+                    "The id already exists with different content, or `ack` requires more nodes than exist or a stored topic.",
+            ], audit: .exempt(.content), input: RequestLayout<PostingHeaders>(pathNames: [], hasBody: false),
             output: AnyEvent.self)
         operation.idempotency = .byID
         operation.accept(Either<NewEvent, NewEvents>.self, otherTypes: ["application/x-ndjson"])
@@ -71,12 +73,28 @@ extension Events {
     }
 }
 
-private struct TraceHeader: JSONRecord {
-    var text = ""
+struct PostingHeaders: JSONRecord {
+    static let prefer = "Prefer"
+
+    var traceparent = "", preferences = ""
 
     static let fields: [JSONField<Self>] = [
-        .field("traceparent", \.text, .text, "A W3C trace context, which the events keep if it is valid.").inHeader
+        .field("traceparent", \.traceparent, .text, "A W3C trace context, which the events keep if it is valid.")
+            .inHeader,
+        .field(
+            prefer, \.preferences, .text,
+            "With `handling=lenient`, an ack level does not apply to the events of live topics."
+        ).inHeader,
     ]
+
+    /// RFC 7240, section 4.4. A server must ignore the preferences that it does not know.
+    static func isLenient(_ header: String) -> Bool {
+        let lenient = "handling=lenient".utf8
+        return header.utf8.elementsEqual(lenient)
+            || header.utf8.filter { $0 != UInt8(ascii: " ") }.split(separator: UInt8(ascii: ",")).contains {
+                $0.elementsEqual(lenient)
+            }
+    }
 }
 
 // MARK: - Queries

@@ -10,17 +10,21 @@ package struct Events: Service, ~Copyable {
 
     static func post(_ parameters: RequestParameters, _ body: RawSpan, _ tx: inout Transaction) throws(NodeError) {
         guard let id = tx.call.request else { throw .invalid("events can be posted only in a separate request") }
-        var (hasLines, isTraced) = (false, false)
+        var (hasLines, isTraced, isLenient) = (false, false, false)
         defer { if isTraced { tx.posting.keep(nil) } }
-        // Most requests have neither of the route's two headers here, and a loop costs less than lookups by name.
+        // Most requests have none of the route's headers here, and a loop costs less than lookups by name.
         for (name, value) in parameters.headers.entries {
             if name == "traceparent" {
                 tx.posting.keep(value)
                 isTraced = true
+            } else if name == PostingHeaders.prefer {
+                isLenient = PostingHeaders.isLenient(value)
             } else {
                 hasLines = isLines(value)
             }
         }
+        tx.posting.beginLiveEvents(waivingAck: isLenient)
+        defer { tx.posting.endLiveEvents() }
         if hasLines { return try tx.posting.post(lines: body, respondingTo: id) }
         var scanner = JSONScanner(body)
         if (try? scanner.peek(body)) == .array { return try tx.posting.post(array: body, respondingTo: id) }

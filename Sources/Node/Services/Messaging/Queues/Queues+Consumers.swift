@@ -94,6 +94,7 @@ extension Queues {
         // A consumer receives the group's events and takes them away from other consumers, so it needs both grants.
         try tx.check(.write, .group, Name(name))
         try tx.events.checkMayRead(all: filter)
+        if filter.kind == .bus { try tx.retention.checkIsStored(filter.address ?? .everything, for: "a queue group") }
         followNodeID(tx)
         if !stale.isEmpty { readGroups(&tx) }
         if groups[name]?.filter == filter, overrides.whenFull != .drop {

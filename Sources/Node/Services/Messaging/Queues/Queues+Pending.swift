@@ -36,6 +36,11 @@ extension Queues {
         groups[name]?.options.whenFull == .refuse ? groups[name]?.filter : nil
     }
 
+    /// The name of the first group on bus events whose pattern satisfies a condition.
+    package func firstGroup(where isWanted: (AddressPattern) -> Bool) -> String? {
+        groups.filter { $0.value.filter.kind == .bus && isWanted($0.value.filter.address ?? .everything) }.keys.min()
+    }
+
     /// The owner to whom a group's backlog is charged.
     package func owner(of name: String) -> Owner { groups[name]?.owner ?? .operator }
 

@@ -118,6 +118,9 @@ package struct Replies: Service, ~Copyable {
         var request = Pending(
             event: key, topic: name("response_topic") ?? "", correlation: name("correlation_id") ?? "",
             type: name("response_event"), timeoutMs: options.timeoutMs)
+        if let pattern = AddressPattern(request.topic.canonical) {
+            try tx.retention.checkIsStored(pattern, for: "waiting for a reply")
+        }
         if !tx.caller.isOperator {
             do { try tx.events.checkMayRead(all: Filter(scope: nil, topic: request.topic.text)) } catch {
                 guard request.topic == ownTopic else { throw error }

@@ -1,6 +1,7 @@
 import CRDT
 import Engine
 import JSON
+import Queues
 import ServiceKit
 
 extension Retention {
@@ -40,11 +41,16 @@ extension Retention {
             about:
                 "Replaces the policy for this pattern. An event follows the most specific pattern that matches its topic.",
             tag: tag,
-            needs: [.manage("retention")], traits: .end, statuses: [200: "The policy."], audit: .always("retention.set")
+            needs: [.manage("retention")], traits: .end,
+            statuses: [
+                200: "The policy.", 409: "A live policy would starve a queue group, or needs a finished upgrade.",
+            ], audit: .always("retention.set")
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
             let field = new.target.topic.text
             try checkCapacity(for: field, in: RetentionRules.policies, tx)
-            let stamp = try tx.putOrCreate(RetentionRules.policies, [.set(field: field, value: new.policy.encoded())])
+            if new.policy.isLive { try checkMayBeLive(new.target, tx) }
+            let stamp = try tx.putOrCreate(
+                RetentionRules.policies, [.set(field: field, value: new.policy.normalized.encoded())])
             return .ok(try PolicyView(of: new.target.topic, tx), stamp: stamp)
         },
         Route(
@@ -97,7 +103,16 @@ extension Retention {
 
         static let fields: [JSONField<Self>] = [.inline(\.target), .inline(\.policy), .readOnly(PolicyView.fieldNames)]
 
-        func validate() throws(NodeError) { try target.validate() }
+        func validate() throws(NodeError) {
+            let pattern = try target.pattern()
+            guard policy.isLive else { return }
+            guard !policy.hasLimits, policy.whenFull == .refuse else {
+                throw .invalid(field: "live", "a live topic stores nothing; leave the other fields of the policy out")
+            }
+            guard !pattern.isSystem else {
+                throw .invalid(field: "topic", "the topics of the nodes, hypha.>, cannot be live")
+            }
+        }
     }
 
     private struct NewPurge: JSONRecord {
@@ -142,6 +157,15 @@ extension Retention {
             .computed("topic", \.topic, .anyName),
             .computed("stamp", \.stamp, HybridTimestamp.jsonType, "Events up to this stamp are deleted."),
         ]
+    }
+
+    /// Refuses a live policy that would leave a queue group without events.
+    private static func checkMayBeLive(_ target: Target, _ tx: borrowing Transaction) throws(NodeError) {
+        try tx.cluster.checkVersion(LiveTopics.firstVersion, for: "a live topic")
+        let rules = tx.retention.rules.makingLive(target.topic)
+        guard let group = tx.reading(Queues.self, { $0.firstGroup { rules.isLive(all: $0) } }) else { return }
+        throw .conflict(
+            "the queue group \(group.shown) needs stored events on \(target.topic.shown); delete the group first")
     }
 
     private static func unknown(_ topic: Name) -> NodeError {

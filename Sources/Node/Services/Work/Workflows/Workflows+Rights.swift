@@ -37,7 +37,6 @@ struct Mandate: Sendable {
 
     /// Refuses a workflow with a step that the authors may not run, as far as that is known before it runs.
     func check(_ workflow: Workflow, _ tx: borrowing Transaction) throws(NodeError) {
-        guard !callers.allSatisfy(\.isOperator) else { return }
         for step in workflow.steps {
             for work in [step.work] + (step.undo.map { [$0.work] } ?? []) {
                 do throws(NodeError) {
@@ -49,8 +48,11 @@ struct Mandate: Sendable {
         }
     }
 
-    /// Refuses work that an author may not do. `target` is its agent or topic; nil if that is not known yet.
+    /// Refuses work that an author may not do, and a wait that could never end. `target` is its agent or topic; nil if that is not known yet.
     private func check(_ work: Step.Work, target: Name?, _ tx: borrowing Transaction) throws(NodeError) {
+        if case .event = work, let pattern = target.flatMap({ AddressPattern($0.canonical) }) {
+            try tx.retention.checkIsStored(pattern, for: "a workflow's wait")
+        }
         for caller in callers where !caller.isOperator {
             switch work {
             case .agent, .capability: try caller.require(.write, .agent, target)

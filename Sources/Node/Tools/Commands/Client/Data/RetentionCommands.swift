@@ -5,7 +5,7 @@ import JSON
 private var policyColumns: Columns {
     [
         "TOPIC": "topic", "MAX AGE (MS)": "max_age_ms", "MAX BYTES": "max_bytes",
-        "UNTIL ACKNOWLEDGED": "until_acknowledged", "WHEN FULL": "when_full", "BUILT IN": "built_in",
+        "UNTIL ACKNOWLEDGED": "until_acknowledged", "WHEN FULL": "when_full", "LIVE": "live", "BUILT IN": "built_in",
     ]
 }
 private let topicSummary = "A topic, or a pattern with * and >"
@@ -28,6 +28,7 @@ struct RetentionSetCommand: AsyncCommand {
     var maxAgeMs: UInt64 = 0, maxBytes: Int = 0
     var untilAcknowledged = false
     var whenFull = "refuse"
+    var isLive = false
 
     static let page = HelpPage(
         name: "retention set", summary: "Limit the age or total size of a topic's events.",
@@ -35,6 +36,7 @@ struct RetentionSetCommand: AsyncCommand {
         examples: [
             ("retention set 'jobs.>' --max-age 7d", "delete jobs after a week"),
             ("retention set 'metrics.>' --max-bytes 1GiB --when-full drop", "keep only the newest metrics"),
+            ("retention set 'tokens.>' --live", "deliver tokens to current subscribers, and store none"),
         ])
     static var operands: [Operand<Self>] { [Operand("TOPIC", \.topic, topicSummary)] }
     static var flags: [Flag<Self>] {
@@ -51,6 +53,7 @@ struct RetentionSetCommand: AsyncCommand {
             .value(
                 "when-full", "refuse|drop", \.whenFull, "The action when pending events reach a limit",
                 default: "refuse", variable: false, Read.choice([("refuse", "refuse"), ("drop", "drop")])),
+            .toggle("live", \.isLive, "Store no events, and deliver each at most once", variable: false),
         ]
         return own + OperatorOptions.flags(\.settings)
     }
@@ -60,6 +63,7 @@ struct RetentionSetCommand: AsyncCommand {
             "max_age_ms": maxAgeMs == 0 ? nil : JSONValue(Int(maxAgeMs)),
             "max_bytes": maxBytes == 0 ? nil : JSONValue(maxBytes),
             "until_acknowledged": .bool(untilAcknowledged), "when_full": .string(whenFull),
+            "live": isLive ? true : nil,
         ])
         let policy = try await settings.client().request(.put, "/api/retention/\(topic)", body: body)
         printOutput(settings.options.json ? line(policy) : tableText([policy], policyColumns))
