@@ -30,7 +30,7 @@ struct PresenceTests {
     }
 
     private func agents(_ presence: Presence, _ now: Instant) -> [String] {
-        let found = presence.sessions(now: now).compactMap(\.session.agent?.text)
+        let found = presence.onlineAgents(now: now).map(\.text)
         for agent in ["x", "y"] {
             #expect(presence.isOnline(Name(agent), now: now) == found.contains(agent), "\(agent) by another way")
         }
@@ -76,7 +76,7 @@ struct PresenceTests {
         #expect(agents(mine, at(10)) == ["x", "y"])
         mine.linked(bob, nonce: 2, now: at(100))
         #expect(agents(mine, at(101)) == ["x", "y"])
-        #expect(mine.sessions(now: at(101)).allSatisfy { $0.isGone })
+        #expect(["x", "y"].flatMap { mine.sessions(of: $0, now: at(101)) }.map(\.isGone) == [true, true])
         try receiveUpdate(&mine, bob, node(bob, ["y"]).whole())
         #expect(agents(mine, at(102)).sorted() == ["x", "y"])
         #expect(mine.wake == at(5_100))
@@ -102,7 +102,7 @@ struct PresenceTests {
         #expect(agents(mine, at(9_000)) == ["x", "y"])
         mine.follow(now: at(9_000)) { $0 == cyd }
         mine.open(SessionID(9), agent: "x", isStream: false, nowMs: 9_000)
-        #expect(mine.sessions(now: at(9_001)).filter { $0.session.agent == "x" }.map(\.seat.node) == [ada])
+        #expect(mine.sessions(of: "x", now: at(9_001)).map(\.seat.node) == [ada])
         mine.expire(now: at(14_000))
         #expect(mine.peers[bob] == nil)
     }
