@@ -167,6 +167,38 @@ def test_a_failed_tool_waits_for_a_sibling_that_is_between_two_tries(execution):
     assert paid == [1]
 
 
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_failed_tool_that_is_cancelled_while_it_waits_for_a_sibling_was_not_interrupted(execution, saves):
+    has_failed = asyncio.Event()
+
+    async def first(span):
+        has_failed.set()
+        return is_fixed or fail()
+
+    async def second(span):
+        # `first` is now waiting for this tool, which fails and is delivered before `first` polls again.
+        await has_failed.wait()
+        return is_fixed or fail()
+
+    async def function():
+        run = AgentRun.begin("a")
+        tasks = [asyncio.create_task(run.step("tool", it.__name__, it, retry=Retry(1))) for it in (second, first)]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            tasks[1].cancel()
+            await asyncio.wait(tasks)
+            if saves:
+                await tool(run, "save")
+
+    is_fixed = False
+    execution.retry(execution.run(function))
+    is_fixed = True
+    execution.value(function)
+    metadata = execution.latest()["agent:a#1/first#1"]["metadata"]
+    assert metadata["runs"] == 2 and "interrupted" not in metadata
+
+
 def test_a_run_in_the_handler_of_the_application_is_cleanup(execution):
     async def function():
         try:

@@ -202,7 +202,10 @@ class FrameworkStep(Step):
         # Its next try may begin at any moment, so a failed sibling keeps waiting for it.
         self._is_working = entry["status"] == "open"
         if entry["status"] == "failed" and not self._is_handled(error):
-            # The framework will cancel them, and a tool in a thread would have its effect without a record.
+            # If a sibling's failure is delivered first, the framework cancels this step during the wait below. Its try has
+            # ended, so the abandonment must not keep `running`. `_entry` ensures that the abandonment is stored.
+            self._entry, self._pending.decision["running"] = entry, False
+            # The framework will cancel the siblings, and a tool in a thread would have its effect without a record.
             frame = self._pending.scope.frame
             self._siblings = [it for it in list(self._peers) if it is not self and it._pending.scope.frame is frame]
             await scope.outlast(lambda: any(it._is_busy for it in self._siblings))
