@@ -420,7 +420,7 @@ package struct Engine: ~Copyable, Sendable {
     ) -> Int {
         precondition(dryRun == nil, "a dry run writes nothing")
         meter.charge(steps: Self.stepsPerEntry, bytes: 4 * body.byteCount)
-        pace.noteEntry(bytes: body.byteCount)
+        pace.noteTraffic(bytes: body.byteCount)
         let position = cluster.write(
             kind, time: time, body: body, by: writer ?? currentRequest.caller.rights.account,
             now: reaction.now, into: &clusterEffects, &reaction.bytes)
@@ -449,7 +449,7 @@ package struct Engine: ~Copyable, Sendable {
             let stamp = cluster.log.stamp(at: position)
             cluster.observe(stamp.time, now: reaction.now)
             let (kind, body) = head(of: position)
-            pace.noteEntry(bytes: body.count)
+            pace.noteTraffic(bytes: body.count)
             if kind == .writer { documents.leads = cluster.log.leads }
             if partitions.isWatching, !isInSnapshot(position) { watch(position, kind, body, at: stamp) }
             if EventKind(kind) != nil {

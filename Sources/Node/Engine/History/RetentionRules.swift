@@ -99,11 +99,17 @@ package struct RetentionRules: Sendable {
         return rules
     }
 
+    /// The rules as they would be without the policy for a pattern.
+    package func removing(_ topic: Name) -> RetentionRules {
+        var rules = self
+        rules.all.removeAll { $0.topic == topic }
+        return rules
+    }
+
     /// The rules as they would be with a live policy for a pattern.
     package func makingLive(_ topic: Name) -> RetentionRules {
         guard let pattern = TopicPattern(topic) else { return self }
-        var rules = self
-        rules.all.removeAll { $0.topic == topic }
+        var rules = removing(topic)
         rules.all.append(Rule(topic: topic, pattern: pattern, policy: .live, isStored: true, isProtected: false))
         rules.all.sort { $0.pattern.isMoreSpecific(than: $1.pattern) }
         rules.hasLiveTopics = true

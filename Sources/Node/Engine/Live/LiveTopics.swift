@@ -12,8 +12,11 @@ import JSON
 package struct LiveTopics: Sendable {
     /// Nodes of an earlier release would store these events, and announce no subscribers.
     package static let firstVersion: UInt8 = 12
-    /// An event is dropped for a peer whose link has this many unsent bytes.
-    static let maximumUnsentBytes = 8 << 20
+    /// An event is dropped for a peer whose link has this many unsent bytes. Log entries may fill it to twice as much, so
+    /// live events cannot stop them.
+    static let maximumUnsentBytes = 2 << 20
+    /// An event is dropped for a session that is replaying and has not read this many bytes yet.
+    static let maximumUnreadBytes = 2 << 20
     /// At least this many of the latest events are recognized if a client sends them again.
     private static let rememberedEvents = 32_768
 

@@ -14,7 +14,7 @@ struct TopicInterests: Sendable {
     private static let maximumPerPeer = 65_536
     private static let perFrame = 1_000
 
-    /// This node's patterns. Each is counted once for each of its channels or NATS subscriptions.
+    /// This node's patterns. Each is counted once for each channel, replaying session or adapter's subscription.
     struct Own: Sendable {
         fileprivate var counts: [AddressPattern: Int] = [:]
         /// The patterns that have appeared or disappeared since the last announcement.

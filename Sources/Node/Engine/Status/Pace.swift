@@ -42,7 +42,7 @@ struct Pace: Sendable {
         var sentAt: Instant?
     }
 
-    /// Entries of fewer bytes in one interval fill no link.
+    /// Fewer bytes in one interval fill no link.
     private static let busyBytes = 32 << 10
     /// An idle link gets a frame this often, which keeps its base delay current.
     private static let idleMs: UInt64 = 60_000
@@ -51,21 +51,28 @@ struct Pace: Sendable {
     /// A node that has kept up for this many first holds starts again with the first, and no hold is longer.
     private static let longestHold: UInt64 = 64
 
+    /// The checks whose lags are remembered.
+    private static let rememberedChecks = 256
+    /// Lags that differ by less than this may differ by chance.
+    private static let noiseMs: UInt64 = 50
+
     private(set) var state = State.keepingUp
+    /// This node's lag at its latest checks, the oldest first.
+    private var pastLags: [(at: Instant, ms: UInt64)] = []
     private var links: [ReplicaID: Link] = [:]
     private var holdMs: UInt64 = 0
     private var returnedAt: Instant?
     private var nextCheck = Instant(microseconds: 0)
-    private var appliedBytes = 0
+    private var trafficBytes = 0
 
     var isLagging: Bool { if case .lagging = state { true } else { false } }
     var lagMs: UInt64 { links.values.map(\.delayMs).max() ?? 0 }
 
     /// When `check` is due. An idle node leaves that to its next tick.
-    var wake: Instant? { appliedBytes >= Self.busyBytes || state != .keepingUp ? nextCheck : nil }
+    var wake: Instant? { trafficBytes >= Self.busyBytes || state != .keepingUp ? nextCheck : nil }
 
-    /// Counts an entry of any node.
-    @inline(__always) mutating func noteEntry(bytes: Int) { appliedBytes &+= bytes }
+    /// Counts an entry or a live event that this node sends or receives.
+    @inline(__always) mutating func noteTraffic(bytes: Int) { trafficBytes &+= bytes }
 
     /// Call it when a link to the peer opens or closes, because the peer may have another clock then.
     mutating func forget(_ peer: ReplicaID) { links[peer] = nil }
@@ -91,10 +98,12 @@ struct Pace: Sendable {
         nextCheck = now.advanced(milliseconds: limits.intervalMs)
         let lagMs = lagMs
         let healthy = peers.filter { !$0.isImpaired }
-        let isOutrun = 2 * healthy.count { links[$0.id]?.peerLagMs ?? 0 < lagMs / 3 } > healthy.count
+        if pastLags.count == Self.rememberedChecks { pastLags.removeFirst() }
+        pastLags.append((now, lagMs))
+        let isOutrun = 2 * healthy.count { isFaster(links[$0.id] ?? Link(), now: now) } > healthy.count
         advance(lagMs: isOutrun ? lagMs : 0, limits, now: now)
 
-        let isBusy = exchange(&appliedBytes, with: 0) >= Self.busyBytes || lagMs >= limits.calmMs
+        let isBusy = exchange(&trafficBytes, with: 0) >= Self.busyBytes || lagMs >= limits.calmMs
         return peers.map(\.id).filter { peer in
             let link = links[peer] ?? Link()
             let isIdleDue = link.sentAt.map { now.milliseconds(since: $0) >= Self.idleMs } ?? true
@@ -103,6 +112,13 @@ struct Pace: Sendable {
             links[peer, default: link].sentAt = now
             return true
         }
+    }
+
+    /// Whether a peer has a much lower lag. Its report has waited in the link, so it is also compared with this node's lag
+    /// at that time. Otherwise a sudden overload of all nodes would make each seem the slowest.
+    private func isFaster(_ link: Link, now: Instant) -> Bool {
+        let then = pastLags.last { now.milliseconds(since: $0.at) >= link.delayMs } ?? pastLags[0]
+        return link.peerLagMs < lagMs / 3 && 2 * link.peerLagMs + Self.noiseMs <= then.ms
     }
 
     func frame(now: Instant) -> [UInt8] {

@@ -32,6 +32,7 @@ extension Engine {
         var peers: [ReplicaID] = []
         let steps = live.interests.peers(for: json.extracting(event.address), into: &peers)
         meter.charge(steps: steps, bytes: json.byteCount * (1 + peers.count))
+        if !peers.isEmpty { pace.noteTraffic(bytes: json.byteCount) }
         let number = live.nextNumber()
         for peer in peers {
             let isSent =
@@ -52,6 +53,7 @@ extension Engine {
         let json = bytes.extracting(last: cursor.remaining)
         guard let event = EventView(json), event.kind == .bus else { throw .badValue(field: "event") }
         live.counters.received += 1
+        pace.noteTraffic(bytes: json.byteCount)
         guard live.isInOrder(number, from: peer), live.isFirstCopy(EventKey(event, json)) else { return }
         deliver(live: event, json, isOwn: false, &reaction)
     }
@@ -59,6 +61,7 @@ extension Engine {
     /// Its frames have the cursor of the last stored event that the channels have got.
     private mutating func deliver(live event: EventView, _ json: RawSpan, isOwn: Bool, _ reaction: inout Reaction) {
         if notifications.followed.contains(.bus) { note(.liveEvent(json.array, id: event.id, isOwn: isOwn)) }
+        if !sessions.replaying.isEmpty { deliverToReplayingSessions(live: event, json, &reaction) }
         var channels: [ChannelID] = []
         let (steps, isReview) = findChannels(for: event, json, at: nil, into: &channels)
         guard !channels.isEmpty, !isReview else { return }
@@ -66,6 +69,31 @@ extension Engine {
             return live.counters.dropped += channels.count
         }
         broadcast(json, at: (fanOut.stoppedAt ?? index.end) - 1, on: channels, &reaction)
+    }
+
+    private mutating func deliverToReplayingSessions(live event: EventView, _ json: RawSpan, _ reaction: inout Reaction)
+    {
+        let (ids, steps) = sessions.replaying.sessions(for: event, json)
+        guard !ids.isEmpty else { return }
+        guard fanOut.admitLiveEvent(bytes: json.byteCount, channels: ids.count, matchingSteps: steps) else {
+            return live.counters.dropped += ids.count
+        }
+        for id in ids {
+            guard let session = sessions[id], let resume = session.resume, mayRead(event, json, for: session.caller)
+            else { continue }
+            guard resume.sentBytes < LiveTopics.maximumUnreadBytes else {
+                live.counters.dropped += 1
+                continue
+            }
+            // Each session has a cursor of its own, so they share no frame.
+            var frames = BroadcastFrames()
+            let frame = frames.frame(
+                of: json, session.form, wantsCursors: session.wantsCursors, cursor: resume.cursorText(cluster.log),
+                into: &reaction.bytes)
+            reaction.effects.append(.send(id, frame))
+            sessions.noteSent(bytes: frame.count, to: id)
+            counters.delivered += 1
+        }
     }
 
     /// Finds the channels that match an event and may read it, and returns the cost in steps. Within a mutating method,

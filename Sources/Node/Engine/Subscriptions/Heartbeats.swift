@@ -41,6 +41,8 @@ package struct Heartbeats: Sendable {
     }
 
     private mutating func merge(_ agent: Name, atMs: UInt64, nowMs: UInt64) {
+        // The clock may have been ahead at the start.
+        completeSinceMs = min(completeSinceMs, nowMs)
         if nowMs >= rotateAtMs { (older, recent, rotateAtMs) = (recent, [:], nowMs + Self.generationMs) }
         guard atMs > self[agent] ?? 0, atMs + Self.generationMs > nowMs else { return }
         if recent.count < Self.maximumCount || recent[agent] != nil { recent[agent] = atMs }

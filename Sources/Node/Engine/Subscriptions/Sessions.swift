@@ -64,6 +64,7 @@ package struct Sessions: Sendable {
     private var index = FilterIndex<ChannelID>()
     /// The topic patterns of the channels, and of the subscribers that services serve.
     var topicInterests = TopicInterests.Own()
+    private(set) var replaying = ReplayingSubscribers()
     /// Sessions that are replaying missed events.
     package private(set) var resuming: Set<SessionID> = []
     /// The resuming sessions that are ready for more events, in the order in which they are served. The queue may also
@@ -216,6 +217,7 @@ package struct Sessions: Sendable {
     package mutating func close(_ id: SessionID, into effects: inout [Effect]) {
         identify(id, nil)
         resuming.remove(id)
+        replaying.set([], of: id, countingIn: &topicInterests)
         guard let session = sessions.removeValue(forKey: id) else { return }
         leave(session.channel, into: &effects)
     }
@@ -268,6 +270,9 @@ package struct Sessions: Sendable {
         setResume(id, resume)
     }
 
+    /// Counts bytes that a replaying session was sent apart from its replay.
+    mutating func noteSent(bytes: Int, to id: SessionID) { sessions[id]?.resume?.sentBytes += bytes }
+
     /// Takes all sessions off their channels, and lets them continue with a replay (`FanOut`).
     mutating func leaveChannels(resuming resume: Resume, into effects: inout [Effect]) {
         for id in ids where sessions[id]?.channel != nil {
@@ -280,6 +285,7 @@ package struct Sessions: Sendable {
     package mutating func overran(_ id: SessionID, into effects: inout [Effect]) {
         sessions[id]?.filters = []
         setResume(id, nil)
+        replaying.set([], of: id, countingIn: &topicInterests)
         guard let channel = sessions[id]?.channel else { return }
         sessions[id]?.channel = nil
         leave(channel, into: &effects)
@@ -289,6 +295,7 @@ package struct Sessions: Sendable {
     package mutating func setChannel(_ id: SessionID, into effects: inout [Effect]) {
         guard let session = sessions[id] else { return }
         let filters = session.filters ?? [.everySEMPEvent]
+        replaying.set(session.resume == nil ? [] : filters, of: id, countingIn: &topicInterests)
         let wantsChats = filters.contains { $0.kind == .chat }
         // Each agent has a grant for its own private context namespace. Leave that grant out of the subscription unless
         // a filter can match changes to such namespaces, so that agents with the same role share a channel.

@@ -164,8 +164,10 @@ struct Dispatcher: Sendable {
                 return try settle(last, job, body, &engine, &reaction)
             }
             let kept = wait.next == nil ? body.array : []
+            if wait.pool == .slices { job.hasSlices = true }
+            let pool = job.hasSlices ? .slices : wait.pool
             let refusal: String? =
-                switch wait.pool {
+                switch pool {
                 // A request that has waited before keeps its place, even if its owner's share has shrunk since.
                 case .general: job.hasWaited ? nil : parked.pool.refusal(of: job, bytes: kept.count)
                 case .peers: parked.peerPool.refusal(of: job, bytes: kept.count)
@@ -175,7 +177,7 @@ struct Dispatcher: Sendable {
                 counters.waitsRefused += 1
                 throw .poolIsFull("too many requests are waiting at this node", refusal)
             }
-            if wait.pool == .general { job.hasWaited = true }
+            if pool == .general { job.hasWaited = true }
             if job.call.startedAt == reaction.now { counters.waits += 1 }
             if let next = wait.next { job.resume(with: next) }
             job.stopped = wait.stopped
@@ -183,7 +185,7 @@ struct Dispatcher: Sendable {
             parked.add(
                 ParkedRequests.Entry(
                     job: job, body: kept, keys: wait.keys, isLongPoll: wait.isLongPoll,
-                    due: min(retryAt ?? deadline, deadline), pool: wait.pool))
+                    due: min(retryAt ?? deadline, deadline), pool: pool))
             return nil
         }
     }

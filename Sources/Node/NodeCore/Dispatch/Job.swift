@@ -21,6 +21,8 @@ struct Job: Sendable {
     /// Whether a run of the handler has written to the log. A client must then not repeat the request blindly.
     var hasWritten = false
     var hasWaited = false
+    /// Whether it holds a part of its page. It then counts as such whatever it waits for.
+    var hasSlices = false
 
     private static let notAJob = NodeError.notFound("this request cannot wait or be forwarded")
 

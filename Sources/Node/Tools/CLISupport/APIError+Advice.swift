@@ -51,7 +51,7 @@ extension APIError {
         case .grantMissing: Self.advice(forGrantIn: cause)
         case .upgradeUnfinished: "upgrade all nodes, and run `hypha upgrade finish`"
         case .ownerShareExceeded: "that owner can free space with `hypha task delete` or `hypha execution delete`"
-        case .topicIsLive: "leave `--ack` out, or use a topic that `hypha retention list` does not show as live"
+        case .topicIsLive: "use a topic that `hypha retention list` does not show as live"
         case .largerThanRateLimit: "send less at once, or ask an operator to raise the limit with `hypha role set`"
         }
     }

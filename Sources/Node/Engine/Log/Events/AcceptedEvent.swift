@@ -26,7 +26,7 @@ enum LiveEventRule: Equatable, Sendable {
     func check(_ topic: @autoclosure () -> String) throws(NodeError) {
         switch self {
         case .allowed: return
-        case .refused: throw .live(topic(), so: "this request", advice: "publish the event alone, or use another topic")
+        case .refused: throw .live(topic(), so: "this request", advice: "use a topic without a live retention policy")
         case .refusedForAck(let level):
             throw .live(topic(), so: "the ack level \(level)", advice: "publish without an ack level")
         }

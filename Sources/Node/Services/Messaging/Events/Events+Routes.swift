@@ -91,7 +91,7 @@ struct PostingHeaders: JSONRecord {
     static func isLenient(_ header: String) -> Bool {
         let lenient = "handling=lenient".utf8
         return header.utf8.elementsEqual(lenient)
-            || header.utf8.filter { $0 != UInt8(ascii: " ") }.split(separator: UInt8(ascii: ",")).contains {
+            || header.utf8.filter { !" \"".utf8.contains($0) }.split(separator: UInt8(ascii: ",")).contains {
                 $0.elementsEqual(lenient)
             }
     }

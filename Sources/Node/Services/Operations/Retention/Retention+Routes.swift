@@ -48,7 +48,10 @@ extension Retention {
         ) { (_, new: NewPolicy, tx) -> Response<PolicyView> in
             let field = new.target.topic.text
             try checkCapacity(for: field, in: RetentionRules.policies, tx)
-            if new.policy.isLive { try checkMayBeLive(new.target, tx) }
+            if new.policy.isLive {
+                try tx.cluster.checkVersion(LiveTopics.firstVersion, for: "a live topic")
+                try checkGroups(under: tx.retention.rules.makingLive(new.target.topic), new.target, tx)
+            }
             let stamp = try tx.putOrCreate(
                 RetentionRules.policies, [.set(field: field, value: new.policy.normalized.encoded())])
             return .ok(try PolicyView(of: new.target.topic, tx), stamp: stamp)
@@ -57,12 +60,16 @@ extension Retention {
             .delete, "/api/retention/{topic...}", "Remove a retention policy",
             about: "A built-in policy returns to its default.", tag: tag,
             needs: [.manage("retention")], traits: .end,
-            statuses: [204: "The policy is removed.", 404: "No policy is stored for this pattern."],
+            statuses: [
+                204: "The policy is removed.", 404: "No policy is stored for this pattern.",
+                409: "The topics of a queue group would become live.",
+            ],
             audit: .always("retention.deleted")
         ) { (_, target: Target, tx) -> Response<NoContent> in
             guard tx.documents.value(of: target.topic.text, in: RetentionRules.policies) != nil else {
                 throw unknown(target.topic)
             }
+            try checkGroups(under: tx.retention.rules.removing(target.topic), target, tx)
             return .noContent(stamp: try tx.put(RetentionRules.policies, [.unset(field: target.topic.text)]))
         },
         Route(
@@ -159,11 +166,13 @@ extension Retention {
         ]
     }
 
-    /// Refuses a live policy that would leave a queue group without events.
-    private static func checkMayBeLive(_ target: Target, _ tx: borrowing Transaction) throws(NodeError) {
-        try tx.cluster.checkVersion(LiveTopics.firstVersion, for: "a live topic")
-        let rules = tx.retention.rules.makingLive(target.topic)
-        guard let group = tx.reading(Queues.self, { $0.firstGroup { rules.isLive(all: $0) } }) else { return }
+    /// Refuses a change of the rules that would leave a queue group without events.
+    private static func checkGroups(under new: RetentionRules, _ target: Target, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        let old = tx.retention.rules
+        guard let group = tx.reading(Queues.self, { $0.firstGroup { new.isLive(all: $0) && !old.isLive(all: $0) } })
+        else { return }
         throw .conflict(
             "the queue group \(group.shown) needs stored events on \(target.topic.shown); delete the group first")
     }

@@ -14,7 +14,11 @@ extension Agents {
     package static let exports: [ExportRule] = [
         .entries(.capability),
         ExportRule(.agent) { document, options, tx in
-            let agent = document.filter { !$0.name.hasPrefix(chatPrefix) && !$0.name.hasPrefix(creations.prefix) }
+            // An agent's heartbeats went to the cluster that has exported it, and say nothing about this one.
+            let agent = document.filter {
+                !$0.name.hasPrefix(chatPrefix) && !$0.name.hasPrefix(creations.prefix)
+                    && $0.name != AgentField.beating.name()
+            }
             let times = [AgentField.registered, .heartbeat, .beating, .lastSeen, .updated].map { $0.name() }
             for field in agent.contents where times.contains(field.name) && field.name != AgentField.updated.name() {
                 _ = try JSONType<UInt64>.moment.read(stored: field.value, at: field.name)

@@ -24,7 +24,9 @@ package struct Signals: Service, ~Copyable {
     ) throws(NodeError) -> Response<Encoded<[SignalView]>> {
         let atMs = try moment(query.atMs, tx)
         guard query.strongest == nil else { return list(query, atMs: atMs, tx) }
-        return try query.page.inSlices(tx) { page, tx in
+        return try query.page.inSlices(tx) { (page, tx) throws(NodeError) in
+            // Compaction continues between slices.
+            _ = try moment(query.atMs, tx)
             var slice = query
             slice.page = page
             return list(slice, atMs: atMs, tx)

@@ -18,6 +18,8 @@ public struct Event: Equatable, Sendable {
     public var source: String { json[scope == nil ? "source" : "agent_id"]?.string ?? "" }
     /// The event's content: the field `data` if the event has a topic, or `payload` if it has a scope.
     public var data: JSONValue { json[scope == nil ? "data" : "payload"] ?? .null }
+    /// Whether the event's topic is live, so that the event is not stored.
+    public var isLive: Bool { json["seq"] == 0 }
 }
 
 /// Selects events. In a pattern, `*` matches one segment and a final `>` matches one or more.

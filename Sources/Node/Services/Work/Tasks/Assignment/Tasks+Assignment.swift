@@ -198,7 +198,9 @@ extension Tasks {
         let others = all.filter { $0.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {
-            let connection = free.first { $0.agent == bid.agent }?.worker
+            let connection = need.restricted(to: [bid.agent]).flatMap {
+                workers.free($0, for: state.ticket, tx).first?.worker
+            }
             // A bidder that is not connected has to claim the task.
             if connection != nil || !workers.isConnected(bid.agent) { return (connection, bid.agent) }
         }
@@ -221,12 +223,13 @@ extension Tasks {
             let draws = free.map { Tasks.sampleSuccessRate(of: $0.agent, for: terms, seed: seed, tx) }
             return zip(free, draws).max { $0.1 < $1.1 }.map { ($0.0.worker, $0.0.agent) }
         }
-        let weights = free.map { Tasks.strength(of: $0.agent, for: terms, tx) }
+        let sorted = free.sorted { $0.agent < $1.agent }
+        let weights = sorted.map { Tasks.strength(of: $0.agent, for: terms, tx) }
         var point = Double(seed >> 11) / Double(1 << 53) * weights.reduce(0, +)
-        for (one, weight) in zip(free, weights) {
+        for (one, weight) in zip(sorted, weights) {
             point -= weight
             if point < 0 { return (one.worker, one.agent) }
         }
-        return free.last.map { ($0.worker, $0.agent) }
+        return sorted.last.map { ($0.worker, $0.agent) }
     }
 }

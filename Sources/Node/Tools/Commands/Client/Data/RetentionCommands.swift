@@ -36,7 +36,7 @@ struct RetentionSetCommand: AsyncCommand {
         examples: [
             ("retention set 'jobs.>' --max-age 7d", "delete jobs after a week"),
             ("retention set 'metrics.>' --max-bytes 1GiB --when-full drop", "keep only the newest metrics"),
-            ("retention set 'tokens.>' --live", "deliver tokens to current subscribers, and store none"),
+            ("retention set 'tokens.>' --live", "deliver tokens, but store none"),
         ])
     static var operands: [Operand<Self>] { [Operand("TOPIC", \.topic, topicSummary)] }
     static var flags: [Flag<Self>] {
