@@ -179,11 +179,11 @@ struct SoormaRegistryTests {
         #expect(ids(0) == ["v", "w"])
     }
 
-    @Test("Heartbeats get 200, are written at most every ten seconds, and get 404 for an unknown agent")
+    @Test("Heartbeats get 200, are written only once, and get 404 for an unknown agent")
     mutating func heartbeats() {
         #expect(world.soorma(0, .heartbeat(agent: "w")).status == 404)
         _ = register(0, Self.agent)
-        for (laterMs, isWritten) in [(9_999, true), (1, false), (9_998, false), (1, true)] as [(UInt64, Bool)] {
+        for (laterMs, isWritten) in [(9_999, true), (1, false), (9_998, false), (1, false)] as [(UInt64, Bool)] {
             world.pass(milliseconds: laterMs)
             let before = world.nodes[0].engine.cluster.log.end
             let response = world.soorma(0, .heartbeat(agent: "w"))

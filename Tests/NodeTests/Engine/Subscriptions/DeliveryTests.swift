@@ -36,6 +36,19 @@ struct FanOutTests {
         #expect(fanOut.steps == 24)
     }
 
+    @Test("does not withdraw a subscriber's patterns from the peers, so that it keeps getting live events")
+    func interests() throws {
+        var (sessions, effects) = (Sessions(), [Effect]())
+        sessions.open(SessionID(1), .webSocket, agent: nil, by: .node, into: &effects)
+        try sessions.subscribe(
+            SessionID(1), [Filter(scope: nil, topic: "tokens.>")], wantsCursors: false, resume: nil, into: &effects)
+        #expect(sessions.topicInterests.takeChanges().count == 1)
+        sessions.leaveChannels(resuming: Resume(at: 2, in: log(of: 3), now: at(0)), into: &effects)
+        #expect(!sessions.topicInterests.hasChanges && !sessions.replaying.isEmpty)
+        sessions.close(SessionID(1), into: &effects)
+        #expect(sessions.topicInterests.count == 0 && sessions.replaying.isEmpty)
+    }
+
     @Test("turns the subscribers into resuming clients, and leaves other sessions alone")
     func resuming() {
         var (sessions, effects) = (Sessions(), [Effect]())

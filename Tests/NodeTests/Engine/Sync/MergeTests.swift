@@ -102,9 +102,11 @@ struct MergeTests {
             #expect(world.makeNode(1, number).status == 201)
             if number == 2 { world.cutOff = [1] }
             #expect(world.send(1, .get("/api/graph/nodes/\(id(1))")).status == 200)
+            #expect(world.closedSessions[1].isEmpty)
         }
         world.run(milliseconds: 10_000)
-        #expect(world.closedSessions[1].isEmpty)
+        // The subscriber has missed the events that the snapshot replaces.
+        #expect(world.closedSessions[1].map(\.code) == [1_012])
         for i in 0..<2 {
             #expect(world.send(i, .get("/api/graph/nodes/\(id(1))")).status == 404)
             #expect(world.send(i, .get("/api/graph/nodes?limit=1000")).list.count == 102)

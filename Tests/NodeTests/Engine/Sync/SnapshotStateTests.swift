@@ -95,7 +95,7 @@ struct SnapshotStateTests {
         #expect(world.metric(0, "state_comparisons_total")! + world.metric(1, "state_comparisons_total")! > 0)
     }
 
-    @Test("delivers no event to the new node's subscribers that arrived only as part of the state")
+    @Test("delivers no event to the new node's subscribers that arrived only as part of the state, and tells them")
     func quiet() {
         var world = Self.old()
         world.add(replication: .short(), profile: .fast)
@@ -103,10 +103,11 @@ struct SnapshotStateTests {
         world.open(1, at: 2)
         world.run(milliseconds: 2_000)
         #expect(world.nodes[2].engine.index.eventCount > 10)
-        #expect(world.delivered(1, at: 2) == [])
+        #expect(world.delivered(1, at: 2) == [] && world.closedSessions[2].map(\.code) == [1_012])
+        world.open(2, at: 2)
         world.work(300..<301, at: [0, 1])
         world.run(milliseconds: 1_000)
-        #expect(world.delivered(1, at: 2) == [id(300)])
+        #expect(world.delivered(2, at: 2) == [id(300)])
     }
 
     @Test("from nodes with a clock a day ahead is served at once, and a later write wins and is dated by its own clock")

@@ -118,6 +118,17 @@ struct MarketTests {
         #expect(world.send(0, .get("/api/tasks/t")).object["status"] as? String == "open")
     }
 
+    @Test("The only bidder gets the task, however many idle workers rank before it")
+    mutating func bidderAmongMany() {
+        let count = 2 * Workers.shortlist
+        for i in 0..<count { world.employ("w\(100 + i)", UInt64(i + 1), with: ["sums"]) }
+        _ = world.postTask(0, #""choose":"bids","bid_ms":1000,"skills_required":["sums"]"#)
+        let last = "w\(99 + count)"
+        #expect(world.send(0, .post("/api/tasks/t/bids"), #"{"agent_id":"\#(last)","price":0}"#).status == 200)
+        world.run(milliseconds: 2_000)
+        #expect(world.send(0, .get("/api/tasks/t")).object["assigned_to"] as? [String] == [last])
+    }
+
     @Test("An agent whose name is not valid in a topic is paid too")
     mutating func strangeNames() {
         world.registerAgent("Acme, Inc..*", at: 0)
