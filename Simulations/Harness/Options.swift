@@ -66,6 +66,8 @@ struct Options: CustomStringConvertible, Equatable, Sendable {
     var blobBytes: Int?
     /// Whether `BlobClient` is the only client, and may therefore delete its events at any time.
     var hasOnlyBlobs = false
+    /// Whether clients publish on live topics.
+    var hasLiveTopics = false
     /// Whether agents also use manifests, chats, turns, tasks, accounts, mailboxes and queue groups.
     var usesServices = true
     /// Whether the cluster has a key. An attacker then replays datagrams.

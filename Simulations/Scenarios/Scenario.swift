@@ -52,7 +52,7 @@ enum Scenarios {
             "Random fault schedules",
             [
                 RandomRun.self, RandomWorkflows.self, RandomBlobs.self, RandomKeys.self,
-                RandomJournal.self, RandomSwarm.self,
+                RandomJournal.self, RandomSwarm.self, RandomLiveTopics.self,
                 SagasOnBothSides.self,
             ]),
         Group(
@@ -72,7 +72,10 @@ enum Scenarios {
             ]),
         Group(
             "Health",
-            [InboundBlackHole.self, OutboundBlackHole.self, BlockedLinks.self, BlackHoleEverywhere.self]),
+            [
+                InboundBlackHole.self, OutboundBlackHole.self, BlockedLinks.self, BlackHoleEverywhere.self,
+                SlowNode.self, AllNodesSlow.self,
+            ]),
         Group(
             "Crashes and restarts",
             [

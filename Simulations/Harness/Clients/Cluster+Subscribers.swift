@@ -100,6 +100,8 @@ extension Cluster {
             }
             return
         }
+        // `LiveTopicWorkload` checks these.
+        if options.hasLiveTopics, observed.sequence == 0 { return }
         guard
             let place = writeHistory.place(of: observed.key)
                 ?? announced(observed, (try? JSONReader.parse(Array(bytes[range])))?["data"])

@@ -81,9 +81,10 @@ extension Cluster {
         }
         let delay = network.delay(node.index, other.node) + network.retransmissionDelay()
         let bytesPerMs = network.bytesPerMs(node.index, other.node)
+        let readUs = network.readBytesPerMs[other.node].map { UInt64(frame.count) * 1_000 / $0 } ?? 0
         withEnd(wire, side) { end in
             end.freeAt = max(now, end.freeAt) + UInt64(frame.count + 4) * 1_000 / bytesPerMs
-            end.lastArrival = max(end.lastArrival + 1, end.freeAt + delay)
+            end.lastArrival = max(end.lastArrival + 1, end.freeAt + delay) + readUs
             end.queuedBytes += frame.count
             end.queue.append(frame)
             end.unreportedBytes += frame.count

@@ -52,6 +52,8 @@ struct Network {
     var bursts = 0
     /// The slowdown factor of each directed pair of machines; empty if no link was slowed.
     private var slowTimes: [UInt64] = []
+    /// The speed at which each slow machine reads a connection. The rest waits in its buffers, which the sender does not see.
+    var readBytesPerMs: [Int: UInt64] = [:]
 
     private var rng: SeededRandom
     /// A fixed latency factor for each directed pair, in 64ths, which makes latencies asymmetric.

@@ -8,7 +8,7 @@ struct RandomKeys: Scenario {
 
     private var schedule = Plan()
 
-    mutating func prepare(seed: UInt64, keep: Plan?) { schedule = keep ?? Self.plan(seed: seed) }
+    mutating func prepare(seed: UInt64, keep: Plan?) { schedule = keep ?? Plan(keepingDisksAndClocks: seed) }
 
     var plan: Plan? { schedule }
 
@@ -38,15 +38,17 @@ struct RandomKeys: Scenario {
         try keys.run(milliseconds: 60_000, isPosting: false)
         try keys.settle()
     }
+}
 
-    private static func plan(seed: UInt64) -> Plan {
-        var plan = Plan(seed: seed)
-        plan.options.size = max(plan.options.size, 3)
-        plan.faults.removeAll { !keepsDisksAndClocks($0.fault) }
-        return plan
+extension Plan {
+    /// A random plan for at least three nodes whose disks and clocks stay sound. Strict mode depends on both
+    /// (docs/reference/guarantees.md).
+    init(keepingDisksAndClocks seed: UInt64) {
+        self.init(seed: seed)
+        options.size = max(options.size, 3)
+        faults.removeAll { !Self.keepsDisksAndClocks($0.fault) }
     }
 
-    /// Strict mode depends on stable storage and on clocks (docs/reference/guarantees.md).
     private static func keepsDisksAndClocks(_ fault: Fault) -> Bool {
         switch fault {
         case .partition, .oneWay, .bridge, .heal, .burst, .slowLink: true
