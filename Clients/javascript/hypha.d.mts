@@ -367,7 +367,10 @@ export interface ClientOptions {
   agent?: string;
   /** By default HYPHA_TOKEN. An empty string sends none. */
   token?: string;
-  /** The acknowledgement level of writes. With the default, `peer`, they survive the loss of the node. */
+  /**
+   * The acknowledgement level of writes. With the default, `peer`, they survive the loss of the node. If you pass a level
+   * other than `local`, publishing on a live topic fails.
+   */
   ack?: "local" | "peer" | "majority" | `${number}` | `mem:${number}`;
   /** How long to retry a request while no node can handle it; by default 60,000. */
   retryTimeoutMs?: number;
@@ -533,6 +536,8 @@ export interface BusEvent<T = unknown> {
   correlation_id?: string;
   traceparent?: string;
   timestamp: string;
+  /** The event's number in the log of its node. It is 0 on a live topic, whose events are not stored. */
+  seq: number;
 }
 
 export interface SignalEvent {

@@ -31,7 +31,7 @@ export class Client {
    * @param {API.ClientOptions} options
    */
   constructor(nodes, options = {}) {
-    const { agent, token, ack = "peer", retryTimeoutMs = 60_000, maxLoadedBytes = 64 << 20 } = options;
+    const { agent, token, ack, retryTimeoutMs = 60_000, maxLoadedBytes = 64 << 20 } = options;
     const { onError = (error) => console.error(error) } = options;
     /** @type {Record<string, string | undefined>} */
     const env = platform.process?.env ?? {};

@@ -14,7 +14,7 @@ const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIM
 const UNTRUSTED = /SELF_SIGNED_CERT|UNABLE_TO_GET_ISSUER_CERT|UNABLE_TO_VERIFY_LEAF_SIGNATURE|CERT_SIGNATURE_FAILURE/;
 
 /**
- * @typedef {Required<Omit<API.ClientOptions, "agent" | "token">> & API.ClientOptions} Settings
+ * @typedef {Required<Omit<API.ClientOptions, "agent" | "token" | "ack">> & API.ClientOptions} Settings
  * @typedef {{ idempotent?: boolean, retryTimeoutMs?: number, signal?: AbortSignal }} RetryOptions
  * @typedef {{ method?: string, body?: any, signal?: AbortSignal, timeoutMs: number, isTransfer?: boolean }} Outgoing
  * @typedef {object} RequestOptions
@@ -239,7 +239,9 @@ export class Transport {
   async exchange(node, path, { ack = this.settings.ack, mediaType, ...request }) {
     const sent = this.#tokens.all;
     /** @type {Record<string, string>} */
-    const headers = { "Hypha-Ack": ack };
+    const headers = { "Hypha-Ack": ack ?? "peer" };
+    // A live topic stores nothing, so the default level must not apply to it.
+    if (!ack && path === "/api/events") headers.Prefer = "handling=lenient";
     if (mediaType) headers["Content-Type"] = mediaType;
     if (sent.length) headers["Hypha-Clock"] = sent.join(",");
     const { response, chunks } = await this.open(node, path, { ...request, headers });

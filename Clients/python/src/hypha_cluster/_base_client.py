@@ -38,7 +38,7 @@ class BaseClient:
         *,
         agent: str | None = None,
         token: str | None = None,
-        ack: str = "peer",
+        ack: str | None = None,
         retry_timeout: Duration = 60,
     ) -> None:
         gateway = os.environ.get("HYPHA_GATEWAY") if nodes is None else None

@@ -68,7 +68,7 @@ class BulkPublisher:
 
     async def _send_alone(self, event: NewEvent, body: object) -> None:
         try:
-            await self._transport.send("POST", "/api/events", body)
+            await self._transport.send("POST", "/api/events", body, headers=self._transport.publish_headers)
         except (TypeError, BlobError, APIError) as error:
             if isinstance(error, APIError) and error.status not in (*_EVENT_STATUSES, 422):
                 raise
@@ -93,7 +93,8 @@ class BulkPublisher:
         """Returns the node's result for each line."""
         if not lines:
             return []
-        body, headers = PackedBody(b"\n".join(lines)), {"Content-Type": "application/x-ndjson"}
+        body = PackedBody(b"\n".join(lines))
+        headers = {"Content-Type": "application/x-ndjson"} | self._transport.publish_headers
         try:
             return list((await self._transport.send("POST", "/api/events", body, headers=headers)).json())
         except RateLimited as error:

@@ -30,7 +30,8 @@ class AsyncClient(
         nodes: URLs of nodes; by default those in HYPHA_NODES, or http://127.0.0.1:5000.
         agent: The name under which the client acts; by default HYPHA_AGENT, or else the holder of the token.
         token: By default HYPHA_TOKEN. An empty string sends none.
-        ack: The acknowledgement level of writes. With `peer`, they survive the loss of the node.
+        ack: The acknowledgement level of writes. With the default, `peer`, they survive the loss of the node.
+            If you pass a level other than `local`, publishing on a live topic raises `Conflict`.
         retry_timeout: How long to retry a request while no node can handle it.
     """
 

@@ -20,7 +20,8 @@ class EventClient(BaseClient):
     ) -> Event:
         """Publishes an event. Events with the same `id`, a UUID, count as one."""
         event = event_body(await self._source(), topic, type, data, id, correlation_id)
-        return await self._transport.model(Event, await self._transport.send("POST", "/api/events", event))
+        response = await self._transport.send("POST", "/api/events", event, headers=self._transport.publish_headers)
+        return await self._transport.model(Event, response)
 
     async def publish_many(self, events: Iterable[NewEvent]) -> None:
         """Publishes events in their order, hundreds at a time, and returns when all are acknowledged.

@@ -40,7 +40,8 @@ async def _load(transport: Transport, event: dict[str, Any]) -> Any:
 class AsyncEventStream(AsyncStream[E]):
     """An endless iterator over events. After the loss of a node it resumes at another, without gaps or duplicates.
 
-    Raises `EventsMissed` if retention has deleted unread events. You can continue to iterate afterwards.
+    Raises `EventsMissed` if retention has deleted unread events. You can continue to iterate afterwards. The events of
+    live topics arrive at most once, and their loss is not reported.
     """
 
     def __init__(self, transport: Transport, model: type[E], filters: list[dict[str, Any]], cursor: str) -> None:

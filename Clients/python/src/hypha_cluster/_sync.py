@@ -51,7 +51,7 @@ class Client:
         *,
         agent: str | None = None,
         token: str | None = None,
-        ack: str = "peer",
+        ack: str | None = None,
         retry_timeout: Duration = 60,
     ) -> None:
         self._async = AsyncClient(nodes, agent=agent, token=token, ack=ack, retry_timeout=retry_timeout)

@@ -291,18 +291,20 @@ class Nodes:
 class Transport:
     """Sends requests as one caller."""
 
-    def __init__(self, nodes: Nodes, agent: str | None, token: str | None, ack: str, retry_timeout: float) -> None:
+    def __init__(self, nodes: Nodes, agent: str | None, token: str | None, ack: str | None, retry_timeout: float) -> None:
         token = token and token.strip()
         if token and not (token.isascii() and token.isprintable()):
             raise ValueError("token: contains invalid characters")
         self.nodes, self.agent, self.token = nodes, agent, token
-        self.ack, self.retry_timeout = ack, retry_timeout
+        self._chosen_ack, self.ack, self.retry_timeout = ack, "peer" if ack is None else ack, retry_timeout
+        #: For bus events. A live topic stores nothing, so the default level must not apply to it.
+        self.publish_headers = {"Prefer": "handling=lenient"} if ack is None else {}
         self._agent_line = f"Hypha-Agent: {quote(agent, safe='')}\r\n" if agent else ""
         #: Messages that have left the caller's mailbox, but that `receive` has not returned yet.
         self.taken_messages: collections.deque[dict[str, Any]] = collections.deque()
 
     def acting_as(self, agent: str, token: str | None) -> Transport:
-        return Transport(self.nodes, agent, token or self.token, self.ack, self.retry_timeout)
+        return Transport(self.nodes, agent, token or self.token, self._chosen_ack, self.retry_timeout)
 
     def headers(self) -> dict[str, str]:
         headers = {"Hypha-Agent": quote(self.agent, safe="")} if self.agent else {}

@@ -54,6 +54,11 @@ class Event(_Model):
     #: In a queue group: greater than 1 if the event may have been delivered before.
     attempt: int | None = None
 
+    @property
+    def is_live(self) -> bool:
+        """Whether the event's topic is live, so that the event is not stored."""
+        return (self.model_extra or {}).get("seq") == 0
+
 
 class Signal(_Model):
     """A score that rewards raise, penalties lower, and time decays."""
