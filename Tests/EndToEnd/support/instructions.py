@@ -26,16 +26,27 @@ def counting(directory: Path) -> list[str]:
             *(f"--toggle-collect={function}" for function in UNCOUNTED), "--collect-atstart=yes"]
 
 
-def instructions(node: Node, work: Callable[[], None]) -> int:
-    """The instructions of all of the node's threads during a second call of `work`. The first call fills its caches."""
-    def control(*command: str):
-        subprocess.run(["vgdb", f"--pid={node.pid}", "--max-invoke-ms=0", *command], check=True, capture_output=True, timeout=120)
+def control(node: Node, *command: str):
+    subprocess.run(["vgdb", f"--pid={node.pid}", "--max-invoke-ms=0", *command], check=True, capture_output=True, timeout=120)
 
-    control("instrumentation", "on")
+
+def last_profile(node: Node) -> Path:
+    """The profile of the latest `count`, for `callgrind_annotate`."""
+    return max(node.log_path.parent.glob(f"profile.{node.pid}.*"), key=lambda path: int(path.suffix[1:]))
+
+
+def count(node: Node, work: Callable[[], None]) -> int:
+    """The instructions of all of the node's threads during `work`. The instrumentation must be on."""
+    control(node, "zero")
     work()
-    control("zero")
+    control(node, "dump")
+    return int(re.search(r"^totals: (\d+)", last_profile(node).read_text(errors="replace"), re.MULTILINE)[1])
+
+
+def instructions(node: Node, work: Callable[[], None]) -> int:
+    """The instructions of a second call of `work`. The first call fills the node's caches."""
+    control(node, "instrumentation", "on")
     work()
-    control("dump")
-    control("instrumentation", "off")
-    profile = max(node.log_path.parent.glob(f"profile.{node.pid}.*"), key=lambda path: int(path.suffix[1:]))
-    return int(re.search(r"^totals: (\d+)", profile.read_text(errors="replace"), re.MULTILINE)[1])
+    counted = count(node, work)
+    control(node, "instrumentation", "off")
+    return counted
