@@ -25,7 +25,7 @@ struct SlowNode: Scenario {
             for key in 0..<8 {
                 try cluster.expect(
                     200..<300, "conditional writes succeed beside a slow node",
-                    .make(.put, "/api/context/locks/k\(round)-\(key)", headers: ["If-None-Match": "*"]),
+                    .make(.put, "/api/context/progress/lock-\(round)-\(key)", headers: ["If-None-Match": "*"]),
                     Array(#"{"value":1}"#.utf8), at: others[key % others.count])
             }
         }
@@ -64,7 +64,7 @@ extension Cluster {
         let body = #"{"value":"\#(String(repeating: "x", count: Int(Self.steadyBytesPerMs) * 100))"}"#
         for _ in 0..<seconds {
             for _ in 0..<10 {
-                for node in writers { try submit(.put("/api/context/load/k\(node)"), body, at: node) }
+                for node in writers { try submit(.put("/api/context/progress/load-\(node)"), body, at: node) }
                 try run(milliseconds: 100)
             }
             guard let wanted else { continue }

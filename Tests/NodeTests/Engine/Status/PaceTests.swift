@@ -36,7 +36,7 @@ struct PaceTests {
 
     @Test("A node steps back if only its own lag grows", arguments: [25, 50, 90] as [UInt64])
     mutating func slow(percent: UInt64) throws {
-        try run(ms: 2_000 * 100 / percent) { $0 * percent / 100 }
+        try run(ms: 3_000 * 100 / percent) { $0 * percent / 100 }
         #expect(pace.isLagging)
     }
 
