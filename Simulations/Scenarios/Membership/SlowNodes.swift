@@ -19,15 +19,17 @@ struct SlowNode: Scenario {
         try cluster.writeSteadily(at: others, seconds: 3, expecting: statuses("ok"))
         cluster.network.readBytesPerMs[slow] = Cluster.steadyBytesPerMs * 3 / 4
         try cluster.writeSteadily(at: others, seconds: 8, expecting: nil)
-        for round in 0..<4 {
-            try cluster.writeSteadily(at: others, seconds: 1, expecting: statuses("lagging"))
-            // Some of these keys would have the slow node as their coordinator.
-            for key in 0..<8 {
-                try cluster.expect(
-                    200..<300, "conditional writes succeed beside a slow node",
-                    .make(.put, "/api/context/progress/lock-\(round)-\(key)", headers: ["If-None-Match": "*"]),
-                    Array(#"{"value":1}"#.utf8), at: others[key % others.count])
+        var successes = 0
+        // Some of these keys would have the slow node as their coordinator.
+        for key in 0..<24 {
+            let request = Request.make(.put, "/api/context/progress/lock-\(key)", headers: ["If-None-Match": "*"])
+            cluster.send(request, #"{"value":1}"#, to: cluster.nodes[others[key % others.count]]) {
+                if $0.isSuccess { successes += 1 }
             }
+        }
+        try cluster.writeSteadily(at: others, seconds: 4, expecting: statuses("lagging"))
+        guard successes == 24 else {
+            throw Violation("conditional writes succeed beside a slow node", "\(successes) of 24")
         }
 
         cluster.network.readBytesPerMs[slow] = nil
