@@ -283,7 +283,7 @@ final class Cluster {
         }
         let replica = node.core!.engine.replica
         noticeLog(node)
-        noticeSnapshots(node)
+        let hasMerged = noticeSnapshots(node)
         for effect in effects.list { carryOut(effect, effects.bytes, node) }
         effects.removeAll()
         swap(&effects, &spare)
@@ -295,6 +295,7 @@ final class Cluster {
         node.noteID()
         if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
         if node.disk != nil, node.core?.hasOpenBatch == false { inputTaken(input, node) }
+        if hasMerged, replica == node.replica { reconnectSubscribers(at: node) }
     }
 
     /// Makes a node's services discard their derived state and rebuild it from the log.
@@ -346,6 +347,8 @@ final class Cluster {
             if code != 1_012, code != 1_001 || node.state != .leaving, !isSlow, !isAgain {
                 fail("a valid subscriber is not disconnected", "node \(node.index) closed \(id.rawValue): \(reason)")
             }
+            // See `reconnectSubscribers`.
+            if session === node.observer, reason.contains("snapshot") { return session.channel = nil }
             session.isOpen = false
             if let client = session.client { closedByNode(client) }
             if let worker = session.worker {

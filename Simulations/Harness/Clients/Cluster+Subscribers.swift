@@ -15,14 +15,19 @@ extension Cluster {
         sessions.append(session)
         node.sessions.append(session)
         feed(node, .sessionOpened(id, by: .local))
-        if let filter {
+        subscribe(session, at: node)
+        return id
+    }
+
+    func subscribe(_ session: Session, at node: Node) {
+        let id = session.id
+        if let filter = session.filter {
             feed(node, .sessionText(id), Array("{\"type\":\"subscribe\",\"filter\":{\"scope\":\"\(filter)\"}}".utf8))
         }
-        if let interests {
+        if let interests = session.interests {
             let filters = interests.map(\.json).joined(separator: ",")
             feed(node, .sessionText(id), Array("{\"type\":\"subscribe\",\"filters\":[\(filters)]}".utf8))
         }
-        return id
     }
 
     /// Opens a session with a random subscription and no cursor.
