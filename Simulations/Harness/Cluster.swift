@@ -283,7 +283,7 @@ final class Cluster {
         }
         let replica = node.core!.engine.replica
         noticeLog(node)
-        let hasMerged = noticeSnapshots(node)
+        noticeSnapshots(node)
         for effect in effects.list { carryOut(effect, effects.bytes, node) }
         effects.removeAll()
         swap(&effects, &spare)
@@ -295,7 +295,7 @@ final class Cluster {
         node.noteID()
         if node.disk != nil, node.isMember, node.core?.engine.isSynced == true { node.syncedContacts = node.contacts }
         if node.disk != nil, node.core?.hasOpenBatch == false { inputTaken(input, node) }
-        if hasMerged, replica == node.replica { reconnectSubscribers(at: node) }
+        if replica == node.replica { reconnectSubscribers(at: node) }
     }
 
     /// Makes a node's services discard their derived state and rebuild it from the log.

@@ -237,19 +237,21 @@ extension Cluster {
 
     /// Detects that a node has merged a snapshot. Its subscribers do not receive the events that came with the
     /// snapshot.
-    func noticeSnapshots(_ node: Node) -> Bool {
-        guard let count = node.core?.engine.snapshotsRead, count != node.snapshots else { return false }
+    func noticeSnapshots(_ node: Node) {
+        guard let count = node.core?.engine.snapshotsRead, count != node.snapshots else { return }
         node.snapshots = count
         for session in node.sessions { session.missesHistory = true }
-        return true
     }
 
     /// Subscribes again after a node has disconnected its subscribers because of a snapshot. The observer keeps its history,
     /// and does not wait for the notice, which a durable node holds back until its next sync.
     func reconnectSubscribers(at node: Node) {
-        guard let observer = node.sessions.first, observer.isOpen, node.core?.engine.sessions[observer.id] == nil else {
+        guard node.snapshots > 0, node.state == .up, let observer = node.sessions.first, observer.isOpen,
+            node.core?.engine.sessions[observer.id] == nil
+        else {
             return
         }
+        observer.missesHistory = true
         feed(node, .sessionOpened(observer.id, by: .local), isFollowed: true)
         subscribe(observer, at: node)
         for _ in 0..<options.subscribersPerNode { openPlainSession(at: node) }

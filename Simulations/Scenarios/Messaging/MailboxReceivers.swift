@@ -141,6 +141,8 @@ struct MailBelowFloor: Scenario {
         cluster.nodes[0].keptEntries = 1_000
         cluster.start(0)
         let receiver = cluster.openReceiver(at: 0)
+        // A merge disconnects subscribers, and a new connection subscribes to all SEMP events.
+        cluster.send(#"{"type":"unsubscribe"}"#, from: receiver)
         try cluster.startTogether()
         let early = try cluster.sendMail(at: 1)
         try cluster.run(milliseconds: 1_000)
