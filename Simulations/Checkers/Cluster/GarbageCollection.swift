@@ -94,7 +94,8 @@ extension Cluster {
         let report = try? JSONReader.parse(health)
         let status = report?["status"]?.text
         let complete: [HealthProblem] = [
-            .copying, .syncing, .returning, .diskFull, .diskStuck, .farBehind, .notReplicating, .removed, .lockedOut,
+            .copying, .syncing, .returning, .diskFull, .diskStuck, .farBehind, .lagging, .notReplicating, .removed,
+            .lockedOut,
         ]
         if complete.contains(where: { $0.rawValue == status }) { return }
         let reads: [Request] = [
