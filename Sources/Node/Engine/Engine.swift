@@ -248,6 +248,7 @@ package struct Engine: ~Copyable, Sendable {
     /// before this call.
     package mutating func advanceSessions(_ reaction: inout Reaction) {
         fanOut.wake = nil
+        if !fanOut.readersWithGaps.isEmpty { disconnectReadersWithGaps(&reaction) }
         if fanOut.steps > 0 { finishDelivery(&reaction) }
         if !sessions.readyToResume.isEmpty { advanceResumes(&reaction) }
         if signals.feed.hasWork { sendSignals(&reaction) }

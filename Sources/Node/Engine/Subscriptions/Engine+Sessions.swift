@@ -138,20 +138,29 @@ extension Engine {
 
     /// Disconnects all subscribers, because this node has merged a peer's state in place of entries that it cannot
     /// deliver. Those that resume from a cursor, here or elsewhere, are notified of any gaps.
+    ///
+    /// A cursor must not move past the gap, so those sessions end at once. The others end with this input, after the
+    /// requests that the merge has postponed.
     mutating func disconnectReaders(_ reaction: inout Reaction) {
-        let cause = "this node has caught up from a snapshot"
         for id in sessions.ids {
             guard let session = sessions[id] else { continue }
             if session.wantsCursors {
-                end(id, code: 1_012, "\(cause); resume from the last cursor", &reaction)
+                end(id, code: 1_012, "\(Self.caughtUp); resume from the last cursor", &reaction)
             } else if session.channel != nil || session.resume != nil || signals.feed.isWatching(id) {
-                end(
-                    id, code: 1_012, "\(cause), so you may have missed events; list them, and subscribe again",
-                    &reaction)
+                fanOut.readersWithGaps.append(id)
             }
         }
         note(.eventsSkipped)
     }
+
+    mutating func disconnectReadersWithGaps(_ reaction: inout Reaction) {
+        let reason = "\(Self.caughtUp), so you may have missed events; list them, and subscribe again"
+        for id in exchange(&fanOut.readersWithGaps, with: []) where sessions[id] != nil {
+            end(id, code: 1_012, reason, &reaction)
+        }
+    }
+
+    private static let caughtUp = "this node has caught up from a snapshot"
 
     mutating func endSessions(code: UInt16, reason: String, _ reaction: inout Reaction) {
         for session in sessions.ids {

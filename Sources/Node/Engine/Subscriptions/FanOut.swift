@@ -20,6 +20,8 @@ struct FanOut: Sendable {
     var wake: Instant?
     /// A buffer for the channels that match the current event.
     var channels: [ChannelID] = []
+    /// The subscribers without a cursor that have missed events in this input, and have yet to be told.
+    var readersWithGaps: [SessionID] = []
 
     /// Counts the work of matching an event and of sending it on some channels. Returns false if that exceeds the limit
     /// of this input; the subscribers will then read the event from the log.
