@@ -42,6 +42,15 @@ package struct Reaction: ~Copyable, Sendable {
         effects.append(.reply(id, reply, body: start..<bytes.count))
     }
 
+    /// Responds with a finished body. A long one becomes the buffer, because a copy into new pages would stall the event loop.
+    package mutating func reply(_ id: RequestID, _ reply: Reply, taking body: inout [UInt8]) {
+        guard body.count > max(bytes.count, 1 << 20) else { return self.reply(id, reply) { $0 += body } }
+        let start = bytes.count
+        body.insert(contentsOf: bytes, at: 0)
+        bytes = exchange(&body, with: [])
+        effects.append(.reply(id, reply, body: start..<bytes.count))
+    }
+
     /// The size of the body of the last reply to a request among the effects from `start` on; nil if there is none.
     package func bodyBytes(ofReplyTo id: RequestID, from start: Int) -> Int? {
         for at in (start..<effects.count).reversed() {

@@ -66,9 +66,9 @@ struct Dispatcher: Sendable {
         var job = job
         job.owner = engine.currentRequest.caller.owner
         guard let outcome = try run(&job, body, &engine, &reaction),
-            let decision = try settle(outcome, job, body, &engine, &reaction)
+            var decision = try settle(outcome, job, body, &engine, &reaction)
         else { return }
-        send(decision, for: job, &engine, &reaction)
+        send(&decision, for: job, &engine, &reaction)
     }
 
     /// Like `runOrForward`, but a stale node catches up before it tells a writer that its subject is unknown. The subject
@@ -198,41 +198,44 @@ struct Dispatcher: Sendable {
         _ step: (inout Dispatcher, inout Engine, inout Reaction) throws(NodeError) -> Decision?
     ) {
         let before = engine.lastOwnEntry
-        var decision: Decision?
+        var result: Decision?
         engine.work(for: engine.caller(of: job.call.client), &reaction) { engine, reaction in
-            do throws(NodeError) { decision = try step(&self, &engine, &reaction) } catch {
+            do throws(NodeError) { result = try step(&self, &engine, &reaction) } catch {
                 engine.noteIfUnreadable(error)
-                decision = Decision(error, job.dialect)
+                result = Decision(error, job.dialect)
             }
         }
         if let id = job.call.request { engine.noteBlobs(of: id) }
-        guard let decision else { return }
+        guard let decision = result.take() else { return }
         // Counting the values of a longer body would itself take milliseconds.
         let counted = min(decision.body.count, 1 << 20)
         engine.meter.charge(
             steps: Meter.steps(toParse: decision.body.span.bytes.extracting(first: counted)),
             bytes: decision.body.count - counted)
-        finish(job, decision, head: engine.lastOwnEntry == before ? head : engine.lastOwnEntry, &engine, &reaction)
+        let entry = engine.lastOwnEntry == before ? head : engine.lastOwnEntry
+        finish(job, consume decision, head: entry, &engine, &reaction)
     }
 
     // MARK: - Responding
 
     /// Responds to a request that has waited.
-    func finish(_ job: Job, _ decision: Decision, head: EntryName?, _ engine: inout Engine, _ reaction: inout Reaction)
-    {
-        send(decision, for: job, &engine, &reaction)
+    func finish(
+        _ job: Job, _ decision: consuming Decision, head: EntryName?, _ engine: inout Engine, _ reaction: inout Reaction
+    ) {
+        send(&decision, for: job, &engine, &reaction)
         guard let id = job.call.request else { return }
         guard decision.head.status < 300 else { return engine.completeRefusal(id, &reaction) }
         engine.complete(id, at: head.map { ($0.log, $0.sequence) }, &reaction)
     }
 
-    private func send(_ decision: Decision, for job: Job, _ engine: inout Engine, _ reaction: inout Reaction) {
+    /// May take the decision's body.
+    private func send(_ decision: inout Decision, for job: Job, _ engine: inout Engine, _ reaction: inout Reaction) {
         let isError = decision.head.status >= 400
         if isError { engine.counters.refused += 1 }
         guard case .command(let session, let ref) = job.call.client, case .command(let command) = job.source else {
             var head = decision.head
             if case .route(let endpoint, let parameters) = job.source { endpoint.linkNextPage(&head, of: parameters) }
-            return reaction.reply(job.call.request ?? RequestID(.max), head) { $0 += decision.body }
+            return reaction.reply(job.call.request ?? RequestID(.max), head, taking: &decision.body)
         }
         guard engine.sessions[session] != nil else { return }
         guard !isError else { return engine.send(error: decision.body, to: session, ref: ref, &reaction) }
