@@ -15,7 +15,7 @@ package struct Heartbeats: Sendable {
     /// For each of the two generations. It is the default limit of agents.
     private static let maximumCount = 1_000_000
     private static let perFrame = 1_000
-    /// How long a heartbeat is kept at least. Its end has normally been written after half of this.
+    /// How long a heartbeat is known. Its end has normally been written after half of this.
     private static let generationMs = 2 * PresenceRecord.heartbeatTimeoutMs
 
     /// Times are in milliseconds since the Unix epoch. `recent` becomes `older` at `rotateAtMs`, which drops that table.
@@ -27,7 +27,10 @@ package struct Heartbeats: Sendable {
 
     init(startedMs: UInt64) { completeSinceMs = startedMs }
 
-    package subscript(agent: Name) -> UInt64? { recent[agent] ?? older[agent] }
+    /// The time of an agent's latest heartbeat. It expires at the same time at all nodes, whenever they rotate their tables.
+    package func latest(of agent: Name, nowMs: UInt64) -> UInt64? {
+        (recent[agent] ?? older[agent]).flatMap { $0 + Self.generationMs > nowMs ? $0 : nil }
+    }
 
     /// An upper bound for the number of agents.
     package var count: Int { recent.count + older.count }
@@ -44,7 +47,7 @@ package struct Heartbeats: Sendable {
         // The clock may have been ahead at the start.
         completeSinceMs = min(completeSinceMs, nowMs)
         if nowMs >= rotateAtMs { (older, recent, rotateAtMs) = (recent, [:], nowMs + Self.generationMs) }
-        guard atMs > self[agent] ?? 0, atMs + Self.generationMs > nowMs else { return }
+        guard atMs > latest(of: agent, nowMs: nowMs) ?? 0, atMs + Self.generationMs > nowMs else { return }
         if recent.count < Self.maximumCount || recent[agent] != nil { recent[agent] = atMs }
     }
 

@@ -85,7 +85,8 @@ extension AgentDirectory {
         stored.aliveMs = times.compactMap { $0.flatMap { $0.span.bytes.jsonNumber } }
             .reduce(engine.wallMs(of: created), max)
         stored.isBeating = beating != nil
-        stored.add(heartbeatMs: engine.heartbeats[agent], of: engine.heartbeats)
+        let heartbeatMs = engine.heartbeats.latest(of: agent, nowMs: engine.nowMs(reaction))
+        stored.add(heartbeatMs: heartbeatMs, of: engine.heartbeats)
         return stored
     }
 

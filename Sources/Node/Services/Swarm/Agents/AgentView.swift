@@ -20,7 +20,7 @@ package struct AgentView: Sendable {
 
     /// Reads an agent's document; nil if it does not exist.
     package init?(_ id: Name, _ tx: borrowing Transaction) {
-        self.init(id, tx.documents, heartbeatMs: tx.agents.heartbeats[id])
+        self.init(id, tx.documents, heartbeatMs: tx.agents.heartbeats.latest(of: id, nowMs: tx.nowMs))
     }
 
     private init?(_ id: Name, _ documents: borrowing DocumentMap, heartbeatMs: UInt64?) {

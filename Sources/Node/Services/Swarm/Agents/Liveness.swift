@@ -33,7 +33,7 @@ final class Liveness {
     func record(_ number: UInt32) -> (record: PresenceRecord, id: Name?) {
         let id = mayHaveSoftState(number) ? index.id(number) : nil
         var record = index.presence(number)
-        record.add(heartbeatMs: id.flatMap { heartbeats[$0] }, of: heartbeats)
+        record.add(heartbeatMs: id.flatMap { heartbeats.latest(of: $0, nowMs: nowMs) }, of: heartbeats)
         return (record, id)
     }
 
