@@ -246,11 +246,10 @@ extension Cluster {
     /// Subscribes again after a node has disconnected its subscribers because of a snapshot. The observer keeps its history,
     /// and does not wait for the notice, which a durable node holds back until its next sync.
     func reconnectSubscribers(at node: Node) {
-        guard node.snapshots > 0, node.state == .up, let observer = node.sessions.first, observer.isOpen,
-            node.core?.engine.sessions[observer.id] == nil
-        else {
-            return
-        }
+        guard node.state == .up, let observer = node.sessions.first, observer.isOpen else { return }
+        let wasInCore = observer.isInCore
+        observer.isInCore = node.core?.engine.sessions[observer.id] != nil
+        guard wasInCore, !observer.isInCore else { return }
         observer.missesHistory = true
         feed(node, .sessionOpened(observer.id, by: .local), isFollowed: true)
         subscribe(observer, at: node)

@@ -265,6 +265,8 @@ final class Session {
     var isPlain: Bool { client == nil && worker == nil }
     var channel: ChannelID?
     var isOpen = true
+    /// Whether the core had this session after the last input. Kept only for a node's observer.
+    var isInCore = false
     /// Whether the node has events that it never delivered, for example from a merged snapshot.
     var missesHistory = false
     /// Whether the machine has restarted while it was joining and had no entries. `undeliveredEvent` does not wait for
