@@ -248,13 +248,18 @@ extension Cluster {
     }
 
     /// Whether something less than an interruption may make a request fail: a node that is not active, a slow disk, a
-    /// link that is slow or drops large frames, or a destroyed machine whose member is still on a roster.
+    /// link that is slow, congested or drops large frames, or a destroyed machine whose member is still on a roster.
     var isDegraded: Bool {
-        if formerMember != nil { return true }
+        if formerMember != nil || hasCongestedLink { return true }
         return nodes.contains { node in
             node.core?.engine.mode != .active || now < node.disk?.slowUntil ?? 0
                 || nodes.contains { network.isImpaired(node.index, $0.index) }
         }
+    }
+
+    /// Whether a link needs more than half a second for the frames in its queue, as while a new node gets a long history.
+    private var hasCongestedLink: Bool {
+        wires.contains { wire in (0..<2).contains { wire.ends[$0].isOpen && wire.ends[$0].freeAt > now + 500_000 } }
     }
 
     /// Whether all running nodes can serve requests, and can agree on the members of their side. Nodes may be down, and
