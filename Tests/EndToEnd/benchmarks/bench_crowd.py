@@ -164,7 +164,7 @@ def connected_agents(node: Node) -> Counter:
 def run(directory: Path, size: int, uses_tls: bool, seconds: float):
     (key := directory / "cluster.key").write_text(succeeded(hypha("key", "new")))
     operator = succeeded(hypha("key", "show", "--token", "--key-file", str(key))).strip()
-    cluster = Cluster(3, directory, profile="lan", extra=["--key-file", str(key)], durable=True)
+    cluster = Cluster(3, directory, profile="lan", extra=["--key-file", str(key), "--limit", f"tokens={size + 100}"], durable=True)
     # A node uses TLS on every address but the loopback's.
     ports = [free_ports(1) if uses_tls else node.http for node in cluster]
     for node, port in zip(cluster, ports):
