@@ -195,6 +195,8 @@ package final class ClientServer: EventHandler, LoopObserver {
 
     /// Takes ownership of the socket's descriptor.
     private func add(_ socket: StreamSocket, from remote: SocketAddress?, isLineProtocol: Bool) -> ClientConnection? {
+        // Clients that only wait for a handshake must not use up the limit.
+        while taken >= settings.connections, handshakes?.closeOldestWaiting() == true {}
         let isSpare = taken >= settings.connections
         if isSpare, !isDraining { handler.connectionLimitReached() }
         guard !isDraining, makeRoom() else {
@@ -354,7 +356,7 @@ package final class ClientServer: EventHandler, LoopObserver {
             isDrainComplete = false
             handler.drained()
         }
-        handshakes?.expire(now: now)
+        handshakes?.advance(now: now)
         if now >= nextSweep {
             sweep(late: UInt32(truncatingIfNeeded: (now - nextSweep) / 1_000_000))
             nextSweep = counts.open == 0 ? .max : now + 1_000_000
@@ -464,7 +466,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     /// Closes all listeners and connections immediately, without notifying the handler.
     package func shutDown() {
         closeListeners()
-        handshakes?.expire(now: .max)
+        handshakes?.advance(now: .max)
         for slot in connections.indices {
             guard let connection = connections[slot] else { continue }
             loop.deregister(connection.descriptor)

@@ -1,6 +1,10 @@
 import Glibc
 
 /// The clients of a `ClientServer` whose TLS handshake is in progress. It limits their number and their time.
+///
+/// Further clients wait, at no cost but their descriptor. If they replaced handshakes in progress, a crowd that fails over
+/// from another node would complete none. The newest goes first, so a flood of silent clients delays others only briefly
+/// (adaptive LIFO; Maurer, "Fail at Scale", 2015).
 final class TLSHandshakes: EventHandler {
     /// A client that has completed its handshake.
     struct Client {
@@ -9,22 +13,31 @@ final class TLSHandshakes: EventHandler {
         let isLineProtocol: Bool
         /// The fingerprints of the client CAs that were trusted when the handshake began.
         let authorities: [String]
-        /// When the handshake times out, in microseconds of the loop's clock.
-        fileprivate let deadline: UInt64
-
-        fileprivate var host: SocketAddress? { remote.map { SocketAddress(high: $0.high, low: $0.low, port: 0) } }
+        /// When the handshake began, in microseconds of the loop's clock.
+        fileprivate let startedAt: UInt64
     }
 
-    /// The maximum number of concurrent handshakes. Beyond it, the host with the most handshakes loses its oldest one.
-    private static let maximumCount = 256
+    /// A client whose handshake has not begun.
+    private struct Arrival {
+        let descriptor: Int32
+        let remote: SocketAddress?
+        let isLineProtocol: Bool
+        let acceptedAt: UInt64
+    }
+
+    /// The maximum number of concurrent handshakes, and of clients that wait for one.
+    private static let maximumCount = 256, maximumWaiting = 16_384
+    /// The limit for the wait, and again for the handshake.
     private static let timeoutMicroseconds: UInt64 = 10_000_000
+    /// After this time, a handshake can lose its place to a waiting client.
+    private static let graceMicroseconds: UInt64 = 2_000_000
 
     /// The certificate presented to new clients.
     var identity: TLSIdentity
     private let loop: EventLoop
     private let completed: (Client, _ input: UnsafeRawBufferPointer) -> Void
     /// Oldest first. This object owns their descriptors.
-    private var clients: [Client] = []
+    private var clients: [Client] = [], waiting: [Arrival] = []
     private var buffer = [UInt8](repeating: 0, count: ClientServer.unverifiedBytes + TLSStream.recordBytes)
 
     /// `completed` takes over the client's descriptor. `input` is the plaintext that arrived with the end of the handshake.
@@ -35,35 +48,77 @@ final class TLSHandshakes: EventHandler {
         (self.loop, self.identity, self.completed) = (loop, identity, completed)
     }
 
-    var count: Int { clients.count }
+    var count: Int { clients.count + waiting.count }
 
-    /// The earliest timeout, in microseconds of the loop's clock.
-    var deadline: UInt64 { clients.first?.deadline ?? .max }
-
-    /// Starts the handshake with a newly accepted client.
-    func accept(_ descriptor: consuming FileDescriptor, from remote: SocketAddress?, isLineProtocol: Bool) {
-        if clients.count >= Self.maximumCount { _ = evict() }
-        let raw = descriptor.raw
-        Socket.setNoDelay(raw)
-        guard (try? loop.register(raw, for: .read, handler: self, token: UInt32(raw))) != nil else { return }
-        let socket = StreamSocket(identity.accept(descriptor.release()))
-        clients.append(
-            Client(
-                socket: socket, remote: remote, isLineProtocol: isLineProtocol, authorities: identity.clientAuthorities,
-                deadline: loop.now + Self.timeoutMicroseconds))
+    /// When to call `advance`, in microseconds of the loop's clock.
+    var deadline: UInt64 {
+        let timeout = clients.first.map { $0.startedAt + Self.timeoutMicroseconds } ?? .max
+        return waiting.first.map { min(timeout, $0.acceptedAt + Self.timeoutMicroseconds, nextPlaceAt) } ?? timeout
     }
 
-    /// Closes the oldest handshake of the host that has the most. Returns false if there is none.
-    func evict() -> Bool {
-        let hosts = Dictionary(grouping: clients.indices) { clients[$0].host }
-        guard let oldest = hosts.values.max(by: { $0.count < $1.count })?.first else { return false }
-        close(at: oldest)
+    /// Takes a newly accepted client. It replaces a handshake at once only if another host has more than its fair share.
+    func accept(_ descriptor: consuming FileDescriptor, from remote: SocketAddress?, isLineProtocol: Bool) {
+        if clients.count >= Self.maximumCount, let largest = largestHost,
+            largest.count > clients.count(where: { $0.remote?.withoutPort == remote?.withoutPort }) + 1
+        {
+            close(at: largest.oldest)
+        }
+        if waiting.count >= Self.maximumWaiting { closeOldestWaiting() }
+        waiting.append(
+            Arrival(
+                descriptor: descriptor.release(), remote: remote, isLineProtocol: isLineProtocol, acceptedAt: loop.now))
+        if clients.count < Self.maximumCount { start(waiting.removeLast()) }
+    }
+
+    /// Closes the client that has waited longest. Returns false if none waits.
+    @discardableResult
+    func closeOldestWaiting() -> Bool {
+        guard !waiting.isEmpty else { return false }
+        _ = Glibc.close(waiting.removeFirst().descriptor)
         return true
     }
 
-    /// Closes the handshakes that have timed out by `now`.
-    func expire(now: UInt64) {
-        while !clients.isEmpty, deadline <= now { close(at: 0) }
+    /// Closes a waiting client, or else the oldest handshake of the host that has the most. Returns false if there is none.
+    func evict() -> Bool {
+        if closeOldestWaiting() { return true }
+        guard let largest = largestHost else { return false }
+        close(at: largest.oldest)
+        return true
+    }
+
+    /// Closes the clients that have timed out by `now`, and starts the handshakes for which there is room.
+    func advance(now: UInt64) {
+        while let first = clients.first, first.startedAt + Self.timeoutMicroseconds <= now { close(at: 0) }
+        while let first = waiting.first, first.acceptedAt + Self.timeoutMicroseconds <= now { closeOldestWaiting() }
+        while !waiting.isEmpty, nextPlaceAt <= now {
+            if clients.count >= Self.maximumCount, let largest = largestHost { close(at: largest.oldest) }
+            start(waiting.removeLast())
+        }
+    }
+
+    /// When a waiting client can start, unless a handshake ends before.
+    private var nextPlaceAt: UInt64 {
+        guard clients.count >= Self.maximumCount, let largest = largestHost else { return 0 }
+        return clients[largest.oldest].startedAt + Self.graceMicroseconds
+    }
+
+    /// The number of handshakes of the host that has the most, and the index of its oldest one.
+    private var largestHost: (count: Int, oldest: Int)? {
+        let hosts = Dictionary(grouping: clients.indices) { clients[$0].remote?.withoutPort }
+        return hosts.values.max { ($0.count, $1[0]) < ($1.count, $0[0]) }.map { ($0.count, $0[0]) }
+    }
+
+    private func start(_ arrival: Arrival) {
+        let raw = arrival.descriptor
+        Socket.setNoDelay(raw)
+        guard (try? loop.register(raw, for: .read, handler: self, token: UInt32(raw))) != nil else {
+            _ = Glibc.close(raw)
+            return
+        }
+        clients.append(
+            Client(
+                socket: StreamSocket(identity.accept(raw)), remote: arrival.remote,
+                isLineProtocol: arrival.isLineProtocol, authorities: identity.clientAuthorities, startedAt: loop.now))
     }
 
     func ready(_ token: UInt32, _ readiness: Readiness) {
@@ -90,4 +145,8 @@ final class TLSHandshakes: EventHandler {
     }
 
     private func close(at index: Int) { _ = Glibc.close(remove(at: index).socket.descriptor) }
+}
+
+extension SocketAddress {
+    fileprivate var withoutPort: SocketAddress { SocketAddress(high: high, low: low, port: 0) }
 }

@@ -1,7 +1,9 @@
 """Clients on other machines connect to any node over TLS, and need only a token to establish trust."""
 
+import contextlib
 import json
 import os
+import selectors
 import shutil
 import signal
 import socket
@@ -105,6 +107,24 @@ def test_incomplete_handshakes_affect_no_other_client(edge, tmp_path):
         for connection in half:
             connection.close()
     assert edge.metric("hypha_sessions ") == 0 and edge.members()
+
+
+def test_a_crowd_that_connects_at_once_completes_its_handshakes(edge):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
+        for _ in range(600):
+            client = context.wrap_socket(socket.create_connection(("198.18.0.1", PORT), timeout=5), do_handshake_on_connect=False)
+            stack.enter_context(client).setblocking(False)
+            selector.register(client, selectors.EVENT_WRITE)
+        while selector.get_map():
+            assert (ready := selector.select(30)), f"{len(selector.get_map())} clients still wait"
+            for key, _ in ready:
+                try:
+                    key.fileobj.do_handshake()
+                    selector.unregister(key.fileobj)
+                except ssl.SSLWantReadError:
+                    selector.modify(key.fileobj, selectors.EVENT_READ)
 
 
 def certificate(directory, name: str, days: int = 2) -> tuple[str, str]:
