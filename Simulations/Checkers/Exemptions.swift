@@ -257,6 +257,17 @@ extension Cluster {
         }
     }
 
+    /// Whether an error names a blob that no node has removed, and of which faults have destroyed every copy.
+    func namesDestroyedBlob(_ error: JSON) -> Bool {
+        let words = (error["message"]?.text ?? "").split { " ;,".contains($0) }
+        return blobs.changes.contains { blob, changes in
+            words.contains("\(blob)"[...]) && nodes.allSatisfy { $0.blobs.files[blob] == nil }
+                && changes.allSatisfy { change in
+                    change.kind == .stored && losses.contains { $0.node == change.node && $0.at >= change.at }
+                }
+        }
+    }
+
     /// Whether a link needs more than half a second for the frames in its queue, as while a new node gets a long history.
     private var hasCongestedLink: Bool {
         wires.contains { wire in (0..<2).contains { wire.ends[$0].isOpen && wire.ends[$0].freeAt > now + 500_000 } }

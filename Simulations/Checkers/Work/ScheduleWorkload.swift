@@ -169,7 +169,7 @@ final class ScheduleWorkload: Workload {
         let list = try cluster.response(.get("/api/executions?workflow=\(Self.workflow)&limit=100000"), at: 0).1
         for id in (list.array ?? []).compactMap({ $0["id"]?.text }) {
             let (status, json) = try cluster.response(.get("/api/executions/\(id)"), at: 0)
-            if status == 404 { continue }
+            if status == 404 || status == 503 && cluster.namesDestroyedBlob(json) { continue }
             let (set, atMs) = try origin(of: json["input"])
             runs.append((json, set, atMs))
         }
