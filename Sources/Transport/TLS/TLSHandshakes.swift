@@ -31,6 +31,8 @@ final class TLSHandshakes: EventHandler {
     private static let timeoutMicroseconds: UInt64 = 10_000_000
     /// After this time, a handshake can lose its place to a waiting client.
     private static let graceMicroseconds: UInt64 = 2_000_000
+    /// The time for handshakes in one iteration of the loop. The other half is left for connected clients.
+    private static let microsecondsPerTurn = EventLoop.turnMicroseconds / 2
 
     /// The certificate presented to new clients.
     var identity: TLSIdentity
@@ -38,6 +40,8 @@ final class TLSHandshakes: EventHandler {
     private let completed: (Client, _ input: UnsafeRawBufferPointer) -> Void
     /// Oldest first. This object owns their descriptors.
     private var clients: [Client] = [], waiting: [Arrival] = []
+    /// The last iteration of the loop that has worked on handshakes, and the time that they took.
+    private var spent: (turn: Int, microseconds: UInt64) = (0, 0)
     private var buffer = [UInt8](repeating: 0, count: ClientServer.unverifiedBytes + TLSStream.recordBytes)
 
     /// `completed` takes over the client's descriptor. `input` is the plaintext that arrived with the end of the handshake.
@@ -90,11 +94,14 @@ final class TLSHandshakes: EventHandler {
     func advance(now: UInt64) {
         while let first = clients.first, first.startedAt + Self.timeoutMicroseconds <= now { close(at: 0) }
         while let first = waiting.first, first.acceptedAt + Self.timeoutMicroseconds <= now { closeOldestWaiting() }
-        while !waiting.isEmpty, nextPlaceAt <= now {
+        // While this node is behind with the handshakes, their age says nothing about their clients.
+        while !waiting.isEmpty, nextPlaceAt <= now, clients.count < Self.maximumCount || hasTimeLeft {
             if clients.count >= Self.maximumCount, let largest = largestHost { close(at: largest.oldest) }
             start(waiting.removeLast())
         }
     }
+
+    private var hasTimeLeft: Bool { spent.turn != loop.turns || spent.microseconds < Self.microsecondsPerTurn }
 
     /// When a waiting client can start, unless a handshake ends before.
     private var nextPlaceAt: UInt64 {
@@ -121,8 +128,14 @@ final class TLSHandshakes: EventHandler {
                 isLineProtocol: arrival.isLineProtocol, authorities: identity.clientAuthorities, startedAt: loop.now))
     }
 
+    /// A socket that is skipped here is reported again in the next iteration.
     func ready(_ token: UInt32, _ readiness: Readiness) {
-        guard let index = clients.firstIndex(where: { $0.socket.descriptor == Int32(token) }) else { return }
+        guard hasTimeLeft, let index = clients.firstIndex(where: { $0.socket.descriptor == Int32(token) }) else {
+            return
+        }
+        if spent.turn != loop.turns { spent = (loop.turns, 0) }
+        let before = loop.elapsedMicroseconds
+        defer { spent.microseconds += loop.elapsedMicroseconds - min(before, loop.elapsedMicroseconds) }
         let socket = clients[index].socket
         if readiness.contains(.write), socket.send(.init(start: nil, count: 0)) == nil { return close(at: index) }
         var count = 0
