@@ -212,6 +212,9 @@ package struct Engine: ~Copyable, Sendable {
 
     /// Passes an input to the cluster layer, and applies the entries that it delivers.
     package mutating func receive(_ input: Cluster.Input, _ bytes: RawSpan, _ reaction: inout Reaction) {
+        if case .linkFrame(let link) = input, let peer = cluster.mesh.peer(on: link) {
+            pace.noteFrame(from: peer)
+        }
         cluster.handle(input, bytes, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(bytes, &reaction)
         if handover.seenMembers != cluster.memberChanges { followCoordinators(now: reaction.now) }
@@ -228,6 +231,7 @@ package struct Engine: ~Copyable, Sendable {
     package mutating func advance(_ reaction: inout Reaction) {
         if let due = blobs.wake, due <= reaction.now { advanceBlobs(&reaction) }
         if !acks.isEmpty { advanceAcks(&reaction) }
+        if pace.hasNewClocks { pace.updateBaseDelays(now: reaction.now) }
         // Announce membership changes immediately, so that a new node can vote without waiting for the next tick.
         if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
         if handover.wake != nil { advanceHandover(&reaction) }

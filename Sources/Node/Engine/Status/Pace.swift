@@ -9,13 +9,17 @@ import Gossip
 /// clocks need not agree.
 ///
 /// A node's *lag* is the queueing delay of its worst link, and it sends that with its clock. A node is lagging only if most
-/// of its healthy peers have a much lower lag. So if all are equally busy, or one writer has a slow uplink, none is.
+/// of the healthy peers that it can compare itself with have a much lower lag. So if all are equally busy, or one writer has a slow uplink, none is.
 ///
 ///     keepingUp ── lag above the limit ──► late ── still, at a later check ──► lagging ── calm for `holdMs` ──► keepingUp
 ///
 /// A node that steps back loses load, and may seem to have recovered. So `holdMs` doubles with each relapse.
 ///
-/// A frame has two varints: the sender's monotonic clock in microseconds, and its lag in milliseconds.
+/// A very slow node gets to the next clock only much later, so it also counts the time for which that one is overdue. A link that
+/// is silent while this node is ready to read has no queue: its last clock was late because the sender had paused.
+///
+/// A frame has three varints: the sender's monotonic clock in microseconds, its lag in milliseconds, and 1 if another frame
+/// follows after one interval, or else 0.
 struct Pace: Sendable {
     /// Nodes of an earlier release send no clocks.
     static let firstVersion: UInt8 = 12
@@ -37,9 +41,19 @@ struct Pace: Sendable {
     private struct Link: Sendable {
         /// In microseconds: the lowest difference of the clocks, and when it was last updated.
         var base: (difference: Int64, at: Instant)?
+        /// The peer's last clock, if it has announced another.
+        var precedingClock: UInt64?
         var delayMs: UInt64 = 0
+        /// For how long this node has been ready to read, and has got nothing. Nil if a frame has come since the last check.
+        var silentMs: UInt64?
         var peerLagMs: UInt64 = 0
-        var sentAt: Instant?
+        /// When this node sent its last clock, and whether it has announced another.
+        var sent: (at: Instant, hasSuccessor: Bool)?
+
+        /// How long a frame with this clock has waited.
+        func delayMs(of clock: UInt64, now: Instant) -> UInt64 {
+            base.map { UInt64(clamping: Int64(now.microseconds) - Int64(clock) - $0.difference) / 1_000 } ?? 0
+        }
     }
 
     /// Fewer bytes in one interval fill no link.
@@ -60,33 +74,61 @@ struct Pace: Sendable {
     /// This node's lag at its latest checks, the oldest first.
     private var pastLags: [(at: Instant, ms: UInt64)] = []
     private var links: [ReplicaID: Link] = [:]
+    /// The clocks that have not yet lowered their base delay. See `updateBaseDelays`.
+    private var newClocks: [(peer: ReplicaID, clock: UInt64, readAt: Instant)] = []
     private var holdMs: UInt64 = 0
     private var returnedAt: Instant?
     private var nextCheck = Instant(microseconds: 0)
     private var trafficBytes = 0
+    /// Whether the last check has announced further frames.
+    private var isBusy = false
 
     var isLagging: Bool { if case .lagging = state { true } else { false } }
     var lagMs: UInt64 { links.values.map(\.delayMs).max() ?? 0 }
 
     /// When `check` is due. An idle node leaves that to its next tick.
-    var wake: Instant? { trafficBytes >= Self.busyBytes || state != .keepingUp ? nextCheck : nil }
+    var wake: Instant? { isBusy || trafficBytes >= Self.busyBytes || state != .keepingUp ? nextCheck : nil }
 
     /// Counts an entry or a live event that this node sends or receives.
     @inline(__always) mutating func noteTraffic(bytes: Int) { trafficBytes &+= bytes }
 
     /// Call it when a link to the peer opens or closes, because the peer may have another clock then.
-    mutating func forget(_ peer: ReplicaID) { links[peer] = nil }
+    mutating func forget(_ peer: ReplicaID) {
+        links[peer] = nil
+        newClocks.removeAll { $0.peer == peer }
+    }
+
+    /// Call it for a frame of any type.
+    mutating func noteFrame(from peer: ReplicaID) { links[peer]?.silentMs = nil }
 
     mutating func receive(_ bytes: RawSpan, from peer: ReplicaID, now: Instant) throws(DecodeError) {
         var cursor = ByteCursor(bytes)
         let (clock, lagMs) = (try cursor.varint(bytes), try cursor.varint(bytes))
+        let hasSuccessor = try cursor.varint(bytes) != 0
         guard clock < 1 << 62 else { throw .badValue(field: "clock") }
         var link = links[peer] ?? Link()
-        let difference = Int64(now.microseconds) - Int64(clock)
-        let risen = link.base.map { $0.difference + Int64(now.microseconds - $0.at.microseconds) / Self.drift }
-        let base = min(risen ?? difference, difference)
-        (link.base, link.delayMs, link.peerLagMs) = ((base, now), UInt64(difference - base) / 1_000, lagMs)
+        (link.delayMs, link.peerLagMs) = (link.delayMs(of: clock, now: now), lagMs)
+        (link.precedingClock, link.silentMs) = (hasSuccessor ? clock : nil, nil)
         links[peer] = link
+        newClocks.removeAll { $0.peer == peer }
+        newClocks.append((peer, clock, now))
+    }
+
+    var hasNewClocks: Bool { !newClocks.isEmpty }
+
+    /// Call it for every input while there are new clocks.
+    ///
+    /// An input has the time at which its iteration of the event loop began, and a frame may have been sent after that. It
+    /// would lower the base delay for good, so the base uses the next time that this node sees.
+    mutating func updateBaseDelays(now: Instant) {
+        for (peer, clock, readAt) in newClocks where readAt < now {
+            let difference = Int64(now.microseconds) - Int64(clock)
+            let risen = links[peer]?.base.map {
+                $0.difference + Int64(now.microseconds - $0.at.microseconds) / Self.drift
+            }
+            links[peer]?.base = (min(risen ?? difference, difference), now)
+        }
+        newClocks.removeAll { $0.readAt < now }
     }
 
     func isDue(now: Instant) -> Bool { now >= nextCheck }
@@ -95,36 +137,53 @@ struct Pace: Sendable {
     ///
     /// - Parameter peers: The linked peers. Those that are impaired are no measure for this node.
     mutating func check(_ limits: Limits, peers: [(id: ReplicaID, isImpaired: Bool)], now: Instant) -> [ReplicaID] {
+        updateDelays(limits, isPunctual: now < nextCheck.advanced(milliseconds: limits.intervalMs), now: now)
         nextCheck = now.advanced(milliseconds: limits.intervalMs)
         let lagMs = lagMs
-        let healthy = peers.filter { !$0.isImpaired }
         if pastLags.count == Self.rememberedChecks { pastLags.removeFirst() }
         pastLags.append((now, lagMs))
-        let isOutrun = 2 * healthy.count { isFaster(links[$0.id] ?? Link(), now: now) } > healthy.count
+        let verdicts = peers.filter { !$0.isImpaired }.compactMap { isFaster(links[$0.id] ?? Link(), now: now) }
+        let isOutrun = 2 * verdicts.count { $0 } > verdicts.count
         advance(lagMs: isOutrun ? lagMs : 0, limits, now: now)
 
-        let isBusy = exchange(&trafficBytes, with: 0) >= Self.busyBytes || lagMs >= limits.calmMs
+        isBusy = exchange(&trafficBytes, with: 0) >= Self.busyBytes || lagMs >= limits.calmMs
         return peers.map(\.id).filter { peer in
             let link = links[peer] ?? Link()
-            let isIdleDue = link.sentAt.map { now.milliseconds(since: $0) >= Self.idleMs } ?? true
+            let isDue = link.sent.map { $0.hasSuccessor || now.milliseconds(since: $0.at) >= Self.idleMs } ?? true
             // A peer's lag falls only with a frame that arrives in time.
-            guard isBusy || isIdleDue || link.peerLagMs >= limits.calmMs else { return false }
-            links[peer, default: link].sentAt = now
+            guard isBusy || isDue || link.peerLagMs >= limits.calmMs else { return false }
+            links[peer, default: link].sent = (now, isBusy)
             return true
         }
     }
 
-    /// Whether a peer has a much lower lag. Its report has waited in the link, so it is also compared with this node's lag
-    /// at that time. Otherwise a sudden overload of all nodes would make each seem the slowest.
-    private func isFaster(_ link: Link, now: Instant) -> Bool {
+    private mutating func updateDelays(_ limits: Limits, isPunctual: Bool, now: Instant) {
+        links = links.mapValues { link in
+            var link = link
+            let silentMs = link.silentMs.map { isPunctual ? $0 + limits.intervalMs : 0 } ?? 0
+            link.silentMs = silentMs
+            if silentMs >= limits.calmMs {
+                (link.delayMs, link.precedingClock) = (0, nil)
+            } else if let clock = link.precedingClock {
+                link.delayMs = max(link.delayMs, link.delayMs(of: clock + limits.intervalMs * 1_000, now: now))
+            }
+            return link
+        }
+    }
+
+    /// Whether a peer has a much lower lag. Nil if its report has waited in the link since before this node's lag was high:
+    /// otherwise a sudden overload of all nodes would make each seem the slowest.
+    private func isFaster(_ link: Link, now: Instant) -> Bool? {
+        guard link.peerLagMs < lagMs / 3 else { return false }
         let then = pastLags.last { now.milliseconds(since: $0.at) >= link.delayMs } ?? pastLags[0]
-        return link.peerLagMs < lagMs / 3 && 2 * link.peerLagMs + Self.noiseMs <= then.ms
+        return 2 * link.peerLagMs + Self.noiseMs <= then.ms ? true : nil
     }
 
     func frame(now: Instant) -> [UInt8] {
         var out: [UInt8] = []
         out.append(varint: now.microseconds)
         out.append(varint: lagMs)
+        out.append(varint: isBusy ? 1 : 0)
         return out
     }
 

@@ -20,16 +20,28 @@ struct PaceTests {
         var wasLagging = false
         for elapsed in stride(from: 0, to: ms, by: Int(Self.limits.intervalMs)) {
             nowMs += Self.limits.intervalMs
-            var frame: [UInt8] = []
-            // The peers' clocks are far from this node's.
-            frame.append(varint: (77_000_000 + nowMs - delayMs(elapsed)) * 1_000)
-            frame.append(varint: peerLagMs(elapsed))
-            let now = Instant(milliseconds: nowMs)
-            for peer in Self.peers { try pace.receive(frame.span.bytes, from: peer, now: now) }
-            _ = pace.check(Self.limits, peers: Self.peers.map { ($0, false) }, now: now)
-            wasLagging = wasLagging || pace.isLagging
+            for peer in Self.peers {
+                try receive(from: peer, delayMs: Int(delayMs(elapsed)), lagMs: peerLagMs(elapsed))
+            }
+            wasLagging = check() || wasLagging
         }
         return wasLagging
+    }
+
+    private mutating func receive(from peer: ReplicaID, delayMs: Int, lagMs: UInt64 = 0) throws {
+        var frame: [UInt8] = []
+        // The peers' clocks are far from this node's.
+        frame.append(varint: UInt64(77_000_000 + Int(nowMs) - delayMs) * 1_000)
+        frame.append(varint: lagMs)
+        frame.append(varint: 1)
+        try pace.receive(frame.span.bytes, from: peer, now: Instant(milliseconds: nowMs))
+    }
+
+    /// Returns whether the node is lagging.
+    private mutating func check() -> Bool {
+        _ = pace.check(Self.limits, peers: Self.peers.map { ($0, false) }, now: Instant(milliseconds: nowMs))
+        pace.updateBaseDelays(now: Instant(milliseconds: nowMs + 1))
+        return pace.isLagging
     }
 
     init() throws { try run(ms: 2_000) { _ in 0 } }
@@ -51,6 +63,30 @@ struct PaceTests {
     @Test("A node that has only paused does not step back")
     mutating func pause() throws {
         #expect(try !run(ms: 5_000) { $0 == 0 ? 3_000 : 0 })
+    }
+
+    @Test("A frame that was sent during a long iteration of the loop leaves no lasting lag")
+    mutating func longIteration() throws {
+        try receive(from: Self.peers[0], delayMs: -600)
+        nowMs += 601
+        pace.updateBaseDelays(now: Instant(milliseconds: nowMs))
+        try run(ms: 1_000) { _ in 0 }
+        #expect(pace.lagMs == 0)
+    }
+
+    @Test(
+        "Without a peer's next clock, a node steps back only if that peer's other frames keep coming",
+        arguments: [true, false])
+    mutating func overdueClock(hasBacklog: Bool) throws {
+        try receive(from: Self.peers[0], delayMs: hasBacklog ? 0 : 3_000)
+        var wasLagging = check()
+        for _ in 0..<10 {
+            nowMs += Self.limits.intervalMs
+            if hasBacklog { pace.noteFrame(from: Self.peers[0]) }
+            try receive(from: Self.peers[1], delayMs: 0)
+            wasLagging = check() || wasLagging
+        }
+        #expect(wasLagging == hasBacklog)
     }
 
     @Test("A node returns after it has kept up for a while, and waits twice as long after a relapse")
