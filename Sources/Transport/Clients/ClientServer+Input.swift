@@ -117,10 +117,13 @@ extension ClientServer {
 
     /// Closes the connection once its pending output has been sent.
     func finish(_ connection: ClientConnection) {
+        // The last response of a connection may be long, and its reader gets as much time as that of any other.
+        let isResponse = connection.phase == .http && !connection.isSpare && !isDraining
+        connection.patienceSeconds = isResponse ? settings.idleSeconds : settings.closeSeconds
         connection.phase = .finishing
         // Discard the rest of the body, because many clients read the response only after they have sent it all.
         if connection.unreadBody.take() != nil { connection.isHeld = false }
-        connection.deadline = seconds + settings.closeSeconds
+        connection.deadline = seconds + connection.patienceSeconds
         markDirty(connection)
     }
 

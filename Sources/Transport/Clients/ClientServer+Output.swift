@@ -209,7 +209,7 @@ extension ClientServer {
                 connection.output.consume(sent)
                 switch connection.phase {
                 case .http: connection.lastActivity = seconds
-                case .finishing: connection.deadline = seconds + settings.closeSeconds
+                case .finishing: connection.deadline = seconds + connection.patienceSeconds
                 // Do not count the write as activity. It does not show that the client is alive, because the kernel
                 // also accepts data for a dead one.
                 case .webSocket, .lines, .eventStream, .closing, .lingering: break

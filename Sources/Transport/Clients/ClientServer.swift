@@ -453,11 +453,10 @@ package final class ClientServer: EventHandler, LoopObserver {
         for case let connection? in connections {
             switch connection.phase {
             case .http where !connection.isWaiting && connection.requestStart == 0 && connection.input.isEmpty:
-                connection.phase = .finishing
-                connection.deadline = seconds + settings.closeSeconds
-                markDirty(connection)
+                finish(connection)
+            case .finishing: finish(connection)
             case .http: connection.closesAfterResponse = true
-            case .webSocket, .lines, .eventStream, .closing, .finishing, .lingering: break
+            case .webSocket, .lines, .eventStream, .closing, .lingering: break
             }
         }
         isDrainComplete = counts.open == 0

@@ -298,6 +298,8 @@ final class ClientConnection {
     var creditedBytes = 0
     /// When to stop waiting for a closing connection, in seconds of the loop's clock.
     var deadline: UInt32 = .max
+    /// In the phase `finishing`: for how many seconds the client may read nothing.
+    var patienceSeconds: UInt32 = 0
 
     /// Whether the handler can send messages.
     var isOpen: Bool { phase == .webSocket || phase == .eventStream || phase == .lines }
