@@ -104,6 +104,8 @@ case("rate", "requests of one caller", status=429, prepare=limit_rate,
 case("processor_time", "processor time of one caller; of one tenant", flags=("--log-bytes", "16MiB"), share=0, status=429, slow=True,
      alone=True, take=compute, says="processor time at this node; retry in", back=move)
 case.exempt("Each connection has its own, and it ends with the connection.", "a connection without a valid credential")
+case.exempt("The caller is not known yet, so the limit is shared by host. See access/test_tls.py.",
+            "TLS handshakes in progress; clients that wait for one")
 
 
 def waits(share: int, gauge: str, build, at_once: int | None = None) -> dict:

@@ -172,6 +172,10 @@ def connections(t):
     t.send(request[-1:], wire=spares[4])
 
 
+probe.unreachable("The probed nodes have no TLS. access/test_tls.py exceeds the limit on handshakes.",
+                  "TLS handshakes in progress; clients that wait for one")
+
+
 @probe("a connection without a valid credential")
 def body_without_credential(t):
     for size, connection in ((4 * KIB, None), (4 * KIB + 1, "close")):
