@@ -188,7 +188,7 @@ def chat_message(rig):
     return repeated(150, 1, work)
 
 
-@operation(159_000)
+@operation(184_000)
 def change_a_manifest(rig):
     rig.call("PUT", "/api/agents/ada", {"status": "active", "capabilities": ["sql", "search"], "public_profile": {"name": "Ada"}})
     statuses = itertools.cycle(["busy", "active"])
