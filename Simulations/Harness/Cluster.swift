@@ -419,7 +419,7 @@ final class Cluster {
     }
 
     /// Sends a checker's request directly to a node, bypassing the network. The response is normally immediate. If it
-    /// has to wait for a disk, a blob, a clock or a coordinator, this advances time by up to about two seconds.
+    /// has to wait for a disk, a blob, a clock, a coordinator or its next slice, this advances time by up to about two seconds.
     func ask(
         _ node: Node, _ request: Request, by caller: Credential = .local, after clock: CompactVector? = nil,
         _ body: [UInt8] = []
@@ -432,7 +432,7 @@ final class Cluster {
         let timeoutLimit = now + (request.mayAwaitCoordinator ? 2_200_000 : 2_000_000)
         let mayWait =
             node.disk != nil || clock != nil || request.mayAwaitCoordinator || node.core?.postponesClients == true
-            || node.blobRunner.pendingCount > 0
+            || node.blobRunner.pendingCount > 0 || request.traits.isList
         while queryResponse == nil, node.isRunning, mayWait, now < timeoutLimit {
             try run(until: now + 500)
         }
