@@ -43,6 +43,7 @@ private final class SlicedPage<Position: JSONRepresentable & Sendable>: @uncheck
     func addSlice(_ tx: borrowing Transaction) throws(NodeError) -> Outcome {
         var slice = rest
         slice.limit = min(rest.limit, Paging.itemsPerSlice)
+        slice.maximumBytes -= body.count
         let stepsBefore = tx.meter.total
         let outcome = try list(slice, tx)
         guard case .reply(let head, let items) = outcome else { return outcome }

@@ -19,6 +19,8 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
     package var limit = Paging.defaultLimit
     /// The position after which the page starts; nil for the first page.
     package var cursor: Position?
+    /// The size at which the page ends. A slice has what the earlier slices have left.
+    var maximumBytes = Paging.maximumBytes
 
     package static var fields: [JSONField<Self>] {
         let cursor = JSONType<String>.text.converting(
@@ -70,7 +72,7 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
         let (slice, type) = (meter.slice(steps: Meter.stepsPerPage), Element.jsonType)
         var (texts, bytes, last, next) = ([[UInt8]](), 0, Item?.none, rest)
         for item in items {
-            var isFull = last != nil && (bytes >= Paging.maximumBytes || meter.isOver(slice))
+            var isFull = last != nil && (bytes >= maximumBytes || meter.isOver(slice))
             if !isFull {
                 if last == nil { try meter.require(for: "finding an item that the caller may read") }
                 let value: Element?
