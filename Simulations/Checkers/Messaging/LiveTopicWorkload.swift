@@ -100,7 +100,7 @@ final class LiveTopicWorkload {
         let id = id ?? PostedID(&random).text
         topics[id] = topic
         cluster.send(.post("/api/events"), event(id, topic, at: node), to: node) { (response) throws(Violation) in
-            guard response.isSuccess, response.status != 202 else { return }
+            guard response.isSuccess, response.json["seq"] != .number(0) else { return }
             throw Violation("no live event is stored", "\(response.status) at node \(node.index)")
         }
         return id

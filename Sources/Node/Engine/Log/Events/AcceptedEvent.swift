@@ -10,7 +10,7 @@ package struct AcceptedEvent: Sendable {
     package var isLive = false
 
     /// The HTTP status of the request.
-    package var status: UInt16 { isLive ? 202 : isNew ? 201 : 200 }
+    package var status: UInt16 { isLive || isNew ? 201 : 200 }
 }
 
 /// Whether the current request may publish on live topics. Only those that merely publish may, so that no other use of an

@@ -58,8 +58,7 @@ extension Events {
                 """, tag: Tag("Events", label: "events_write", readsAgent: false), needs: [],
             traits: RequestTraits(.write, needsState: false, needsWritable: false),
             statuses: [
-                201: "The event as it was accepted.",
-                202: "The event of a live topic, as it was passed to its subscribers.",
+                201: "The event as it was accepted. On a live topic it is not stored, and its `seq` is 0.",
                 409:
                     "The id already exists with different content, or `ack` requires more nodes than exist or a stored topic.",
             ], audit: .exempt(.content), input: RequestLayout<PostingHeaders>(pathNames: [], hasBody: false),
