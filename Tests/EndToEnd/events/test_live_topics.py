@@ -60,13 +60,13 @@ def assert_refused(response):
 
 def test_an_event_is_not_stored_and_goes_only_to_nodes_with_a_subscriber(cluster, live):
     before = {name: counted(cluster, name) for name in ("accepted", "sent", "received", "dropped")}
-    cluster[0].emit(bus(live), 202)
+    cluster[0].emit(bus(live))
     with Socket(cluster[1], {"topic": live}) as reader:
         await_patterns(cluster[0], 1)
-        event = cluster[0].emit(bus(live), 202)
+        event = cluster[0].emit(bus(live))
         assert event["seq"] == 0 and reader.event() == event
     await_patterns(cluster[0], 0)
-    cluster[0].emit(bus(live), 202)
+    cluster[0].emit(bus(live))
     assert {name: growth(cluster, name, it) for name, it in before.items()} == {
         "accepted": [3, 0, 0], "sent": [1, 0, 0], "received": [0, 1, 0], "dropped": [0, 0, 0]}
     for node in cluster:
@@ -81,10 +81,10 @@ def test_every_protocol_publishes_and_subscribes_in_order(cluster, live, at):
         nats_reader.exchange(f"SUB {live} 1\r\n")
         await_patterns(node, at)
         events = [bus(live, data={"n": n}) for n in range(100)]
-        assert {it["status"] for it in call(node, "POST", "/api/events", events[:25])} == {202}
+        assert {it["status"] for it in call(node, "POST", "/api/events", events[:25])} == {201}
         lines = node.request("POST", "/api/events", data="\n".join(map(json.dumps, events[25:50])),
                              headers={"Content-Type": "application/x-ndjson"})
-        assert {it["status"] for it in lines.json()} == {202}
+        assert {it["status"] for it in lines.json()} == {201}
         for event in events[50:75]:
             writer.send({"type": "publish", "event": event})
         for _ in range(25):
@@ -115,7 +115,7 @@ def test_nats_wildcards_queues_and_requests_work(cluster, live):
 def test_filters_apply(cluster, live):
     with Socket(cluster[1], {"topic": live, "types": ["token"], "payload": {"run": 7}}) as reader:
         await_patterns(cluster[0], 1)
-        sent = [cluster[0].emit(bus(live, kind, data={"run": run}), 202) for kind, run in [("token", 6), ("note", 7), ("token", 7)]]
+        sent = [cluster[0].emit(bus(live, kind, data={"run": run})) for kind, run in [("token", 6), ("note", 7), ("token", 7)]]
         assert reader.event() == sent[-1]
 
 
@@ -125,9 +125,9 @@ def test_a_retried_event_is_delivered_once(cluster, live):
         for node in cluster[:2]:
             await_patterns(node, 1)
         for node in cluster[0], cluster[0], cluster[1]:
-            node.emit(event, 202)
+            node.emit(event)
         eventually(lambda: growth(cluster, "repeated", before), [1, 0, 1], "both repeats are recognized")
-        last = cluster[1].emit(bus(live), 202)
+        last = cluster[1].emit(bus(live))
         assert reader.through(last["id"]) == ids([event, last])
 
 
@@ -136,16 +136,16 @@ def test_a_cursor_covers_only_stored_events(cluster, live, form):
     kept, both = live.replace(".live", ".kept"), {"topic": live.replace(".live", ".*")}
     with open_reader(form, cluster[1], both) as reader:
         await_patterns(cluster[0], 1)
-        for on, status in (live, 202), (kept, 201), (live, 202):
-            assert cluster[0].emit(bus(on), status) == reader.event()
+        for on in live, kept, live:
+            assert cluster[0].emit(bus(on)) == reader.event()
         cursor = reader.cursor
     await_patterns(cluster[0], 0)
-    cluster[0].emit(bus(live), 202)
+    cluster[0].emit(bus(live))
     missed = cluster[0].emit(bus(kept))
     with open_reader(form, cluster[2], both, cursor) as reader:
         assert reader.next("resumed")["recovered"] and reader.event() == missed
         await_patterns(cluster[0], 1)
-        assert cluster[0].emit(bus(live), 202) == reader.event()
+        assert cluster[0].emit(bus(live)) == reader.event()
 
 
 def test_an_ack_level_is_refused_unless_the_request_is_lenient(cluster, live):
@@ -156,11 +156,11 @@ def test_an_ack_level_is_refused_unless_the_request_is_lenient(cluster, live):
     with Socket(node, {"scope": "nothing"}) as writer:
         writer.send({"type": "publish", "event": bus(live), "ack": "peer"})
         assert writer.next("error")["reason"] == "topic_is_live"
-    assert node.post("/api/events?ack=local", bus(live)).status_code == 202
+    assert node.post("/api/events?ack=local", bus(live)).status_code == 201
     alone = node.post("/api/events?ack=3", bus(live), headers=LENIENT)
-    assert alone.status_code == 202 and "Hypha-Ack" not in alone.headers
+    assert alone.status_code == 201 and "Hypha-Ack" not in alone.headers
     mixed = node.post("/api/events?ack=3", [bus(kept), bus(live)], headers=LENIENT)
-    assert [it["status"] for it in mixed.json()] == [201, 202] and mixed.headers["Hypha-Ack"] == "3"
+    assert [it["status"] for it in mixed.json()] == [201, 201] and mixed.headers["Hypha-Ack"] == "3"
 
 
 def test_uses_that_need_stored_events_are_refused(cluster, live):
@@ -189,7 +189,7 @@ def test_events_are_stored_again_without_the_policy(cluster, live):
         event = cluster[0].emit(bus(live))
         assert reader.event() == event
     set_policy(cluster[0], live, live=True)
-    cluster[0].emit(bus(live), 202)
+    cluster[0].emit(bus(live))
     assert stored(cluster[0], live) == [event["id"]]
 
 
@@ -205,7 +205,7 @@ def test_the_command_line(cluster):
 def test_delivery_continues_after_a_node_restarts(cluster, live, restarted):
     def deliver(reader):
         await_patterns(cluster[0], 1)
-        assert cluster[0].emit(bus(live), 202) == reader.event()
+        assert cluster[0].emit(bus(live)) == reader.event()
 
     with Socket(cluster[1], {"topic": live}) as reader:
         deliver(reader)
@@ -234,7 +234,7 @@ def test_a_live_policy_needs_a_finished_upgrade(make_cluster):
         succeeded(hypha("upgrade", "finish", "--node", new.url))
         make_live(cluster, "tokens")
         await_patterns(old, 1)
-        assert old.emit(bus("tokens"), 202) == reader.event()
+        assert old.emit(bus("tokens")) == reader.event()
 
 
 def test_grants_and_tenants_apply(tmp_path):
@@ -257,7 +257,7 @@ def test_grants_and_tenants_apply(tmp_path):
                 poll(lambda: "hypha_live_peer_patterns 1" in cluster[0].get("/metrics", headers=headers).text, 20, "n1 knows the pattern")
             assert publish("tokens.secret", ada).status_code == 403
             sent = [publish(*it) for it in [("tokens.secret",), ("tokens.ada", acme), ("tokens.ada", ada)]]
-            assert [it.status_code for it in sent] == [202] * 3
+            assert [it.status_code for it in sent] == [201] * 3
             secret, foreign, own = (it.json() for it in sent)
             assert [operator.event(), operator.event()] == [secret, own]
             assert restricted.event() == own and tenant.event() == foreign
