@@ -41,6 +41,11 @@ struct ByteBuffer: ~Copyable {
         let wanted = max(256, count + extra + (capacity == 0 || isFinal ? 0 : (count + extra) / 2))
         guard let grown = realloc(base, wanted) else { fatalError("out of memory: \(wanted) bytes for a buffer") }
         (base, capacity) = (grown, wanted)
+        // Filling megabytes at once stalls the event loop, mostly in page faults. Huge pages need far fewer.
+        if extra >= 4 << 20 {
+            let offset = Int(bitPattern: grown) % Int(getpagesize())
+            _ = madvise(grown - offset, wanted + offset, MADV_HUGEPAGE)
+        }
     }
 
     @inline(__always) mutating func append(_ bytes: UnsafeRawBufferPointer) {

@@ -52,7 +52,8 @@ private final class SlicedPage<Position: JSONRepresentable & Sendable>: @uncheck
         steps += tx.meter.total - stepsBefore
         (rest.limit, rest.cursor) = (rest.limit - slice.limit, head.cursor.flatMap(Page.position(ofCursor:)))
         guard rest.cursor != nil, rest.limit > 0, body.count < Paging.maximumBytes, steps < Self.maximumSteps else {
-            return .reply(head, body: body)
+            // With a second reference, the reaction would copy the body.
+            return .reply(head, body: exchange(&body, with: []))
         }
         // Growing would copy the body in one piece. Memory that stays unused costs nothing.
         body.reserveCapacity(2 * Paging.maximumBytes)
