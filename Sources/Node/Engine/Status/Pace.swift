@@ -15,7 +15,7 @@ import Gossip
 ///
 /// A node that steps back loses load, and may seem to have recovered. So `holdMs` doubles with each relapse.
 ///
-/// A very slow node gets to the next clock only much later, so it also counts the time for which that one is overdue. A link that
+/// A very slow node reads the peer's next clock much later, so an overdue clock also counts as delay. A link that
 /// is silent while this node is ready to read has no queue: its last clock was late because the sender had paused.
 ///
 /// A frame has three varints: the sender's monotonic clock in microseconds, its lag in milliseconds, and 1 if another frame

@@ -19,7 +19,7 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
     package var limit = Paging.defaultLimit
     /// The position after which the page starts; nil for the first page.
     package var cursor: Position?
-    /// The size at which the page ends. A slice has what the earlier slices have left.
+    /// The size at which the page ends. For a slice, the size of the earlier slices is subtracted.
     var maximumBytes = Paging.maximumBytes
 
     package static var fields: [JSONField<Self>] {
