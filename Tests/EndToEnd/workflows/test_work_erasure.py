@@ -135,8 +135,14 @@ def test_lines_from_the_other_side_of_a_partition_are_deleted_when_it_heals(tmp_
         clients[0].request("POST", "/api/executions", {"id": "run", "steps": [{"id": "a", "wait": {"for_ms": 1}}]})
         poll(lambda: [found["status"] for found in clients[2].request("GET", "/api/executions")] == ["completed"], 20, "all know it")
         cluster.partition(cluster.nodes[:2], cluster.nodes[2:])
-        for client in clients[0], clients[2]:
+
+        def log(client) -> str:
             client.request("POST", "/api/logs", {"execution_id": "run", "message": word})
+            return max(line["created_at"] for line in client.request("GET", "/api/logs"))
+
+        # Only their clocks order the writes of the two sides, and a line from after the deletion stays.
+        beyond = log(clients[2])
+        poll(lambda: log(clients[0]) > beyond, 20, "this side's clock has passed the other line")
         clients[0].request("DELETE", "/api/executions/run")
         poll(lambda: not clients[0].request("GET", "/api/logs"), 30, "the line of this side is deleted")
         cluster.heal()
