@@ -65,8 +65,8 @@ final class LiveTopicWorkload {
         for subscriber in subscribers where subscriber.ids != Set(open + (subscriber.isRestricted ? [] : secret)) {
             throw Violation("without faults, every live event arrives", "\(subscriber.ids.count) events")
         }
-        try cluster.everywhere("no live event is stored", .get("/api/events/topic/\(Self.openTopic)")) {
-            $1 == .array([])
+        for topic in [Self.openTopic, Self.secretTopic] {
+            try cluster.everywhere("no live event is stored", .get("/api/events/topic/\(topic)")) { $1 == .array([]) }
         }
     }
 

@@ -255,9 +255,7 @@ package final class ClientServer: EventHandler, LoopObserver {
     package func peer(_ id: ConnectionID) -> TLSPeer? { connection(id)?.peer }
 
     /// Returns the client's address with port 0, or nil if it is unknown.
-    package func host(_ id: ConnectionID) -> SocketAddress? {
-        connection(id)?.remote.map { SocketAddress(high: $0.high, low: $0.low, port: 0) }
-    }
+    package func host(_ id: ConnectionID) -> SocketAddress? { connection(id)?.remote?.withoutPort }
 
     /// Returns whether the server's end of the connection has a loopback address, and uses no TLS.
     package func isOverLoopback(_ id: ConnectionID) -> Bool {

@@ -34,6 +34,9 @@ public struct SocketAddress: Hashable, Sendable, CustomStringConvertible {
     /// Whether this is a wildcard address, `0.0.0.0` or `::`.
     public var isUnspecified: Bool { high == 0 && (low == 0 || low == 0xffff_0000_0000) }
 
+    /// The same address with port 0, which identifies a host.
+    var withoutPort: SocketAddress { SocketAddress(high: high, low: low, port: 0) }
+
     /// The address in the form `127.0.0.1:7946` or `[::1]:7946` (RFC 5952).
     public var description: String {
         if let ipv4 { return "\(ipv4 >> 24).\(ipv4 >> 16 & 255).\(ipv4 >> 8 & 255).\(ipv4 & 255):\(port)" }

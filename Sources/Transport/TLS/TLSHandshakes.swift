@@ -159,7 +159,3 @@ final class TLSHandshakes: EventHandler {
 
     private func close(at index: Int) { _ = Glibc.close(remove(at: index).socket.descriptor) }
 }
-
-extension SocketAddress {
-    fileprivate var withoutPort: SocketAddress { SocketAddress(high: high, low: low, port: 0) }
-}
