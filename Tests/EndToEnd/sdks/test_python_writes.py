@@ -260,6 +260,26 @@ def test_each_refused_event_is_reported_and_the_others_are_published(secured):
         asyncio.run(main())
 
 
+def test_the_first_concurrent_writes_share_one_lookup_of_the_agent_and_keep_their_order(secured, over_http):
+    async def main():
+        async with AsyncClient(secured[0].url, token=secured.agent("streamer").token) as client:
+            await asyncio.gather(*(client.publish("gathered", "t", number) for number in range(200)))
+
+    asyncio.run(main())
+    assert over_http == ["GET"]
+    assert [it["data"] for it in secured.operator.ok("GET", "/api/events?topic=gathered&limit=200")] == list(range(200))[::-1]
+
+
+def test_a_revocation_ends_the_subscriptions_of_its_token(secured):
+    eve = secured.agent("eve")
+    with Client(secured[0].url, token=eve.token, retry_timeout=1) as client:
+        subscriptions = client.subscribe("watched", print), client.consume("watchers", "watched", print)
+        secured.revoke(eve)
+        poll(lambda: all(isinstance(it.error, errors.Unauthenticated) for it in subscriptions), 20, "both have ended")
+        with pytest.raises(errors.Unauthenticated):
+            client.events("watched")
+
+
 def test_a_batch_beyond_the_rate_limit_is_sent_in_parts(secured):
     secured.role("slow", "write topic slow", "act agent slow", bytes=2_000, within_ms=1_000)
     with Client(secured[0].url, agent="slow", token=secured.client("slow", role="slow").token) as client:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import asyncio
 import os
 import time
 import weakref
@@ -54,6 +55,8 @@ class BaseClient:
             seconds(retry_timeout),
         )
         self._holder: str | None = None
+        #: Concurrent requests share one lookup of the holder, and keep their order.
+        self._finding_holder = asyncio.Lock()
         self._subscriptions: set[Subscription] = set()
         self._streams: weakref.WeakSet[AsyncStream[Any]] = weakref.WeakSet()
         self._presence = Presence()
@@ -65,8 +68,10 @@ class BaseClient:
     async def _name(self, default: str | None = None) -> str:
         """The client's agent, or else the holder of its token."""
         if not self._transport.agent and self._transport.token and self._holder is None:
-            me = await self._transport.json("GET", "/api/access/me")
-            self._holder = me["agent_id"] or me["subject"]
+            async with self._finding_holder:
+                if self._holder is None:
+                    me = await self._transport.json("GET", "/api/access/me")
+                    self._holder = me["agent_id"] or me["subject"]
         if name := self._transport.agent or self._holder or default:
             return name
         raise ValueError('this needs the name of an agent: pass agent="NAME" to the client, or set HYPHA_AGENT')

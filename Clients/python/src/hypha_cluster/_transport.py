@@ -24,8 +24,8 @@ import httpx
 import pydantic
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.asyncio.server import broadcast
-from websockets.exceptions import InvalidStatus, WebSocketException
-from websockets.frames import Frame, Opcode
+from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.frames import CloseCode, Frame, Opcode
 
 from . import _tracing
 from ._file import File
@@ -43,6 +43,7 @@ from .errors import (
     Conflict,
     LimitReached,
     NoMajority,
+    Unauthenticated,
     Unavailable,
     UnknownBlob,
 )
@@ -658,6 +659,9 @@ class Session:
             raise _error(error.response.status_code, bytes(error.response.body)) from None
         except BaseException as error:
             await self._disconnect()
+            # Only the core knows that a token has ended, so the node refuses it after the upgrade.
+            if isinstance(error, ConnectionClosed) and error.rcvd and error.rcvd.code == CloseCode.POLICY_VIOLATION:
+                raise Unauthenticated(error.rcvd.reason, 401) from None
             if isinstance(error, OSError | EOFError | WebSocketException | asyncio.TimeoutError):
                 raise ClusterUnreachable(_cannot_reach(node, error)) from error
             raise
