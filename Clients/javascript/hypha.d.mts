@@ -152,8 +152,8 @@ export class Client {
   postTask(description: string, input?: unknown, options?: TaskOptions): Promise<TaskInfo>;
   /** Returns a task when it has ended or its agent has a `question`. After a `TimeoutError`, the task continues. */
   waitForTask<Out = unknown>(id: string, options?: { timeoutMs?: number }): Promise<TaskInfo<Out>>;
-  /** Answers the oldest pending question of a task's agent, or the one named `step`. */
-  answer(id: string, answer: {}, options?: { step?: string }): Promise<void>;
+  /** Answers the oldest pending question of a task's agent, or the one named `step`. With an approval's `question_digest`, only that question. */
+  answer(id: string, answer: {}, options?: { step?: string; questionDigest?: string }): Promise<void>;
   /** Sends a message that is kept until the recipient's `receive` takes it. Messages with the same `id` count as one. */
   sendMessage(recipient: { execution: string } | { task: string }, data: unknown, options?: { topic?: string; id?: string }): Promise<void>;
   /** Cancels a task, and interrupts its agent. */
@@ -764,6 +764,8 @@ export interface Approval {
   workflow: string | null;
   step: string;
   question: unknown;
+  /** An answer counts only while the question has this digest. */
+  question_digest?: string;
   by: string[];
   asked_at: string;
   deadline_at: string | null;

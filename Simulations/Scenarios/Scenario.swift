@@ -144,6 +144,7 @@ enum Scenarios {
             "Workflows, schedules and votes",
             [
                 UndoOnOneSide.self, EndingAfterShortFaults.self, OutputAfterShortPartition.self,
+                ApprovalOfOtherQuestion.self,
                 JournalWithoutFaults.self, JournalFailover.self, JournalOnBothSides.self, JournalUnderFaults.self,
                 StrictRestart.self,
                 ExecutionsUnderFaults.self, IdleSideEnding.self, StepAfterConflict.self,

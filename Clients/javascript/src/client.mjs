@@ -382,9 +382,9 @@ export class Client {
 
   /** @type {API.Client["answer"]} */
   async answer(id, answer, options = {}) {
-    const { step } = options;
+    const { step, questionDigest: question_digest } = options;
     const body = typeof answer === "string" && !isLarge(answer) ? { text: answer } : { data: await this.#blobs.store(answer) };
-    await this.#transport.post(`/api/tasks/${segment(id)}/input`, { ...body, step }, { idempotent: step !== undefined });
+    await this.#transport.post(`/api/tasks/${segment(id)}/input`, { ...body, step, question_digest }, { idempotent: step !== undefined });
   }
 
   /** @type {API.Client["sendMessage"]} */
@@ -462,11 +462,11 @@ export class Client {
   }
 
   /** @type {(approval: API.Approval, approved: boolean, data: unknown) => Promise<void>} */
-  async #decide({ kind, execution_id, step }, approved, data) {
+  async #decide({ kind, execution_id, step, question_digest }, approved, data) {
     if (kind === "question" || execution_id === null) {
       throw new TypeError("this is a question; use answer(task_id, text, { step })");
     }
-    const body = { approved, data: await this.#blobs.store(data) };
+    const body = { approved, question_digest, data: await this.#blobs.store(data) };
     await this.#transport.post(`/api/executions/${segment(execution_id)}/steps/${segment(step)}/answer`, body);
   }
 

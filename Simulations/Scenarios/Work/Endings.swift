@@ -313,3 +313,41 @@ struct OutputAfterShortPartition: Scenario {
         try cluster.expectReports(1, "overruled_ending", of: "x")
     }
 }
+
+/// One side approves a question that shows its own result of an earlier step, and the other side's result wins.
+struct ApprovalOfOtherQuestion: Scenario {
+    static let name = "approval-of-other-question"
+    static let invariant = "An approval counts only for the question that was answered."
+
+    func options(_ rng: inout SeededRandom) -> Options { EndingAfterShortFaults().options(&rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        func answer(_ step: String, _ data: Int, at node: Int) throws(Violation) {
+            let body = #"{"approved":true,"data":\#(data)}"#
+            cluster.send(.post("/api/executions/x/steps/\(step)/answer"), body, to: cluster.nodes[node])
+            try cluster.run(milliseconds: 300)
+        }
+        try cluster.startTogether()
+        let steps = #"[{"id":"quote","approve":{}},{"id":"pay","approve":{"question":"Pay {{quote.data}}?"}}]"#
+        let body = #"{"id":"x","name":"\#(ClientPool.idleWorkflow)","steps":\#(steps)}"#
+        try cluster.expect(
+            200..<300, "an execution starts", .post("/api/executions?wait_ms=0"), Array(body.utf8), at: 0)
+        try cluster.run(milliseconds: 500)
+        cluster.cut(Cut.between([2], [0, 1]))
+        try answer("quote", 9_000, at: 2)
+        try answer("quote", 10, at: 0)
+        try answer("pay", 10, at: 0)
+        let seen = try cluster.response(.get("/api/executions/x"), at: 0).1
+        try check(cluster, "the approval completes the execution") { _ in seen["status"]?.text == "completed" }
+        try cluster.healAndConverge()
+        try cluster.run(milliseconds: 3_000)
+        try cluster.everywhere("the other amount is not approved", .get("/api/executions/x")) {
+            $1["status"]?.text == "running"
+        }
+        try answer("pay", 9_000, at: 1)
+        try cluster.run(milliseconds: 3_000)
+        try cluster.everywhere("the new answer counts", .get("/api/executions/x")) {
+            $1["status"]?.text == "completed" && $1["output"] != seen["output"]
+        }
+    }
+}

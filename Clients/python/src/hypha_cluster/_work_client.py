@@ -199,11 +199,12 @@ class WorkClient(BaseClient):
 
     async def answer(self, task: str | Approval, answer: Any, *, step: str | None = None) -> None:
         """Answers a question from `approvals`, or that of a task's agent. `step` chooses among several questions."""
+        digest = None
         if isinstance(task, Approval):
             if task.kind != "question" or task.task_id is None:
                 raise ValueError(f"{task.step} is an approval; use approve() or reject()")
-            step, task = task.step, task.task_id
-        body = {"text" if isinstance(answer, str) else "data": answer} | present(step=step)
+            step, digest, task = task.step, task.question_digest, task.task_id
+        body = {"text" if isinstance(answer, str) else "data": answer} | present(step=step, question_digest=digest)
         # Without a step, a repetition could answer the next question.
         await self._transport.send("POST", f"/api/tasks/{segment(task)}/input", body, idempotent=step is not None)
 
@@ -428,7 +429,7 @@ class WorkClient(BaseClient):
                     yield Approval.model_validate(item | await Loader(self._transport).resource(question))
 
     async def approve(self, approval: Approval, data: Any = None) -> None:
-        """Approves as the client's agent. The workflow receives `data`."""
+        """Approves as the client's agent. The workflow receives `data`. Raises `Conflict` if the question has changed."""
         await self._decide(approval, True, data)
 
     async def reject(self, approval: Approval, data: Any = None) -> None:
@@ -439,4 +440,5 @@ class WorkClient(BaseClient):
         if approval.kind != "approval" or approval.execution_id is None:
             raise ValueError(f"{approval.step} is a question; use answer()")
         path = f"/api/executions/{segment(approval.execution_id)}/steps/{segment(approval.step)}/answer"
-        await self._transport.send("POST", path, {"approved": approved, "data": data})
+        body = {"approved": approved, "data": data} | present(question_digest=approval.question_digest)
+        await self._transport.send("POST", path, body)

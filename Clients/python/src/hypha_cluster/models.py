@@ -434,6 +434,8 @@ class Approval(_Model):
     workflow: str | None
     step: str
     question: Any
+    #: An answer counts only while the question has this digest.
+    question_digest: str | None = None
     by: list[str]
     asked_at: datetime
     deadline_at: datetime | None

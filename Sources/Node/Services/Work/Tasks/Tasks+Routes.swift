@@ -229,7 +229,7 @@ extension Tasks {
 
     struct Input: JSONRecord {
         var action = Action(), text = JSONValue.null, data = JSONValue.null
-        var parts: [TaskPart] = [], metadata: JSONValue?, step: Name?
+        var parts: [TaskPart] = [], metadata: JSONValue?, step: Name?, questionDigest: String?
 
         static let fields: [JSONField<Self>] = [
             .inline(\.action), .field("text", \.text, .json),
@@ -239,6 +239,7 @@ extension Tasks {
             .ifSet(
                 "step", \.step, JournalEntry.nameType, "The question to answer. With it, the request is safe to repeat."
             ),
+            .questionDigest(\.questionDigest),
         ]
     }
 

@@ -178,12 +178,13 @@ extension Workflows {
         var isApproved = false
         var data = JSONValue.null
         var agent: Name?
+        var questionDigest: String?
 
         static let fields: [JSONField<Self>] = [
             .execution(\.id), .required("step", \.step, .shortText, "The step that is waiting for an approval."),
             .required("approved", \.isApproved, .bool),
             .field("data", \.data, .json, "Becomes part of the step's output."),
-            .agent(\.agent),
+            .agent(\.agent), .questionDigest(\.questionDigest),
         ]
     }
 }

@@ -109,7 +109,7 @@ extension Workflows {
             traits: .end,
             statuses: [
                 403: "The caller is not an approver of this step.", 404: unknown,
-                409: "The step already has a different answer, or its deadline has passed.",
+                409: "The step has a different answer or another question, or its deadline has passed.",
             ], audit: .exempt(.work)
         ) { (service: inout Self, answer: Answer, tx) in try service.answer(answer, &tx) },
 

@@ -521,6 +521,8 @@ package struct Workflows: Service, ~Copyable {
         }
         try Self.check(
             tx.caller, as: tx.caller.may(.act, .agent, agent) ? agent : "", mayApprove: approvers, known.terms)
+        let question = known.questions[part.name]
+        if let given = answer.questionDigest, given != question?.text { throw .questionChanged("step \(step.shown)") }
         let value: JSONValue = ["approved": .bool(answer.isApproved), "by": .name(agent), "data": answer.data]
         if let said = known.result(part.name)?.value {
             guard said["approved"] == value["approved"] else {
@@ -536,7 +538,8 @@ package struct Workflows: Service, ~Copyable {
             try cluster.checkDeadline(known.waitDeadlineMs(step), of: "step \(step.shown)")
             let token = known.decision(step)?.token ?? FencingToken.next(after: nil, by: tx.cluster.me)
             let result = PartResult(
-                token: token, agent: agent, value: value, basis: known.basis(part), round: known.rounds.current
+                token: token, agent: agent, value: value, basis: known.basis(part), round: known.rounds.current,
+                question: Self.bindsApprovals(tx) ? question : nil
             ).stored
             try reserve(result, ExecutionField.result.own(step, tx), of: known, tx)
             try ExecutionField.result.put(result, part: step, of: id, &tx)

@@ -15,7 +15,7 @@ const MAX_CARDS = 200;
 const MAX_CONTEXT = 4_000;
 
 /** A step can ask again after a partition, and then gets a new card. */
-const keyOf = ({ execution_id, task_id, step, asked_at }) => `${task_id ?? execution_id} ${step} ${asked_at}`;
+const keyOf = ({ execution_id, task_id, step, asked_at, question_digest }) => `${task_id ?? execution_id} ${step} ${asked_at} ${question_digest}`;
 
 /**
  * The cards of the inbox. While the view is open, a card never moves: new ones are added at the end, and an answered one
@@ -51,7 +51,7 @@ async function answer(event, approval) {
   const { comment, agent_id } = Object.fromEntries(new FormData(event.target));
   const approved = event.submitter.value === "approve";
   try {
-    const body = { approved, ...(agent_id && { agent_id }), ...(comment.trim() && { data: { comment } }) };
+    const body = { approved, question_digest: approval.question_digest, ...(agent_id && { agent_id }), ...(comment.trim() && { data: { comment } }) };
     await write("POST", api`/api/executions/${approval.execution_id}/steps/${approval.step}/answer`, body);
     approval.outcome = approved ? "approved" : "rejected";
     notify(approved ? "Approved." : "Rejected.");
@@ -97,7 +97,8 @@ function context(approval) {
 async function answerQuestion(event, question) {
   event.preventDefault();
   try {
-    await write("POST", api`/api/tasks/${question.task_id}/input`, { step: question.step, text: new FormData(event.target).get("text") });
+    const { step, question_digest } = question;
+    await write("POST", api`/api/tasks/${question.task_id}/input`, { step, question_digest, text: new FormData(event.target).get("text") });
     question.outcome = "answered";
     notify("Answered.");
   } catch (error) {

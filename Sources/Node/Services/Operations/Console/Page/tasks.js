@@ -90,7 +90,7 @@ function question(task) {
       title: "Answer the agent",
       body: [h("p", {}, line(task.question, 2_000)), field("Answer", h("textarea", { name: "text", required: true }))],
       action: "Send",
-      run: ({ text }) => write("POST", api`/api/tasks/${task.id}/input`, { text, step: task.question_step }),
+      run: ({ text }) => write("POST", api`/api/tasks/${task.id}/input`, { text, step: task.question_step, question_digest: task.question_digest }),
     });
   return h("div.note", {}, "The agent asks: ", line(task.question, 2_000), " ",
     useGrant(`write task ${task.workflow ?? task.id}`) && button("Answer", answer), files(task.question, json));

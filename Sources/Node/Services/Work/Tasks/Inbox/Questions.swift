@@ -21,8 +21,7 @@ extension JournalLine {
     /// The key of the answer to a question. It covers the question's text, so after a partition an answer counts for
     /// the winning line only if that has asked the same.
     static func answerKey(for question: JournalEntry, restarts: Int) -> Name {
-        let text = (question.input ?? .null).encoded()
-        return Name("\(restarts)/\(String(XXH64.hash(text.span.bytes), radix: 36))/\(question.name.text)")
+        Name("\(restarts)/\(question.questionDigest)/\(question.name.text)")
     }
 
     /// In the order in which they were asked.
@@ -41,6 +40,12 @@ extension JournalEntry {
     init(reporting question: JSONValue, in line: JournalLine, token: FencingToken) {
         self.init(Name("ask@\(token.rawValue)#\(line.entryCount)"), .question, .open)
         (input, metadata) = (question, .object([(Self.reportTokenField, token.json)]))
+    }
+
+    /// For a question: a hash of its text.
+    package var questionDigest: String {
+        let text = (input ?? .null).encoded()
+        return String(XXH64.hash(text.span.bytes), radix: 36)
     }
 
     /// For a reported question: the first token of the attempt. No other attempt knows of that question.
@@ -101,5 +106,22 @@ package struct AskingTask: Sendable {
         guard !state.pendingQuestions(at: nowMs).isEmpty else { return nil }
         (id, execution, created) = (state.id, state.offer?.owner, state.created)
         (createdBy, agent, conversation) = (state.terms.createdBy, state.last, state.terms.input.conversation)
+    }
+}
+
+extension JSONField {
+    /// The field of the requests that answer a question or an approval.
+    package static func questionDigest(_ path: Path<String?>) -> Self {
+        ifSet(
+            "question_digest", path, .shortText,
+            "From `GET /api/approvals`. The answer gets 409 if the question has changed since.")
+    }
+}
+
+extension NodeError {
+    package static func questionChanged(_ subject: String) -> NodeError {
+        .conflict(
+            "\(subject) no longer asks the question with this question_digest; read the current one with "
+                + "GET /api/approvals, and answer that")
     }
 }

@@ -74,6 +74,10 @@ extension Tasks {
         let state = try state(of: task, tx)
         let question = state.pendingQuestions(at: tx.nowMs).first { input.step == nil || $0.entry.name == input.step }
         try checkMaySendInput(to: state, isAnswer: question != nil || input.step != nil, tx)
+        if let digest = input.questionDigest {
+            let asked = question ?? input.step.flatMap { state.record.line.operations[$0] }
+            guard asked?.entry.questionDigest == digest else { throw .questionChanged("task \(task.shown)") }
+        }
         var fields: [(key: String, value: JSONValue)] = [("task_id", .name(task))]
         if let incarnation = state.incarnation { fields.append(incarnation.eventField) }
         if let step = input.step ?? question?.entry.name { fields.append(("step", .name(step))) }

@@ -12,7 +12,7 @@ package struct TaskView: JSONView {
     private let token: FencingToken?, leaseMs: UInt64?, retryMs: UInt64?
     private let reason: String?, failure: WorkFailure?, cleanup: Cleanup?
     private let decidedBy: String
-    private let question: (step: Name, input: JSONValue?)?
+    private let question: (step: Name, input: JSONValue?, digest: String)?
     var waitingFor: String?
     private var keyHolder: Name?
     private let attempts: [Attempt], bids: [ShownBid]
@@ -89,6 +89,8 @@ package struct TaskView: JSONView {
         .computed("question", { $0.question?.input ?? .null }, .json, "The oldest pending question, or null."),
         .computed("question_step", { $0.question?.step }, .optional(.anyName), "The name of that question.")
             .omittingNull,
+        .computed("question_digest", { $0.question?.digest }, .optional(.text), "Send it with the answer.")
+            .omittingNull,
         .computed("updated_at", { max($0.state.record.updatedMs, $0.state.createdMs) }, .time),
         .computed("decided_by", \.decidedBy, .text, "The name of the task's coordinator."),
         .computed(
@@ -125,7 +127,9 @@ package struct TaskView: JSONView {
         retryMs = ending?.state == .waiting ? ending?.lease.untilMs : nil
         reason = status == .cancelled && !state.record.hasFailed ? "its execution no longer needs it" : ending?.reason
         (failure, cleanup) = (state.failure, state.cleanup)
-        question = state.pendingQuestions(at: tx.nowMs).first.map { ($0.entry.name, $0.entry.input) }
+        question = state.pendingQuestions(at: tx.nowMs).first.map {
+            ($0.entry.name, $0.entry.input, $0.entry.questionDigest)
+        }
         decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
         waitingFor =
             status == .open && state.isSuspended

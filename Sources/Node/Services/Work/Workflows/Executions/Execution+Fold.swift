@@ -15,11 +15,13 @@ extension Execution {
 
     /// Computes everything from the fields, in time proportional to the number of parts.
     mutating func fold(_ meter: Meter) {
-        let fuel = Fuel()
-        defer { meter.charge(steps: fuel.used + 20 * steps.count + 10 * (tasks.count + decisions.count)) }
+        let (fuel, questionFuel) = (Fuel(), Fuel())
+        defer {
+            meter.charge(steps: fuel.used + questionFuel.used + 20 * steps.count + 10 * (tasks.count + decisions.count))
+        }
         steps = .init(repeating: StepState(), count: workflow.steps.count)
         (openParts, windows, end, outcome, finalOutput, expiredWaits) = ([:], [:], nil, nil, .null, [])
-        (suspendedStatus, reversal, voidUndos, repeatedUndos) = (nil, nil, [:], [])
+        (suspendedStatus, reversal, voidUndos, repeatedUndos, questions) = (nil, nil, [:], [], [:])
         changes.isWide = true
         var parts = [[String]](repeating: [], count: steps.count)
         var undoParts: [(name: String, step: Int)] = []
@@ -37,7 +39,10 @@ extension Execution {
             for name in parts[at] { setAsideVoid(name, keeping: basis) }
             do throws(NodeError) {
                 steps[at] = try begin(at, fuel)
-                if steps[at].hasBegun { sortParts(ofStep: at, fuel) }
+                if steps[at].hasBegun {
+                    bindApprovals(ofStep: at, keeping: basis, questionFuel)
+                    sortParts(ofStep: at, fuel)
+                }
             } catch {
                 steps[at] = StepState(status: .failed, error: SecretScrubber.clean(error.message))
                 steps[at].code = WorkFailure.Code(error)
@@ -149,7 +154,23 @@ extension Execution {
         return basis.adding(Basis(digesting: list))
     }
 
-    /// Separates the fields of a part whose basis holds from the void ones.
+    /// The digest of a question that cannot be rendered. Asking it fails its part.
+    static let unknownQuestion = Basis.start
+
+    /// Sets aside the requests and answers of an approval step that were about another question.
+    ///
+    /// A basis ignores outputs, so a merge can change a question although its basis holds. The part is then open again.
+    /// The question is no part of the basis, so the work of later steps counts again once it has the same outcome.
+    private mutating func bindApprovals(ofStep at: Int, keeping basis: Basis, _ fuel: Fuel) {
+        guard case .approval(let question, _, _, _) = workflow.steps[at].work else { return }
+        for part in parts(ofStep: at) {
+            let text = try? question.render(in: scope(part, fuel), limit: Workflows.maximumQuestionBytes)
+            questions[part.name] = text.map { Basis(digesting: $0) } ?? Self.unknownQuestion
+            setAsideVoid(part.name, keeping: basis)
+        }
+    }
+
+    /// Separates the fields of a part whose basis and question hold from the void ones.
     mutating func setAsideVoid(_ part: String, keeping basis: Basis) {
         if let all = tasks[part], all.basis != basis {
             tasks[part] = PartTasks(
@@ -162,8 +183,10 @@ extension Execution {
             let all = known + (void[part] ?? [])
             (valid[part], void[part]) = (all.filter(holds), all.filter { !holds($0) })
         }
-        separate(&decisions, &voidDecisions) { $0.basis == basis }
-        separate(&results, &voidResults) { $0.basis ?? basis == basis }
+        let question = questions[part]
+        func isCurrent(_ asked: Basis?) -> Bool { asked == nil || question == nil || asked == question }
+        separate(&decisions, &voidDecisions) { $0.basis == basis && isCurrent($0.question) }
+        separate(&results, &voidResults) { $0.basis ?? basis == basis && isCurrent($0.question) }
     }
 
     private mutating func noteExpiredWaits(_ names: [String], of at: Int) {

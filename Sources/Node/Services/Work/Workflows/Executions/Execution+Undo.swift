@@ -49,6 +49,8 @@ extension Execution {
             found[basis] = (record.result ?? record.lateResult)?.output.value
         }
         for case (let basis?, let all) in Dictionary(grouping: voidResults[part] ?? [], by: \.basis) {
+            // The answer to another question has the basis that holds.
+            guard basis != steps[at].basis else { continue }
             let revision = voidDecisions[part]?.filter { $0.basis == basis }.map(\.revision).max() ?? 0
             found[basis] = all.counting(revision: revision)?.value
         }

@@ -162,6 +162,8 @@ struct Execution: Sendable {
     var repeatedUndos: Set<String> = []
     /// The waits for events that have timed out, with their deadlines.
     var expiredWaits: [(part: Part, untilMs: UInt64)] = []
+    /// By part: the digest of the question of each approval step that has begun. See `bindApprovals`.
+    var questions: [String: Basis] = [:]
     var changes = Changes()
 
     init(

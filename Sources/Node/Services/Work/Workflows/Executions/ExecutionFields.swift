@@ -214,6 +214,8 @@ struct PartDecision: JSONRecord, Equatable {
     var childEnding: Basis?
     /// The undos that have failed in the child.
     var undoError: String?
+    /// For an approval: the digest of the question that was asked (`Execution.questions`).
+    var question: Basis?
     /// The `Rounds.current` of its writer.
     var round = 0
 
@@ -225,7 +227,7 @@ struct PartDecision: JSONRecord, Equatable {
         .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"), .flag("provisional", \.isProvisional),
         .ifSet("child", \.childEnding, .record), .ifSet("reason", \.reason, .text),
         .field("round", \.round, .revision).omitting(json: "0"),
-        .ifSet("failure", \.failure, .record),
+        .ifSet("failure", \.failure, .record), .ifSet("question", \.question, .record),
     ]
 }
 
@@ -254,6 +256,8 @@ struct PartResult: Equatable, JSONRecord {
     var round = 0
     /// The event that has ended the wait of a call. A higher revision makes this result void too.
     var event: EventMark?
+    /// For an approval: the digest of the question that was answered (`Execution.questions`).
+    var question: Basis?
     /// The log that has written its field, and the stamp and wall time of that write.
     var writer = ReplicaID(0), stamp = HybridTimestamp.none, atMs: UInt64 = 0
 
@@ -263,7 +267,7 @@ struct PartResult: Equatable, JSONRecord {
         .field("digest", \.digest, .record), .ifSet("basis", \.basis, .record), .flag("timeout", \.isTimeout),
         .ifSet("child", \.childEnding, .record), .field("acts", \.revision, .integer(0...1 << 31)).omitting(json: "0"),
         .ifSet("start", \.start, .anyName), .field("round", \.round, .revision).omitting(json: "0"),
-        .ifSet("event", \.event, .record),
+        .ifSet("event", \.event, .record), .ifSet("question", \.question, .record),
     ]
 
     /// Its JSON, with the digest of its value.

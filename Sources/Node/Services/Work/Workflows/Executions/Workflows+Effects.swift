@@ -97,6 +97,12 @@ extension Workflows {
 
         case .ask(let part, let question):
             let text = try execution.render(question, for: part, limit: Self.maximumQuestionBytes, tx.meter)
+            guard execution.questions[part.name] != Execution.unknownQuestion else {
+                throw NodeError(
+                    .tooMuchWork,
+                    "the questions of this execution take more than \(Fuel.steps) steps of work; ask fewer or shorter ones"
+                )
+            }
             tx.meter.charge(bytes: 4 * text.encoded().count)
             decided.events.append(("asked", [("step", .string(part.name)), ("question", text)]))
         case .expire:

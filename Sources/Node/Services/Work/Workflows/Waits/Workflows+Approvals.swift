@@ -15,6 +15,7 @@ struct PendingApproval: JSONView {
     /// Nil for an approval.
     let task: Name?
     let step: String, question: JSONValue, approvers: [Name], askedMs: UInt64, deadlineMs: UInt64?
+    let digest: String?
 
     private var kind: Kind { task == nil ? .approval : .question }
 
@@ -25,6 +26,7 @@ struct PendingApproval: JSONView {
             .omittingNull,
         .computed("step", \.step, .text, "The step of an approval, or the name of a question."),
         .computed("question", \.question, .json, "Null if it is too large for the list."),
+        .computed("question_digest", \.digest, .optional(.text), "Send it with the answer.").omittingNull,
         .computed("by", \.approvers, .list(of: .anyName), "The agents that may approve, or that are asked."),
         .computed("asked_at", \.askedMs, .time), .computed("deadline_at", \.deadlineMs, .optional(.time)),
     ]
@@ -37,7 +39,8 @@ extension PendingApproval {
         meter.charge(steps: text.valueCount, bytes: bytes)
         self.init(
             task: task.id, step: question.entry.name.text, question: bytes > Self.maximumBytes ? .null : text,
-            approvers: [task.createdBy], askedMs: question.begunMs, deadlineMs: question.dueMs)
+            approvers: [task.createdBy], askedMs: question.begunMs, deadlineMs: question.dueMs,
+            digest: question.entry.questionDigest)
     }
 }
 
@@ -56,6 +59,10 @@ extension Workflows {
             .computed("approvals", \.pending, .list(of: .record), "The first 100."),
         ]
     }
+
+    /// Whether requests and answers are stored with the digest of their question. Release 0.3.0 would ignore it, and
+    /// derive another state from the same fields.
+    static func bindsApprovals(_ tx: borrowing Transaction) -> Bool { tx.cluster.hasVersion(12) }
 
     private enum Asker {
         case execution(Name, steps: [AskingTask])
@@ -144,7 +151,7 @@ extension Execution {
                 meter.isOver(slice) ? nil : try? render(question, for: part, limit: PendingApproval.maximumBytes, meter)
             return PendingApproval(
                 task: nil, step: part.name, question: text ?? .null, approvers: by.isEmpty ? [terms.definer.name] : by,
-                askedMs: decision.atMs, deadlineMs: waitDeadlineMs(part.name))
+                askedMs: decision.atMs, deadlineMs: waitDeadlineMs(part.name), digest: questions[part.name]?.text)
         }
     }
 }

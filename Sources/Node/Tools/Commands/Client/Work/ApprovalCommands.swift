@@ -55,9 +55,14 @@ struct ApprovalAnswerCommand: AsyncCommand {
     func execute() async throws {
         let (client, path) = (options.client, "/api/tasks/\(task)" as Client.Path)
         // Without a name, the node would accept the text as mere input even if no question is pending.
-        let name = if let step { step } else { try await client.request(.get, path)["question_step"]?.string }
-        guard let name else { throw Problem("task \(task) has no pending question; see `hypha approval list`") }
-        let body: JSONValue = ["step": .string(name), "text": .string(answer)]
+        var asking = JSONValue.null
+        if step == nil { asking = try await client.request(.get, path) }
+        guard let name = step ?? asking["question_step"]?.string else {
+            throw Problem("task \(task) has no pending question; see `hypha approval list`")
+        }
+        let body = JSONValue.members([
+            "step": .string(name), "text": .string(answer), "question_digest": asking["question_digest"],
+        ])
         let answered = try await client.request(.post, "\(path)/input", body: body)
         printOutput(options.json ? line(answered) : "answered \(printable(name))\n")
     }
