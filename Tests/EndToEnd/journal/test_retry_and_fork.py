@@ -190,7 +190,8 @@ def test_a_retry_resets_only_the_failed_operation(one, hold):
 @KINDS
 def test_a_retry_is_refused_after_cleanup(one, hold):
     refusal = respond(one, "POST", f"{fail_shipping(hold(one), cleaned_up=True)}/retry")
-    assert refusal.status_code == 409 and "cleanup" in refusal.text and "fork" in refusal.text
+    assert refusal.status_code == 409 and "cleanup" in refusal.text and "--force" in refusal.text
+    assert ("post another task" if hold == Holder.of_task else "fork") in refusal.text
 
 
 @KINDS
@@ -206,6 +207,94 @@ def test_a_retry_is_refused_after_the_cleanup_of_a_child(one, hold):
     refusal = respond(one, "POST", f"{path}/retry")
     assert refusal.status_code == 409 and "has run cleanup" in refusal.text
     assert (f"{path}/fork" if ":" in holder.id else "post another task") in refusal.text
+
+
+@KINDS
+def test_a_forced_retry_continues_after_cleanup_and_leaves_later_retries_as_usual(three, hold):
+    holder = hold(three[0])
+    path = path_of(holder)
+
+    def fail(*operations: str, **report):
+        holder.append(*(step(name, status="failed", error=DOWN, cleanup=name == "alert#1") for name in operations))
+        holder.fail(retry=False, error=DOWN, operations=operations, **report)
+        await_status(three, path, "failed")
+
+    holder.append(attempt(), step("charge#1", "paid"))
+    for _ in range(2):
+        fail("ship#1", "alert#1", cleaned_up=True)
+        refusal = respond(three[0], "POST", f"{path}/retry")
+        assert refusal.status_code == 409 and "--force" in refusal.text
+        noun, id = ("execution", holder.execution) if ":" in holder.id else ("task", holder.id)
+        succeeded(hypha(noun, "retry", id, "--force", "--node", three[1].url))
+        assert operations(holder.take()) == ["charge#1"]
+        fail("ship#1")
+        call(three[0], "POST", f"{path}/retry")
+        holder.take()
+    holder.complete()
+    await_status(three, path, "completed")
+
+
+@KINDS
+def test_a_forced_retry_reaches_a_child_that_has_cleaned_up_after_its_cancellation(one, hold):
+    holder, hotel = hold(one), Holder(one, uuid.uuid4().hex)
+    book = begin("call", "book#1", steps=[{"id": "call", "agent_id": hotel.agent}])
+    [booking] = holder.append(book)["entries"]
+    hotel.take().append(attempt(timeout_ms=60_000), step("book#1"), begin("receive", "receive#1"))
+    hotel.suspend()
+    task, path = hotel.id, fail_shipping(holder)
+    hotel.take().append(step("unbook#1", cleanup=True, shielded=True))
+    hotel.fail(error={"code": "cancelled", "message": "stopped"})
+    await_status([one], f"/api/executions/{booking['execution_id']}", "cancelled")
+    call(one, "POST", f"{path}/retry", {"force": True})
+    holder.take().append(attempt(), book)
+    assert (hotel.take().id, operations(hotel), hotel.task.get("cancellation")) == (task, ["book#1"], None)
+    hotel.complete("booked")
+    assert holder.collect()[0]["value"] == "booked"
+
+
+def test_a_forced_retry_outlasts_the_failure_that_a_dead_coordinator_has_recorded(make_cluster):
+    cluster = make_cluster(3).start()
+    holders = [hold(cluster[0]) for hold in (Holder.of_task, Holder.of_step)]
+    for holder in holders:
+        await_status(cluster, fail_shipping(holder, cleaned_up=True), "failed")
+    cluster[0].kill()
+    poll(lambda: cluster[1].reachable() == cluster[2].reachable() == 2, 20, "the coordinator is dead")
+    for holder in holders:
+        holder.node = cluster[1]
+        poll(lambda holder=holder: respond(cluster[1], "POST", f"{path_of(holder)}/retry", {"force": True}).ok, 20, "it is retried")
+        fail_shipping(holder.take())
+        call(cluster[1], "POST", f"{path_of(holder)}/retry")
+        holder.take().complete()
+        await_status([cluster[1]], path_of(holder), "completed")
+
+
+def test_force_overrides_neither_an_undo_nor_a_cancellation(one):
+    undone = Run(one, [ORDER[0] | {"undo": {"agent_id": "@bank"}}, ORDER[1]])
+    undone.do("bank")
+    undone.do("post", "fail")
+    undone.do("bank")
+    cancelled = Run(one, ORDER)
+    cancelled.post("cancel")
+    for run in undone, cancelled:
+        run.ended()
+        assert respond(one, "POST", f"/api/executions/{run.id}/retry", {"force": True}).status_code == 409
+
+
+def test_only_a_manager_forces_a_retry_and_that_is_audited(secured):
+    cluster = secured()
+    olga, shop, bank = cluster.client("olga"), cluster.agent("shop"), cluster.agent("bank")
+    olga.ok("PUT", "/api/workflows/order", {"steps": [{"id": "run", "agent_id": "bank"}]})
+    shop.ok("POST", "/api/workflows/order/execute?wait_ms=0", {"id": "e"})
+    shop.ok("POST", "/api/tasks", {"id": "t", "description": "order", "assigned_to": "bank"})
+    for _ in range(2):
+        [task] = bank.ok("POST", "/api/tasks/claim", {"wait_ms": 20_000})
+        bank.ok("POST", f"/api/tasks/{task['id']}/fail", {"token": task["token"], "cleaned_up": True})
+    shop.ok("GET", "/api/executions/e?wait_ms=20000")
+    for path in "/api/executions/e/retry", "/api/tasks/t/retry":
+        shop.denied("POST", path, {"force": True})
+        cluster.operator.ok("POST", path, {"force": True})
+    audited = [it["data"] for it in cluster.operator.events("hypha.audit") if it["type"] == "retry.forced"]
+    assert sorted(it.get("execution_id") or it["task_id"] for it in audited) == ["e", "t"]
 
 
 def test_nothing_continues_after_cleanup_on_the_losing_side_of_a_partition(world):

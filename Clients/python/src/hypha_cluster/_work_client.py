@@ -219,9 +219,12 @@ class WorkClient(BaseClient):
         """Like `send_message`, for a posted task."""
         await self._transport.send("POST", f"/api/tasks/{segment(id)}/messages", _message(data, topic, message_id))
 
-    async def retry_task(self, id: str, *, accept: bool = False) -> TaskInfo:
-        """Continues a failed task at its failed operation. After a mismatch, `accept` keeps the recorded outcomes."""
-        body = {"accept": True} if accept else None
+    async def retry_task(self, id: str, *, accept: bool = False, force: bool = False) -> TaskInfo:
+        """Continues a failed task at its failed operation. After a mismatch, `accept` keeps the recorded outcomes.
+
+        With `force`, it continues although it has cleaned up.
+        """
+        body = present(accept=accept or None, force=force or None) or None
         return TaskInfo.model_validate(await self.request("POST", f"/api/tasks/{segment(id)}/retry", body))
 
     async def cancel_task(self, id: str, *, force: bool = False) -> TaskInfo:
@@ -387,9 +390,12 @@ class WorkClient(BaseClient):
             if cursor is None:
                 return count
 
-    async def retry(self, id: str) -> Execution:
-        """Continues a failed execution at its failed operation or step. Raises `Conflict` if it has cleaned up."""
-        return await self._control(id, "retry", idempotent=False)
+    async def retry(self, id: str, *, force: bool = False) -> Execution:
+        """Continues a failed execution at its failed operation or step.
+
+        Raises `Conflict` if it has cleaned up, unless `force` is set. That needs the workflow's definer or `manage task`.
+        """
+        return await self._control(id, "retry", {"force": True} if force else None, idempotent=False)
 
     async def fork(self, id: str, step: str, *, new_id: str | None = None) -> Execution:
         """Starts a new execution with the outcomes before an operation, such as `pay#1`, or a declarative step."""

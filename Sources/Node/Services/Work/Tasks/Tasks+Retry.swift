@@ -8,11 +8,12 @@ import ServiceKit
 /// Continues failed tasks (`TaskRetry`).
 extension Tasks {
     private struct RetryRequest: JSONRecord {
-        var target = Target(), accepts = false
+        var target = Target(), accepts = false, isForced = false
 
         static let fields: [JSONField<Self>] = [
             .inline(\.target),
             .field("accept", \.accepts, .bool, "After a mismatch, keeps the recorded outcomes. Needs `manage task`."),
+            .field("force", \.isForced, .bool, "Retries it although it has run cleanup. Needs `manage task`."),
         ]
     }
 
@@ -24,7 +25,7 @@ extension Tasks {
         statuses: [
             200: "The task.", 404: "Unknown task.",
             409: "The task has not failed, is past its deadline or is a step, or it or a child has run cleanup.",
-        ], audit: .byHandler(["mismatch.accepted"]),
+        ], audit: .byHandler(["mismatch.accepted", "retry.forced"]),
         // As in `Coordination.once`, the request is sent again while the coordinator fetches credits for the reward.
         coordinated: Coordination { (tasks: inout Self, request: RetryRequest, tx) in
             try tasks.boundCoordinator(
@@ -33,23 +34,25 @@ extension Tasks {
             .restart
         }
     ) { (tasks: inout Self, request: RetryRequest, tx) -> Response<TaskView> in
-        try .spending(&tasks, &tx) { try $0.retry(request.target.task, accepts: request.accepts, &$1) }
+        try .spending(&tasks, &tx) { try $0.retry(request, &$1) }
     }
 
-    private mutating func retry(_ task: Name, accepts: Bool, _ tx: inout Transaction) throws(NodeError) -> Spent<
-        TaskView
-    > {
+    private mutating func retry(_ request: RetryRequest, _ tx: inout Transaction) throws(NodeError) -> Spent<TaskView> {
+        let (task, accepts) = (request.target.task, request.accepts)
         var decider = Self.decider(of: try state(of: task, tx), decides: true, &tx)
         let (state, terms) = (decider.state, decider.state.terms)
         if let offer = state.offer {
             throw .conflict("task \(task.shown) is a step; retry its execution \(offer.execution.shown) instead")
         }
         try Self.checkIsPoster(tx.caller.participant, of: terms, to: "retry")
+        if request.isForced { try tx.check(.manage, .task, task) }
         // A repeated request.
         if state.record.round > 0, !state.record.hasFailed { return .done(.ok(view(of: state, tx))) }
-        try Self.checkIsRetryable(state, tx)
+        try Self.checkIsRetryable(state, isForced: request.isForced, tx)
+        var forced: ForcedRetry?
+        if request.isForced { forced = try ForcedRetry.requested(forRound: state.record.round + 1, &tx) }
         if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
-        try source?.checkDescendants(toRetry: state, tx)
+        try source?.checkDescendants(toRetry: state, forced: forced, tx)
         try decider.checkMajority()
         let (document, owner) = (state.address.document, Owner(tx.documents.owner(of: state.address.document)))
         try tx.checkCapacity(forDetailsOf: owner)
@@ -58,7 +61,9 @@ extension Tasks {
             return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
         }
         if !reward.isEmpty { try tx.put(document, reward, for: owner) }
-        let stamp = try beginRound(&decider, accepts: accepts, &tx)
+        let input = forced.map { TaskDecider.Input.forceRetry($0) } ?? .retry
+        let stamp = try beginRound(with: input, &decider, accepts: accepts, &tx)
+        if request.isForced { tx.audit("retry.forced", ["task_id": .name(task)] as JSONValue) }
         if accepts { tx.audit("mismatch.accepted", ["task_id": .name(task)] as JSONValue) }
         if let key = terms.concurrencyKey {
             try Permits.request(key: key, for: .task(task), in: document, isStrict: terms.strict, &tx)
@@ -66,7 +71,9 @@ extension Tasks {
         return .done(.ok(view(of: decider.state, tx), stamp: stamp))
     }
 
-    private static func checkIsRetryable(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
+    private static func checkIsRetryable(_ state: TaskState, isForced: Bool, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         let task = "task \(state.id.shown)"
         guard state.status == .failed || state.status == .expired else {
             throw .conflict("\(task) is \(state.status.rawValue); only a failed task can be retried")
@@ -74,10 +81,10 @@ extension Tasks {
         guard state.status == .failed, state.terms.deadlineMs ?? .max > tx.nowMs else {
             throw .conflict("the deadline of \(task) has passed; post another task")
         }
-        guard !state.record.hasCleanedUp else {
+        guard isForced || !state.record.hasCleanedUp else {
             throw .conflict(
-                "\(task) has run its cleanup, which may have undone its recorded steps; post another task, because "
-                    + "only an execution can be forked")
+                "\(task) has run its cleanup, which may have undone its recorded steps; post another task, or "
+                    + ForcedRetry.advice)
         }
         guard try !holdsReward(state.id, tx) else {
             throw .unavailable("the reward of \(task) is not refunded yet; retry when all members are reachable")

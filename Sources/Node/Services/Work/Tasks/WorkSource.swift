@@ -75,7 +75,7 @@ package protocol WorkSource: Sendable {
         -> JournalEntry?
 
     /// Refuses to retry a posted task if any of its descendants cannot be retried.
-    func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError)
+    func checkDescendants(toRetry state: TaskState, forced: ForcedRetry?, _ tx: borrowing Transaction) throws(NodeError)
 
     /// The totals of a child and its descendants. It reads none of them.
     func totals(ofChild child: Name, _ tx: borrowing Transaction) -> WorkTotals
@@ -171,6 +171,7 @@ package struct Offer: Equatable, Sendable {
     package var index = 0
     /// The latest retry of its execution that has continued this step; 0 for none.
     package var round = 0
+    package var forcedRetry: ForcedRetry?
     package var demand = Demand.wanted
     /// Set if the task is wanted only for its cleanup.
     package var cancellation: Cancellation?

@@ -1,17 +1,19 @@
 import JSON
 
 extension Client {
-    /// Continues a failed execution at its failed step, under the same ids. Returns the execution.
+    /// Continues a failed execution at its failed step, under the same ids. Returns the execution. With `force`, it
+    /// continues although a function has run cleanup.
     @discardableResult
-    public func retry(execution id: String) async throws -> JSONValue {
-        try await request(.post, "/api/executions/\(id)/retry")
+    public func retry(execution id: String, force: Bool = false) async throws -> JSONValue {
+        try await request(.post, "/api/executions/\(id)/retry", body: JSONValue.members(["force": force ? true : nil]))
     }
 
     /// Continues a failed task with a new set of attempts, and returns it. With `accept`, it keeps outcomes that no
-    /// longer match its code.
+    /// longer match its code. With `force`, it continues although it has run cleanup.
     @discardableResult
-    public func retry(task id: String, accept: Bool = false) async throws -> JSONValue {
-        try await request(.post, "/api/tasks/\(id)/retry", body: ["accept": .bool(accept)])
+    public func retry(task id: String, accept: Bool = false, force: Bool = false) async throws -> JSONValue {
+        let body = JSONValue.members(["accept": .bool(accept), "force": force ? true : nil])
+        return try await request(.post, "/api/tasks/\(id)/retry", body: body)
     }
 
     /// Starts a new execution that reuses the outcomes before a step or an operation. Returns the new execution.

@@ -21,7 +21,7 @@ extension TaskDecider {
     /// Repeats a failure that another side has overruled with an attempt or a retry, if its function has cleaned up. That
     /// side would otherwise build on operations that were undone.
     private mutating func restoreFailureWithCleanup(into effects: inout [Effect]) {
-        guard let lost = state.claims.first(where: { $0.report?.cleanedUp == true && $0.cleanup == nil }),
+        guard let lost = state.record.failuresWithCleanup.first(where: { $0.cleanup == nil }),
             cluster.decides, !lacksMajority, !state.status.isFinal, !state.record.hasFailed,
             state.cancellation == nil
         else { return }

@@ -38,6 +38,7 @@ struct TaskDecider: Sendable {
         case reject(String, WorkFailure.Code = .failed)
         /// Begins a new round (`TaskRetry`).
         case retry
+        case forceRetry(ForcedRetry)
         /// See `TaskState.missedCancellation`.
         case reopenForCleanup
         /// A forced cancellation skips the cleanup.
@@ -83,6 +84,7 @@ struct TaskDecider: Sendable {
         case .heartbeat(let agent, let token, let isWaiting): try heartbeat(agent, token, isWaiting, into: &effects)
         case .reaffirm: reaffirm(into: &effects)
         case .retry: try retry(into: &effects)
+        case .forceRetry(let forced): try retry(forced: forced, into: &effects)
         case .reopenForCleanup: try reopenForCleanup(into: &effects)
         case .adopt: try adopt(into: &effects)
         case .complete(let agent, let token, let output, let head):

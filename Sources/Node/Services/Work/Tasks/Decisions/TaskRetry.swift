@@ -16,15 +16,49 @@ struct TaskRetry: Comparable, JSONRecord {
     var node: ReplicaID?
     /// A cancelled posted task cannot be retried. So its cancellation in an earlier round was concurrent, and counts.
     var yieldsToCancellation = false
+    /// The latest one, up to this round.
+    var forced: ForcedRetry?
 
     static let fields: [JSONField<Self>] = [
         .required("round", \.round, .revision), .field("spent", \.spentAttempts, .revision),
         .ifSet("node", \.node, .replica), .flag("yields", \.yieldsToCancellation),
+        .ifSet("forced", \.forced, .record),
     ]
 
     static func < (a: Self, b: Self) -> Bool {
-        (a.round, a.spentAttempts, a.node ?? ReplicaID(0)) < (b.round, b.spentAttempts, b.node ?? ReplicaID(0))
+        (a.round, a.forced?.round ?? 0, a.spentAttempts, a.node ?? ReplicaID(0))
+            < (b.round, b.forced?.round ?? 0, b.spentAttempts, b.node ?? ReplicaID(0))
     }
+}
+
+/// A retry for which a manager has accepted that cleanup may have undone recorded operations.
+///
+/// The cleanup of earlier rounds then stops counting. Later rounds carry it on, and a descendant that had ended before
+/// the request inherits it when the retry reaches it. Cleanup that runs afterwards prevents a retry as usual.
+package struct ForcedRetry: Equatable, JSONRecord {
+    /// The round of the task or execution that it has begun.
+    package var round = 0
+    /// The stamp of the request, and its time in milliseconds since the Unix epoch.
+    package private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
+    private(set) var atMs: UInt64 = 0
+
+    package static let fields: [JSONField<Self>] = [
+        .required("round", \.round, .revision), .required("stamp", \.stamp, .stamp), .field("at", \.atMs, .moment),
+    ]
+
+    package init() {}
+
+    /// - Throws: 409 during an upgrade, because a node of release 0.3.0 would fail the new round.
+    package static func requested(forRound round: Int, _ tx: inout Transaction) throws(NodeError) -> ForcedRetry {
+        try tx.cluster.checkVersion(12, for: "forcing a retry")
+        var forced = ForcedRetry()
+        (forced.round, forced.atMs) = (round, tx.nowMs)
+        forced.stamp = tx.cluster.uniqueStamp()
+        return forced
+    }
+
+    /// The next step after a refusal because of cleanup.
+    package static let advice = #"check its effects, and retry with {"force": true} (--force)"#
 }
 
 extension TaskClaim {
@@ -44,10 +78,17 @@ extension TaskRecord {
         return latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalInterruption
     }
 
+    package var forcedRetry: ForcedRetry? { retry?.forced }
+
+    /// The failures with `cleaned_up` since the latest forced retry.
+    var failuresWithCleanup: [TaskClaim] {
+        claims.filter { $0.report?.cleanedUp == true && $0.round >= forcedRetry?.round ?? 0 }
+    }
+
     /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier
     /// operations, whose recorded outcomes would then be false. The losing side of a partition counts too.
     package var hasCleanedUp: Bool {
-        if claims.contains(where: { $0.report?.cleanedUp == true }) || hasSupersededCleanup { return true }
+        if !failuresWithCleanup.isEmpty || hasSupersededCleanup { return true }
         guard let interruptedMs = cancellation?.atMs else { return false }
         // A step of an interrupted cleanup may have run without being recorded.
         guard failure?.cleanup?.status == .completed else { return true }
@@ -60,7 +101,9 @@ extension TaskRecord {
         let line = line
         let commits =
             journal.lines.filter { $0.restarts >= line.restarts }.flatMap(\.commits) + journal.orphans.values.joined()
-        return commits.lazy.filter { line.index(of: $0.id) == nil }.flatMap(\.entries).contains { entry in
+        let forcedMs = forcedRetry?.atMs ?? 0
+        let superseded = commits.lazy.filter { $0.atMs >= forcedMs && line.index(of: $0.id) == nil }
+        return superseded.flatMap(\.entries).contains { entry in
             guard entry.isCleanup else { return false }
             guard let kept = line.operations[entry.name]?.entry, kept.isCleanup else { return true }
             return entry.arguments != nil && entry.arguments != kept.arguments
@@ -78,6 +121,8 @@ extension TaskRecord {
         func runsAgain(_ operation: JournalLine.Operation) -> Bool {
             let entry = operation.entry
             guard !reported.contains(entry.name) else { return true }
+            // Only a forced retry follows such a cleanup, which may have ended without a report.
+            if entry.isCleanup, operation.begunMs >= sinceMs, failure?.cleanup != nil { return true }
             switch entry.status {
             // A step gets new tries, a call its child, and a wait its whole time. A sleep keeps its end.
             case .open: return entry.kind != .sleep
@@ -105,11 +150,12 @@ extension TaskState {
 }
 
 extension TaskDecider {
-    mutating func retry(into effects: inout [Effect]) throws(NodeError) {
+    mutating func retry(forced: ForcedRetry? = nil, into effects: inout [Effect]) throws(NodeError) {
         try checkMajority()
         let retry = TaskRetry(
             round: state.offer?.round ?? state.record.round + 1, spentAttempts: state.attempts, node: cluster.me,
-            yieldsToCancellation: state.offer == nil)
+            yieldsToCancellation: state.offer == nil,
+            forced: forced ?? state.offer?.forcedRetry ?? state.record.forcedRetry)
         reopen("it was retried", into: &effects) { ($0.retry, $0.losses) = (retry, 0) }
     }
 

@@ -49,13 +49,17 @@ extension Workflows {
         } else {
             try checkMayStart(call: terms, after: earlier, tx)
         }
-        if entry.isDetached, state.record.line.resetChildren.contains(id) { try checkCanContinue(detached: id, tx) }
+        if entry.isDetached, state.record.line.resetChildren.contains(id) {
+            try checkCanContinue(detached: id, forced: state.record.forcedRetry, tx)
+        }
         return (id, terms, workflow)
     }
 
     /// The function may never read the outcome of a detached call, so a child that cannot follow a retry refuses the call.
-    private mutating func checkCanContinue(detached id: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        do throws(NodeError) { _ = try childToRetry(id, tx) } catch {
+    private mutating func checkCanContinue(detached id: Name, forced: ForcedRetry?, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        do throws(NodeError) { _ = try childToRetry(id, forced: forced, tx) } catch {
             guard error.category == .absent || error.status == 409 else { throw error }
             throw .invalid(field: "name", "its child cannot continue: \(error.message)")
         }
@@ -87,7 +91,7 @@ extension Workflows {
     {
         let (id, terms, workflow) = try child(forCall: entry, request, after: 0, of: state, tx)
         guard !tx.documents.exists(DocumentKind.execution.name(id)) else {
-            try resume(child: id, on: state.record.line, &tx)
+            try resume(child: id, of: state.record, &tx)
             return id
         }
         // A new child would repeat the completed steps of the deleted one. The call fails with `deleted` instead.
@@ -140,14 +144,16 @@ extension Workflows {
     }
 
     /// Adopts a child that exists. One that another line has started keeps its outcome, and only a reset retries it.
-    private mutating func resume(child id: Name, on line: JournalLine, _ tx: inout Transaction)
+    private mutating func resume(child id: Name, of caller: TaskRecord, _ tx: inout Transaction)
         throws(NodeError)
     {
         index.isUnneeded[id] = nil
         documents.recheck(id)
-        guard line.resetChildren.contains(id) else { return }
+        guard caller.line.resetChildren.contains(id) else { return }
         // A child that cannot be retried gives the call its failure again.
-        do throws(NodeError) { try retry(child: id, &tx) } catch { if error.status != 409 { throw error } }
+        do throws(NodeError) { try retry(child: id, forced: caller.forcedRetry, &tx) } catch {
+            if error.status != 409 { throw error }
+        }
     }
 
     private func checkMayStart(call terms: ExecutionTerms, after earlier: Int, _ tx: borrowing Transaction)

@@ -23,11 +23,13 @@ struct ExecutionRetry: JSONRecord {
     var incarnation: WorkIncarnation?
     /// They apply to this round and all later ones.
     var replacements: [DefinerReplacement]?
+    var forced: ForcedRetry?
 
     static let fields: [JSONField<Self>] = [
         .required("round", \.round, .revision), .field("steps", \.steps, .list(of: .text)),
         .field("at", \.atMs, .moment),
         .ifSet("incarnation", \.incarnation, .record), .ifSet("replacements", \.replacements, .list(of: .record)),
+        .ifSet("forced", \.forced, .record),
     ]
 }
 
@@ -41,11 +43,14 @@ struct Rounds: Sendable {
     private(set) var byStep: [String: Int] = [:]
     /// Those of all retries, the earliest first.
     private(set) var replacements: [DefinerReplacement] = []
+    /// The latest one.
+    private(set) var forced: ForcedRetry?
 
     init(in fields: [DocumentMap.Field], of incarnation: WorkIncarnation?) throws(NodeError) {
         let retries = try ExecutionRetry.stored.entries(in: fields).sorted { $0.field.stamp < $1.field.stamp }
         for retry in retries.map(\.value) where retry.incarnation == incarnation {
             replacements += retry.replacements ?? []
+            forced = retry.forced ?? forced
             (current, retriedMs) = (max(current, retry.round), max(retriedMs ?? 0, retry.atMs))
             for step in retry.steps { byStep[step] = max(byStep[step] ?? 0, retry.round) }
         }
@@ -104,8 +109,21 @@ extension Execution {
     }
 
     /// Why its recorded outcomes may no longer be true; nil if nothing was undone.
-    var undoneWork: String? {
-        if let undo = begunParts.filter(isBegunUndo).min() { return "has run the step \(undo)" }
-        return partsToRetry.first { task($0.name)?.hasCleanedUp == true }.map { "has run cleanup in step \($0.name)" }
+    var undoneWork: String? { begunUndo ?? begunCleanup }
+
+    var begunUndo: String? { begunParts.filter(isBegunUndo).min().map { "has run the step \($0)" } }
+
+    var begunCleanup: String? {
+        partsToRetry.first { task($0.name).map(hasCleanedUp) == true }.map { "has run cleanup in step \($0.name)" }
+    }
+
+    /// Whether a task has run cleanup since the latest forced retry, which may not have reached it yet.
+    func hasCleanedUp(_ task: TaskRecord) -> Bool { task.round >= rounds.forced?.round ?? 0 && task.hasCleanedUp }
+
+    /// A request to force the retry of this execution or an ancestor, if it was made after this execution's end.
+    func covered(by forced: ForcedRetry?) -> ForcedRetry? {
+        guard var forced, let end, end.stamp < forced.stamp else { return nil }
+        forced.round = rounds.current + 1
+        return forced
     }
 }

@@ -28,6 +28,18 @@ extension Workflows {
         }
     }
 
+    private struct RetryRequest: JSONRecord {
+        var id: Name = ""
+        var isForced = false
+
+        static let fields: [JSONField<Self>] = [
+            .execution(\.id),
+            .field(
+                "force", \.isForced, .bool,
+                "Retries it although a function has run cleanup. Needs the workflow's definer or `manage task`."),
+        ]
+    }
+
     static let retryRoute = Route<Self>(
         .post, "/api/executions/{id}/retry", "Retry a failed execution",
         about: "It continues at the failed step or operation, with the same ids and a new set of attempts.", tag: tag,
@@ -35,12 +47,16 @@ extension Workflows {
         statuses: [
             200: "The execution.", 404: unknown, 409: "The execution has not failed, or has run an undo or cleanup.",
             507: "Too many executions are running.",
-        ], audit: .exempt(.work)
-    ) { (service: inout Self, request: ByID, tx) in try service.retry(request.id, &tx) }
+        ], audit: .byHandler(["retry.forced"])
+    ) { (service: inout Self, request: RetryRequest, tx) in try service.retry(request, &tx) }
 
-    private mutating func retry(_ id: Name, _ tx: inout Transaction) throws(NodeError) -> Response<ExecutionView> {
+    private mutating func retry(_ request: RetryRequest, _ tx: inout Transaction) throws(NodeError) -> Response<
+        ExecutionView
+    > {
+        let id = request.id
         let known = try execution(id, for: tx.caller, tx)
         try Self.checkMayControl(known, tx)
+        if request.isForced { try Self.checkMayForceRetry(of: known, tx) }
         guard known.status == .failed else {
             // A repeated request.
             if known.rounds.current > 0, known.reversal == nil { return .ok(view(of: known, tx)) }
@@ -55,8 +71,10 @@ extension Workflows {
             )
         }
         let advice = "choose the step to continue from with POST /api/executions/\(id)/fork"
-        try checkIsRetryable(known, advice: advice, tx)
-        if let child = try checkDescendants(from: Family(known), advice: advice, tx) {
+        var forced: ForcedRetry?
+        if request.isForced { forced = try ForcedRetry.requested(forRound: known.rounds.current + 1, &tx) }
+        try checkIsRetryable(known, forced: forced, advice: advice, tx)
+        if let child = try checkDescendants(from: Family(known), forced: forced, advice: advice, tx) {
             return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
         }
         try checkCapacity(toStart: known.terms, tx)
@@ -68,8 +86,20 @@ extension Workflows {
         // A new round is parsed from scratch, and `known` may have outlived its blob in memory. A request can wait for
         // the blob only until it writes.
         try tx.prefetchDetails(of: [DocumentKind.execution.name(id)])
-        let stamp = try beginRound(of: known, &tx)
+        let stamp = try beginRound(of: known, forced: forced, &tx)
+        if request.isForced {
+            tx.audit("retry.forced", ["execution_id": .name(id), "workflow": .name(known.terms.workflow)] as JSONValue)
+        }
         return .ok(try view(of: id, for: tx.caller, tx), stamp: stamp)
+    }
+
+    /// A starter may not, because the function would build on a payment that it may have refunded.
+    private static func checkMayForceRetry(of execution: Execution, _ tx: borrowing Transaction) throws(NodeError) {
+        guard !execution.terms.isManaged(by: tx.caller) else { return }
+        let workflow = execution.terms.workflow.shown
+        throw .forbidden(
+            "only the definer of workflow \(workflow) may force a retry; ask an operator for the grant "
+                + "`manage task \(workflow)`")
     }
 
     /// Whether a child is detached, and its caller has neither stopped nor acted on its failure.
@@ -86,24 +116,29 @@ extension Workflows {
     /// nothing to a child that is running or has completed.
     ///
     /// - Throws: 409 if the child cannot continue, and 503 while it is still stopping.
-    mutating func retry(child id: Name, _ tx: inout Transaction) throws(NodeError) {
-        if let child = try childToRetry(id, tx) { try beginRound(of: child, &tx) }
+    mutating func retry(child id: Name, forced: ForcedRetry?, _ tx: inout Transaction) throws(NodeError) {
+        if let child = try childToRetry(id, forced: forced, tx) { try beginRound(of: child, forced: forced, &tx) }
     }
 
-    /// The checks of `retry(child:_:)`. Nil for a child that is running or has completed.
-    mutating func childToRetry(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Execution? {
+    /// The checks of `retry(child:forced:_:)`. Nil for a child that is running or has completed.
+    mutating func childToRetry(_ id: Name, forced: ForcedRetry?, _ tx: borrowing Transaction) throws(NodeError)
+        -> Execution?
+    {
         let child = try execution(id, for: .node, tx)
         if child.end == nil, child.isOrphan { throw Self.stopping(id) }
         guard child.end != nil, child.status != .completed else { return nil }
         let advice = child.terms.isForPostedTask ? Self.adviceForTask : "fork the execution that was retried"
-        try checkIsRetryable(child, advice: advice, tx)
+        try checkIsRetryable(child, forced: forced, advice: advice, tx)
         try Self.checkExist(child.childrenToRetry, advice: advice, tx)
         return child
     }
 
     /// A request at a task's coordinator cannot wait, so a child that is still stopping causes a 503 at once.
-    mutating func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
-        if let child = try checkDescendants(from: Family(posted: state), advice: Self.adviceForTask, tx) {
+    mutating func checkDescendants(toRetry state: TaskState, forced: ForcedRetry?, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
+        if let child = try checkDescendants(from: Family(posted: state), forced: forced, advice: Self.adviceForTask, tx)
+        {
             throw Self.stopping(child)
         }
     }
@@ -118,15 +153,20 @@ extension Workflows {
         }
     }
 
-    private mutating func checkIsRetryable(_ execution: Execution, advice: String, _ tx: borrowing Transaction)
+    private mutating func checkIsRetryable(
+        _ execution: Execution, forced: ForcedRetry?, advice: String, _ tx: borrowing Transaction
+    )
         throws(NodeError)
     {
-        func refusal(_ reason: String) -> NodeError {
+        func refusal(_ reason: String, _ advice: String) -> NodeError {
             let kind = execution.parent == nil ? "execution" : "the child execution"
             return .conflict("\(kind) \(execution.id.shown) \(reason), so it cannot be retried; \(advice)")
         }
-        if let reason = execution.undoneWork { throw refusal(reason) }
-        if execution.cancellation?.state == .cancelled { throw refusal("was cancelled") }
+        if let reason = execution.begunUndo { throw refusal(reason, advice) }
+        if execution.cancellation?.state == .cancelled { throw refusal("was cancelled", advice) }
+        if execution.covered(by: forced) == nil, let reason = execution.begunCleanup {
+            throw refusal(reason, "\(advice); or \(ForcedRetry.advice)")
+        }
         try execution.checkCapacity(for: [])
         let starter = execution.terms.author
         if try hasLostAccess(starter, tx) {
@@ -138,7 +178,9 @@ extension Workflows {
     }
 
     /// Refuses a retry that a descendant could not follow. Returns a descendant that has yet to stop, if there is one.
-    private mutating func checkDescendants(from root: Family, advice: String, _ tx: borrowing Transaction)
+    private mutating func checkDescendants(
+        from root: Family, forced: ForcedRetry?, advice: String, _ tx: borrowing Transaction
+    )
         throws(NodeError) -> Name?
     {
         var (parents, remaining) = ([root], Self.maximumCheckedDescendants)
@@ -150,7 +192,11 @@ extension Workflows {
                 let child = try execution(id, for: .node, tx)
                 if child.end == nil, child.parent.map({ parent.needs(id, $0) }) == false { return id }
                 guard child.end != nil, child.status != .completed else { continue }
-                try checkIsRetryable(child, advice: advice, tx)
+                // A call belongs to its caller's workflow, but a child workflow has its own definer.
+                if forced != nil, child.terms.call == nil, child.begunCleanup != nil {
+                    try Self.checkMayForceRetry(of: child, tx)
+                }
+                try checkIsRetryable(child, forced: forced, advice: advice, tx)
                 parents.append(Family(child))
             }
         }
@@ -158,14 +204,16 @@ extension Workflows {
     }
 
     @discardableResult
-    private mutating func beginRound(of execution: Execution, _ tx: inout Transaction) throws(NodeError)
+    private mutating func beginRound(of execution: Execution, forced: ForcedRetry?, _ tx: inout Transaction)
+        throws(NodeError)
         -> HybridTimestamp
     {
         let (id, terms) = (execution.id, execution.terms)
         let replaced = try replacements(for: execution, tx)
         let retry = ExecutionRetry(
             round: execution.rounds.current + 1, steps: execution.stepsToRetry.map { execution.workflow.steps[$0].id },
-            atMs: tx.nowMs, incarnation: execution.incarnation, replacements: replaced.isEmpty ? nil : replaced)
+            atMs: tx.nowMs, incarnation: execution.incarnation, replacements: replaced.isEmpty ? nil : replaced,
+            forced: execution.covered(by: forced))
         var changes = [ExecutionRetry.stored["\(retry.round)/\(tx.cluster.myLog)"].set(retry)]
         if execution.isOrphan {
             changes.append(.set(field: ExecutionField.orphan.own(nil, tx), value: JSONValue.bool(false).encoded()))

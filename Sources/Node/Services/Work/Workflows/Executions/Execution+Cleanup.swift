@@ -45,7 +45,7 @@ extension Execution {
     var hasBegunCleanup: Bool {
         tasks.contains { part, all in
             all.records.values.contains {
-                $0.isCancelledByExecution && !$0.isCompleted && ($0.round >= round(ofPart: part) || $0.hasCleanedUp)
+                $0.isCancelledByExecution && !$0.isCompleted && ($0.round >= round(ofPart: part) || hasCleanedUp($0))
             }
         }
     }

@@ -122,7 +122,7 @@ struct StepSource: WorkSource {
             offer.voidAttempts += record.attempts
         }
         if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
-        offer.round = execution.round(ofPart: part.name)
+        (offer.round, offer.forcedRetry) = (execution.round(ofPart: part.name), execution.rounds.forced)
         offer.starters = execution.terms.starters
         offer.isWithoutUsage = !execution.hasUsage
         offer.isForPostedTask = execution.terms.isForPostedTask
@@ -271,8 +271,9 @@ struct StepSource: WorkSource {
         try workflows.service.outcome(ofCall: call, of: state, tx)
     }
 
-    func checkDescendants(toRetry state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
-        try workflows.service.checkDescendants(toRetry: state, tx)
+    func checkDescendants(toRetry state: TaskState, forced: ForcedRetry?, _ tx: borrowing Transaction) throws(NodeError)
+    {
+        try workflows.service.checkDescendants(toRetry: state, forced: forced, tx)
     }
 
     func totals(ofChild child: Name, _ tx: borrowing Transaction) -> WorkTotals {

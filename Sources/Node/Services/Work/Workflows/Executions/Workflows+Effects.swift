@@ -142,7 +142,7 @@ extension Workflows {
     ) throws(NodeError) {
         let (id, parent) = (Self.child(for: part, execution), execution.terms)
         guard !tx.documents.exists(DocumentKind.execution.name(id)) else {
-            if execution.round(ofPart: part.name) > 0 { try retry(child: id, &tx) }
+            if execution.round(ofPart: part.name) > 0 { try retry(child: id, forced: execution.rounds.forced, &tx) }
             return documents.recheck(id)
         }
         try parent.checkDepth()

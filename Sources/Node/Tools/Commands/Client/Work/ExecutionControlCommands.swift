@@ -120,15 +120,18 @@ struct ExecutionResumeCommand: AsyncCommand {
 struct ExecutionRetryCommand: AsyncCommand {
     var options = ClientOptions()
     var id = ""
+    var isForced = false
 
     static let page = HelpPage(
         name: "execution retry", summary: "Continue a failed execution at its failed step.",
-        detail: "It keeps its ids and its finished work. After an undo or cleanup, fork it instead.",
+        detail: "It keeps its ids and its finished work. After an undo, fork it instead.",
         examples: [("execution retry order-7", "ship the order, without charging it again")])
     static var operands: [Operand<Self>] { [Operand("EXECUTION", \.id, "Retry this execution")] }
-    static var flags: [Flag<Self>] { ClientOptions.flags(\.options) }
+    static var flags: [Flag<Self>] { [forceRetryFlag(\.isForced)] + ClientOptions.flags(\.options) }
 
-    func execute() async throws { await ExecutionText.show(try await options.client.retry(execution: id), options) }
+    func execute() async throws {
+        await ExecutionText.show(try await options.client.retry(execution: id, force: isForced), options)
+    }
 }
 
 struct ExecutionForkCommand: AsyncCommand {

@@ -117,16 +117,20 @@ struct TaskCancelCommand: AsyncCommand {
 struct TaskRetryCommand: AsyncCommand {
     var options = ClientOptions()
     var task = ""
-    var accepts = false
+    var accepts = false, isForced = false
 
     static let page = HelpPage(
         name: "task retry", summary: "Give a failed task a new set of attempts.",
         detail: "It keeps its id, its checkpoint and its recorded steps. Its reward is reserved again.",
         examples: [("task retry refund-7", "continue at the step that has failed")])
     static var operands: [Operand<Self>] { [Operand("TASK", \.task, "The task's id")] }
-    static var flags: [Flag<Self>] { [acceptFlag(\.accepts)] + ClientOptions.flags(\.options) }
+    static var flags: [Flag<Self>] {
+        [acceptFlag(\.accepts), forceRetryFlag(\.isForced)] + ClientOptions.flags(\.options)
+    }
 
-    func execute() async throws { options.show(try await options.client.retry(task: task, accept: accepts)) }
+    func execute() async throws {
+        options.show(try await options.client.retry(task: task, accept: accepts, force: isForced))
+    }
 }
 
 struct TaskDeleteCommand: AsyncCommand {

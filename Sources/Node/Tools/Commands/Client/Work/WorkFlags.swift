@@ -30,6 +30,10 @@ func acceptFlag<Settings>(_ path: WritableKeyPath<Settings, Bool>) -> Flag<Setti
     .toggle("accept", path, "Keep recorded outcomes that no longer match the code", variable: false)
 }
 
+func forceRetryFlag<Settings>(_ path: WritableKeyPath<Settings, Bool>) -> Flag<Settings> {
+    .toggle("force", path, "Retry although its cleanup may have undone recorded steps", variable: false)
+}
+
 func skipCleanupFlag<Settings>(_ path: WritableKeyPath<Settings, Bool>) -> Flag<Settings> {
     .toggle("force", path, "Skip the cleanup of its functions", variable: false)
 }
