@@ -736,8 +736,9 @@ export interface Execution {
 
 /** A sign that work may have had an effect that its result does not show, such as a second payment. */
 export interface WorkWarning {
-  code: "repeated_step" | "repeated_attempt" | "abandoned_step" | "double_execution" | "child";
+  code: "repeated_step" | "repeated_attempt" | "abandoned_step" | "double_execution" | "unread_message" | "child";
   message: string;
+  message_ids?: string[];
   task_id?: string;
   step?: string;
   execution_id?: string;

@@ -315,12 +315,14 @@ class Cleanup(_Model):
 class WorkWarning(_Model):
     """A sign that work may have had an effect that its result does not show, such as a second payment."""
 
-    #: `repeated_step`, `repeated_attempt`, `abandoned_step`, `double_execution` or `child`.
+    #: `repeated_step`, `repeated_attempt`, `abandoned_step`, `double_execution`, `unread_message` or `child`.
     code: str
     message: str
     task_id: str | None = None
     step: str | None = None
     execution_id: str | None = None
+    #: The 20 oldest unread messages.
+    message_ids: list[str] = []
 
 
 class Step(_Model):

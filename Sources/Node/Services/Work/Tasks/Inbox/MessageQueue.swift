@@ -7,7 +7,7 @@ import ServiceKit
 package struct WorkMessage: Equatable, JSONRecord {
     var id: Name = ""
     /// The only step of an execution that may receive it.
-    var step: Name?
+    package internal(set) var step: Name?
     var topic: Name?
     var data = JSONValue.null
     /// Orders the messages. Unlike the stamp of the field, it stays the same when the message moves to a child.

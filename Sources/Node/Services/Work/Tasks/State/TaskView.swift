@@ -102,7 +102,7 @@ package struct TaskView: JSONView {
     /// Only reads have totals, because a worker's reports would get slower with each of its calls.
     func withTotals(_ source: (any WorkSource)?, _ tx: borrowing Transaction) -> TaskView {
         var view = self
-        view.totals = WorkTotals(usage: state.record.modelCalls.total, warnings: state.record.warnings(of: state.id))
+        view.totals = WorkTotals(usage: state.record.modelCalls.total, warnings: state.warnings)
         if let source { view.totals.add(source.totals(ofCallsOf: state.id, tx)) }
         return view
     }

@@ -22,7 +22,7 @@ package struct WorkTotals: JSONView {
         .computed("token_usage", { $0.usage.map { TokenCounts([$0]) } }, .optional(.record)).omittingNull,
         .computed("cost", \.usage?.cost, .optional(.number), "In dollars, for the models that have a price.")
             .omittingNull,
-        .computed("warnings", \.warnings, .list(of: .record), "Up to 20 signs of repeated or unrecorded effects.")
+        .computed("warnings", \.warnings, .list(of: .record), "Up to 20 signs of repeated effects or unread messages.")
             .omitting(json: "[]"),
     ]
 }

@@ -3,7 +3,8 @@ import Engine
 import JSON
 import ServiceKit
 
-/// A sign that work may have had an effect that its result does not show, such as a second payment.
+/// A sign that work may have had an effect that its result does not show, such as a second payment, or that it has
+/// missed a message.
 ///
 /// Warnings are derived from attempts and journals when they are read, so all nodes agree on them after a merge.
 package struct WorkWarning: JSONView {
@@ -12,15 +13,29 @@ package struct WorkWarning: JSONView {
         case repeatedAttempt = "repeated_attempt"
         case abandonedStep = "abandoned_step"
         case doubleExecution = "double_execution"
+        case unreadMessage = "unread_message"
         case child
     }
 
     private let code: Code, message: String
     private let task: Name?, execution: Name?
     let step: Name?
+    private var messageIDs: [Name] = []
 
     package init(_ code: Code, _ message: String, task: Name? = nil, step: Name? = nil, execution: Name? = nil) {
         (self.code, self.message, self.task, self.step, self.execution) = (code, message, task, step, execution)
+    }
+
+    /// The warning about work that has ended without receiving these messages; nil if there are none.
+    package static func unread(_ messages: [WorkMessage], task: Name?) -> WorkWarning? {
+        guard !messages.isEmpty else { return nil }
+        let topics = Set(messages.compactMap(\.topic)).sorted().prefix(5).map { $0.shown }
+        var text = "The \(task == nil ? "execution" : "task") has ended with \(messages.count) unread message"
+        if messages.count > 1 { text += "s" }
+        if !topics.isEmpty { text += " (topics: \(topics.joined(separator: ", ")))" }
+        var warning = WorkWarning(.unreadMessage, text, task: task)
+        warning.messageIDs = messages.prefix(WorkTotals.maximumWarnings).map(\.id)
+        return warning
     }
 
     package static let schemaName: String? = "WorkWarning"
@@ -29,7 +44,20 @@ package struct WorkWarning: JSONView {
         .computed("task_id", \.task, .optional(.anyName)).omittingNull,
         .computed("step", \.step, .optional(.anyName), "The operation in that task's journal.").omittingNull,
         .computed("execution_id", \.execution, .optional(.anyName), "The descendant that has warnings.").omittingNull,
+        .computed("message_ids", \.messageIDs, .list(of: .anyName), "The 20 oldest unread messages.")
+            .omitting(json: "[]"),
     ]
+}
+
+extension TaskState {
+    var warnings: [WorkWarning] {
+        var queue = inbox.queue
+        guard status.isFinal, !queue.isEmpty else { return record.warnings(of: id) }
+        // A task that has ended may keep another line than the leading one.
+        if offer == nil { queue.follow(record.line, of: nil) }
+        let unread = WorkWarning.unread(queue.unread.filter { $0.step == inbox.step }, task: id)
+        return (unread.map { [$0] } ?? []) + record.warnings(of: id)
+    }
 }
 
 extension TaskRecord {

@@ -8,9 +8,9 @@ extension Execution {
     /// The sum of its own model calls; nil if there are none.
     var totalUsage: Usage? { hasUsage ? tasks.keys.sorted().flatMap { task($0)?.modelCalls ?? [] }.total : nil }
 
-    /// The first warnings of its own tasks.
+    /// The first warnings of its own tasks and messages.
     var warnings: [WorkWarning] {
-        var found: [WorkWarning] = []
+        var found = messageWarnings
         let suspects = tasks.filter { _, all in all.records.contains { $0 != all.basis || $1.mayHaveWarnings } }
         for (part, all) in suspects.sorted(by: { $0.key < $1.key }) where found.count < WorkTotals.maximumWarnings {
             let name: Name = "\(id):\(part)"

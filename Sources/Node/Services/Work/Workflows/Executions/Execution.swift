@@ -126,6 +126,8 @@ struct Execution: Sendable {
     /// By the names of their fields.
     private(set) var ends: [String: ExecutionEnd] = [:]
     var messages = MessageQueue()
+    /// By `inboxPrefix`: the messages for other requests under its id, which no task receives.
+    private(set) var otherInboxes: [String: MessageQueue] = [:]
     /// The parts whose journal has more than one line.
     var branchedParts: Set<String> = []
     /// The keys of the `Overruled` changes that a node has reported.
@@ -228,8 +230,14 @@ struct Execution: Sendable {
             if tasks[part]?.records[basis]?.hasPaused == true { everPaused.insert(part) }
             return part
         }
-        if field.name.hasPrefix(ExecutionField.inboxPrefix), let name = field.name.dropping(prefix: inboxPrefix) {
-            try messages.read(field, named: name)
+        if let rest = field.name.dropping(prefix: ExecutionField.inboxPrefix) {
+            let prefix = ExecutionField.inboxPrefix + String(rest.prefix { $0 != "/" }) + "/"
+            let name = field.name.dropping(bytes: prefix.utf8.count)
+            if prefix == inboxPrefix {
+                try messages.read(field, named: name)
+            } else {
+                try otherInboxes[prefix, default: MessageQueue()].read(field, named: name)
+            }
         }
         if let key = field.name.dropping(prefix: Transaction.reportedPrefix) { reported.insert(key) }
         guard let (kind, writer, part) = ExecutionField.split(field.name) else { return nil }

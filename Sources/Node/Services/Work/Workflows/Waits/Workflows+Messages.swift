@@ -7,7 +7,29 @@ import Tasks
 
 extension Execution {
     /// The prefix of the fields of its `MessageQueue`. Messages for a lost start or an earlier incarnation have another.
-    var inboxPrefix: String { "\(ExecutionField.inboxPrefix)\(requestDigest.text)/" }
+    var inboxPrefix: String { Self.inboxPrefix(of: requestDigest) }
+
+    private static func inboxPrefix(of request: Basis) -> String { "\(ExecutionField.inboxPrefix)\(request.text)/" }
+
+    /// One warning for each recipient that has ended with unread messages. A lost start has ended too.
+    var messageWarnings: [WorkWarning] {
+        var unread = messages.unread.filter { message in
+            end != nil || message.step.map { hasEnded(part: $0.text) } == true
+        }
+        let lost = lostStarts.map { Self.inboxPrefix(of: $0.terms.requestDigest.adding(incarnation: incarnation)) }
+        for prefix in Set(lost).sorted() {
+            unread += (otherInboxes[prefix]?.unread ?? []).filter { !messages.knows($0) }
+        }
+        let byStep: [String: [WorkMessage]] = Dictionary(grouping: unread) { $0.step?.text ?? "" }
+        return byStep.keys.sorted().compactMap { step in
+            WorkWarning.unread(byStep[step] ?? [], task: step.isEmpty ? nil : Name("\(id):\(step)"))
+        }
+    }
+
+    private func hasEnded(part: String) -> Bool {
+        guard let (at, isUndo, _) = parse(part) else { return false }
+        return isOver(part) || !isUndo && steps[at].isOver
+    }
 
     func inbox(of part: String?) -> MessageInbox {
         MessageInbox(messages, at: TaskAddress(.execution, id, prefix: inboxPrefix), step: part.map { Name($0) })
@@ -48,7 +70,7 @@ extension Execution {
         guard end == nil else {
             throw .conflict("execution \(id.shown) is \(status.rawValue), and receives no more messages")
         }
-        if let part, let (at, isUndo, _) = parse(part), isOver(part) || !isUndo && steps[at].isOver {
+        if let part, hasEnded(part: part) {
             throw .conflict("step \(part.shown) of execution \(id.shown) has ended, and receives no more messages")
         }
         guard part != nil || hasTaskStep || delegate != nil else {
