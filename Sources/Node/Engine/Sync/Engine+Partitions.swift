@@ -37,7 +37,25 @@ extension Engine {
         guard kind == .put else { return }
         let put = cluster.log.read(position) { try? DocumentMap.decode($0.extracting(body)) }
         guard let put, let (kind, _) = DocumentKind.split(Array(put.document.utf8).span.bytes) else { return }
+        if declarations.movingKinds.contains(kind), isConcurrentWithDeletion(put.changes, of: put.document, context) {
+            notePartialHeal()
+        }
         for change in put.changes { compare(change, of: put.document, kind, at: stamp, context) }
+    }
+
+    /// Whether one side has deleted work to which both sides have written. No node can tell what has run twice.
+    private func isConcurrentWithDeletion(
+        _ changes: [DocumentMap.Change], of document: String, _ context: VersionVector
+    ) -> Bool {
+        switch changes.first {
+        case .expireDocument?:
+            return documents.fields(of: document).contains { isConcurrent($0.stamp, context: context) }
+        case .set?:
+            guard documents.exists(document) else { return true }
+            // The other side has started it later than this side, so it has outlived the deletion.
+            return documents.lastRemoval(of: document).map { $0.milliseconds >= partitions.sinceMs ?? 0 } ?? false
+        default: return false
+        }
     }
 
     /// Compares a lost member's write with the local state.
@@ -70,8 +88,12 @@ extension Engine {
             isConcurrent(own.stamp, context: context)
         else { return }
         if let earlier, earlier.own.stamp == own.stamp, earlier.rival > stamp { return }
-        // A value that has moved into a blob cannot be compared here.
-        if own.hash == nil, declarations.movingKinds.contains(kind) { return notePartialHeal() }
+        // This side's value has moved into a blob. Only a majority moves work, so the other side still has its own value,
+        // and compares it with this side's log.
+        if own.hash == nil, declarations.movingKinds.contains(kind) {
+            if lacksPartitionHistory { notePartialHeal() }
+            return
+        }
         let theirs = Self.summary(of: value, at: stamp)
         let (kept, lost) = stamp > own.stamp ? (theirs, own) : (own, theirs)
         let plain = Conflict(

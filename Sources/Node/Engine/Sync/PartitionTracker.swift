@@ -9,6 +9,8 @@ import Gossip
 struct PartitionTracker: Sendable {
     /// The maximum number of conflicts in one report. Further ones are only counted.
     static let maximumConflicts = 1_000
+    /// How long a report that is due waits for `unexamined` documents.
+    private static let examinationMs: UInt64 = 60_000
 
     /// A member that was declared dead. It is tracked until it has returned and this node has applied all its writes.
     struct Separation: Sendable {
@@ -75,6 +77,9 @@ struct PartitionTracker: Sendable {
     private var hasFollowed = false
     /// Whether some conflicts may have gone undetected, so that the report is marked as incomplete.
     var isPartial = false
+    /// The documents of finished work whose details a service has yet to read from a blob, to look for conflicts.
+    var unexamined: Set<String> = []
+    private var examinationEnd: Instant?
     var counters = Counters()
 
     /// Metrics since the process started.
@@ -120,7 +125,8 @@ struct PartitionTracker: Sendable {
             }
         }
         for id in separations.keys where !known.contains(id) { separations[id] = nil }
-        if returned.isEmpty { due = nil }
+        if returned.isEmpty { (due, examinationEnd) = (nil, nil) }
+        if separations.isEmpty { unexamined = [] }
         hasFollowed = true
     }
 
@@ -174,6 +180,11 @@ struct PartitionTracker: Sendable {
     mutating func schedule(now: Instant, pauseMs: UInt64, rank: Int, isRead: (ReplicaID) -> Bool) {
         let back = returned
         guard !back.isEmpty, back.allSatisfy(isRead) else { return due = nil }
+        if let due, due <= now, !unexamined.isEmpty {
+            let end = examinationEnd ?? now.advanced(milliseconds: Self.examinationMs)
+            examinationEnd = end
+            if now < end { postpone() }
+        }
         if due == nil { due = now.advanced(milliseconds: pauseMs * UInt64(rank + 1)) }
     }
 
@@ -199,7 +210,7 @@ struct PartitionTracker: Sendable {
         let separations = told.compactMap { id in self.separations[id].map { (id, $0) } }
         let report = Report(
             returned: separations.map { Report.Returned(replica: $0.0, name: $0.1.name, sinceMs: $0.1.sinceMs) },
-            conflicts: conflicts, excess: excess, isPartial: isPartial)
+            conflicts: conflicts, excess: excess, isPartial: isPartial || !unexamined.isEmpty)
         // A restart without conflicts is not reported as a partition.
         let isNews = !conflicts.isEmpty || separations.contains { !$0.1.wasRestarted }
         finish(told)
@@ -211,6 +222,7 @@ struct PartitionTracker: Sendable {
     private mutating func finish(_ told: [ReplicaID]) {
         for id in told { separations[id] = nil }
         (conflicts, places, contests, excess, due, isPartial) = ([], [:], [:], 0, nil, false)
+        (unexamined, examinationEnd) = ([], nil)
     }
 
     /// The conflicts that this node found after a partition healed.

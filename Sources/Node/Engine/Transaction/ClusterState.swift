@@ -188,6 +188,22 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Adds a conflict to the report that is published when the current partition has healed.
     package mutating func noteConflict(_ conflict: Conflict) { engine.noteConflict(conflict) }
 
+    /// Delays that report, if there is one, while a service reads the details of a document from a blob.
+    package func beginExamination(of document: String) {
+        if engine.partitions.isWatching { engine.partitions.unexamined.insert(document) }
+    }
+
+    /// Whether the report waits for a document. Its service must read its details, even if they have moved again.
+    package func awaitsExamination(of document: String) -> Bool { engine.partitions.unexamined.contains(document) }
+
+    /// Ends that wait, and returns whether there was one. The report is incomplete unless the details were read.
+    @discardableResult
+    package func endExamination(of document: String, wasRead: Bool) -> Bool {
+        guard engine.partitions.unexamined.remove(document) != nil else { return false }
+        if !wasRead { engine.notePartialHeal() }
+        return true
+    }
+
     // MARK: - Coordinators
 
     /// The node that makes exclusive decisions for a key: the preferred node, or the writer of the preferred log, while

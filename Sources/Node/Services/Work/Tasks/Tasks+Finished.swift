@@ -46,9 +46,15 @@ extension Tasks {
         else { return nil }
         let summary = try moved.summary(TaskSummary.jsonType)
         if !moved.isAmended || index.all[task] == nil { index.note(task, TaskIndex.Entry(summary, created: created)) }
-        guard moved.isAmended else { return Summarized(id: task, summary: summary, isBlocked: false) }
+        guard moved.isAmended || tx.cluster.awaitsExamination(of: name) else {
+            return Summarized(id: task, summary: summary, isBlocked: false)
+        }
         do throws(NodeError) { _ = try moved.fields(tx) } catch {
-            guard error != .blobIsSlow else { throw error }
+            guard error != .blobIsSlow else {
+                tx.cluster.beginExamination(of: name)
+                throw error
+            }
+            tx.cluster.endExamination(of: name, wasRead: false)
             return Summarized(id: task, summary: summary, isBlocked: true)
         }
         return nil

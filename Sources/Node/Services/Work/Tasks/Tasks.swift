@@ -532,6 +532,7 @@ package struct Tasks: Service, ~Copyable {
         guard let state else {
             queue(task, nil, isHere: false, tx)
             outputs[task] = nil
+            tx.cluster.endExamination(of: DocumentKind.task.name(task), wasRead: false)
             return .settled(.onChange)
         }
         return .undecided(.whole(task, state))
@@ -601,6 +602,7 @@ package struct Tasks: Service, ~Copyable {
         if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
             let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since, reported: state.record.reported)
             for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
+            if tx.cluster.endExamination(of: address.document, wasRead: true) { documents.recheck(state.id) }
         }
         if let claim, claim.isProposal, decider.cluster.majority.isHere,
             tx.cluster.isStoredByMajority(

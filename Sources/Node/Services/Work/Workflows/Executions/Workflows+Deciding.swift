@@ -61,6 +61,12 @@ extension Workflows {
     private mutating func load(unreadable key: Name, _ error: NodeError, _ tx: borrowing Transaction) throws(NodeError)
         -> Reconciler<Self>.Finding<Work>
     {
+        let name = DocumentKind.execution.name(key)
+        if error == .blobIsSlow {
+            tx.cluster.beginExamination(of: name)
+        } else {
+            tx.cluster.endExamination(of: name, wasRead: false)
+        }
         if let summary = Self.lastSummary(of: key, tx) {
             guard error == .blobIsSlow else {
                 tx.report(error, while: "reading execution \(key.shown)")
@@ -124,6 +130,7 @@ extension Workflows {
             for conflict in execution.conflicts(in: isWide ? execution.begunParts : changes.parts, sinceMs: since) {
                 tx.cluster.noteConflict(conflict)
             }
+            if tx.cluster.endExamination(of: name, wasRead: true) { documents.recheck(key) }
         }
         guard Self.coordinates(name, tx) else { return try nextCheck(elsewhere: execution, keptUntilMs, tx) }
         let reportMs = reportTimeMs(of: execution, tx)

@@ -114,9 +114,12 @@ extension Workflows {
 
     // MARK: - Reconciling
 
-    /// Whether a moved execution needs a decision, because its parent or one of its children has changed.
+    /// Whether a moved execution needs a decision, because its parent or one of its children has changed, or may have
+    /// conflicts to report.
     mutating func needsDetails(_ key: Name, _ summary: ExecutionSummary, _ tx: borrowing Transaction) -> Bool {
-        if underReview.contains(key) { return true }
+        if underReview.contains(key) || tx.cluster.awaitsExamination(of: DocumentKind.execution.name(key)) {
+            return true
+        }
         guard let child = summary.child, child.parent.call == nil || child.isOrphan else { return false }
         if let call = child.parent.call {
             return (try? callingTaskUnlessMoved(child.parent.task, tx))?.needs(key, call) == true
