@@ -210,6 +210,8 @@ class Manifest(_Model):
     #: In credits for each task.
     price: int | None = None
     cluster_concurrency: int | None = None
+    #: The `timeout_ms`, `lease_ms` and `strict` of its tasks that set none.
+    task_defaults: dict[str, Any] | None = None
     profile: _Metadata = Field(alias="public_profile")
     metadata: _Metadata
 

@@ -1,4 +1,5 @@
 import CRDT
+import Gossip
 import JSON
 
 extension DocumentKind {
@@ -145,6 +146,14 @@ package struct AgentDirectory: ~Copyable, EngineView {
     package func clusterConcurrency(of agent: Name) -> Int? {
         let stored = engine.value(of: "cluster_concurrency", in: .agent, agent)
         return stored.flatMap { try? JSONValue($0) }?.wholeNumber
+    }
+
+    /// From an agent's manifest. `strict` applies only after an upgrade, because release 0.3.0 would ignore it.
+    package func taskDefaults(of agent: Name) -> TaskDefaults {
+        let stored = engine.value(of: "task_defaults", in: .agent, agent)
+        var defaults = stored.flatMap { TaskDefaults(manifestValue: $0) } ?? TaskDefaults()
+        if engine.cluster.version.active < 12 { defaults.isStrict = false }
+        return defaults
     }
 
     /// The capabilities that are declared to include this one.

@@ -57,7 +57,8 @@ final class Deployment: Sendable {
     @Sendable func log(_ text: String) { RunnerContext.log(program.name, SecretScrubber.clean(text)) }
 
     private func run() async {
-        if let ms = program.timeoutMs, ms > AgentProgram.defaultTimeoutMs {
+        // The Python SDK puts the timeout into the agent's manifest.
+        if program.kind != .python, let ms = program.timeoutMs, ms > AgentProgram.defaultTimeoutMs {
             log("its timeout cannot extend that of a task; give its steps a timeout_ms, which is 5 minutes by default")
         }
         let declared = program.permissions.union(.offering(program.capabilities)).settingsText

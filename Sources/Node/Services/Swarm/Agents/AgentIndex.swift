@@ -124,7 +124,9 @@ struct AgentIndex: Sendable {
                 if field != .lastSeen { presence.aliveMs = max(presence.aliveMs, value.jsonNumber ?? 0) }
                 if field != .registered { seenMs = max(seenMs, value.jsonNumber ?? 0) }
             case .connected: presence.hasConnected = true
-            case .description, .price, .clusterConcurrency, .updated, .activity, .room, .profile, .metadata: break
+            case .description, .price, .clusterConcurrency, .taskDefaults, .updated, .activity, .room, .profile,
+                .metadata:
+                break
             }
         }
         guard created != nil || entries.index(of: key.span.bytes) != nil else { return }

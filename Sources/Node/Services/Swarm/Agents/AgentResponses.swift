@@ -27,6 +27,7 @@ struct Profile: JSONView {
 struct ManifestView: JSONView {
     private let profile: Profile, rooms: [Name], focus: Name?
     private var agent: AgentView { profile.agent }
+    private var taskDefaults: TaskDefaults? { agent.value(.taskDefaults).flatMap { TaskDefaults(manifestValue: $0) } }
     private var lastSeenMs: UInt64? {
         let (seenMs, heartbeatMs) = (agent.number(.lastSeen), agent.heartbeatMs)
         return seenMs.map { max($0, heartbeatMs ?? 0) } ?? heartbeatMs
@@ -42,6 +43,7 @@ struct ManifestView: JSONView {
         .computed("description", { $0.agent.text(.description) }, .optional(.text)),
         .computed("price", { $0.agent.number(.price) }, .optional(.count)),
         .computed("cluster_concurrency", { $0.agent.number(.clusterConcurrency) }, .optional(.count)).omittingNull,
+        .computed("task_defaults", \.taskDefaults, .optional(.record)).omittingNull,
         .computed("current_activities", { $0.agent.names(.activity) }, .list(of: .anyName)),
         .computed("room_participation", \.rooms, .list(of: .anyName)),
         .computed("available_resources", { $0.agent.names(.resource) }, .list(of: .anyName)),

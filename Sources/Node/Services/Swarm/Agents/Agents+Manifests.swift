@@ -7,7 +7,7 @@ import ServiceKit
 /// and the inner nil that it is null.
 struct ManifestDraft: JSONRecord {
     var path = AgentPath(), status: String?, type: String??, description: String??, price: Int??
-    var clusterConcurrency: Int??
+    var clusterConcurrency: Int??, taskDefaults: TaskDefaults??
     var activities: [Name]??, rooms: [Name]??, resources: [Name]??, capabilities: [AgentCapability]??
     var profile: AgentChanges.Fields??, metadata: AgentChanges.Fields??, claimedTasks = 0
 
@@ -25,6 +25,9 @@ struct ManifestDraft: JSONRecord {
         .field(
             "cluster_concurrency", \.clusterConcurrency, .optional(.nullable(.integer(1...100_000))),
             "The most tasks that all workers of the agent may hold together."),
+        .field(
+            "task_defaults", \.taskDefaults, .optional(.nullable(.record)),
+            "Settings for its tasks and steps that do not set them. A patch replaces the whole object."),
         .field("current_activities", \.activities, names), .field("room_participation", \.rooms, names),
         .field("available_resources", \.resources, names),
         .field("capabilities", \.capabilities, .optional(.nullable(AgentCapability.list))),
@@ -80,6 +83,9 @@ extension Agents {
         if !isPatch || draft.price != nil { changes.set(.price, (draft.price ?? nil).map { .number($0) } ?? .null) }
         if !isPatch || draft.clusterConcurrency != nil {
             changes.set(.clusterConcurrency, (draft.clusterConcurrency ?? nil).map { .number($0) } ?? .null)
+        }
+        if !isPatch || draft.taskDefaults != nil {
+            changes.set(.taskDefaults, (draft.taskDefaults ?? nil)?.json ?? .null)
         }
         if let set = value(draft.activities, or: []) { changes.replace(.activity, with: set) }
         let chats = try tx.with(Chats.self) { $0.chats(of: agent, $1) }

@@ -30,6 +30,7 @@ import JSON
 /// | `profile/<key>`, `metadata/<key>` | any value |
 /// | `price` | a number of credits |
 /// | `cluster_concurrency` | a number of tasks |
+/// | `task_defaults` | `TaskDefaults` |
 /// | (`definition`) | the object that an adapter registered: the agent's name, ordered capabilities and events |
 /// | `registered`, `heartbeat`, `last_seen` | milliseconds since the Unix epoch |
 /// | `beating` | the same: since when its heartbeats are not written (`Heartbeats`) |
@@ -37,7 +38,7 @@ import JSON
 /// | `updated` | `true`, written with changes that only remove fields, because a removed field has no timestamp |
 package enum AgentField: Int, CaseIterable, Sendable {
     case status, type, description, price, clusterConcurrency, definition, registered, heartbeat, lastSeen, updated
-    case connected, beating
+    case connected, beating, taskDefaults
     case activity, room, resource, capability, profile, metadata
 
     /// The field's name, or its prefix including the trailing slash.
@@ -48,6 +49,7 @@ package enum AgentField: Int, CaseIterable, Sendable {
         case .description: "description"
         case .price: "price"
         case .clusterConcurrency: "cluster_concurrency"
+        case .taskDefaults: "task_defaults"
         case .definition: "definition"
         case .registered: PresenceField.registered
         case .heartbeat: PresenceField.heartbeat

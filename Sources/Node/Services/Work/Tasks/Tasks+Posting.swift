@@ -56,12 +56,13 @@ extension Tasks {
     private mutating func place(_ terms: TaskTerms, _ starters: Starters, _ tx: inout Transaction) throws(NodeError)
         -> Spent<TaskView>
     {
-        if let known = try find(terms.id, tx) {
+        if var known = try posted(terms.id, tx) {
             try tx.check(.read, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(
                     "task \(terms.id.shown) already exists with different content; use a new id for a different task")
             }
+            known.applyDefaults(tx)
             return .done(.ok(TaskView(known, tx), stamp: known.created))
         }
         for agent in terms.reservedFor { try tx.agents.check(agent) }
@@ -85,10 +86,11 @@ extension Tasks {
         }
         changes += reward
         let (stamp, incarnation) = try tx.createWork(.task, terms.id, changes)
+        var state = TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp), incarnation: incarnation)
+        state.applyDefaults(tx)
         if let key = terms.concurrencyKey {
-            try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: terms.strict, &tx)
+            try Permits.request(key: key, for: .task(terms.id), in: name, isStrict: state.terms.strict, &tx)
         }
-        let state = TaskState(terms, created: stamp, atMs: tx.wallMs(of: stamp), incarnation: incarnation)
         try publish("TaskPosted", about: state, source: terms.createdBy, Posted(state), &tx)
         return .done(.created(TaskView(state, tx), stamp: stamp))
     }

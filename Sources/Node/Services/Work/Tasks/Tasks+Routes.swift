@@ -73,9 +73,11 @@ extension Tasks {
                 + "must include all skills that the task requires.",
             tag: tag, needs: asWorker, traits: .end, statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, claim: Claim, tx) in
-                _ = try tx.agent(or: claim.action.agent)
+                let agent = try tx.agent(or: claim.action.agent)
                 var coordinator = try tasks.boundCoordinator(of: claim.action.task, needing: [.work, .read], tx)
-                coordinator.isStrict = try tasks.find(claim.action.task, tx)?.terms.strict ?? false
+                var state = try tasks.find(claim.action.task, tx)
+                state?.applyDefaults(of: agent, tx)
+                coordinator.isStrict = state?.terms.strict ?? false
                 return coordinator
             } confirm: {
                 try $2 == awaitsPermit ? repeatClaim($3) : $0.confirmed($1, $3)

@@ -117,7 +117,9 @@ package struct Tasks: Service, ~Copyable {
         return try page.response(of: tasks, tx.meter, stoppedAt: stoppedAt, position: { all[$0]?.created }) {
             task -> TaskView? in
             do throws(NodeError) {
-                return try TaskCache.read(task, tx).map { TaskView($0, tx).withTotals(source, tx) }
+                guard var state = try TaskCache.read(task, tx) else { return nil }
+                state.applyDefaults(tx)
+                return TaskView(state, tx).withTotals(source, tx)
             } catch {
                 guard error.code == .unavailable, error != .blobIsSlow, let entry = all[task] else { throw error }
                 return TaskView(task, entry, withoutDetails: error, tx)
@@ -136,11 +138,13 @@ package struct Tasks: Service, ~Copyable {
         guard var state = try task.isOfferedTask ? source?.state(of: task, tx) : cache.state(of: task, tx) else {
             return nil
         }
+        state.applyDefaults(tx)
         if state.record.isSuspended { state.hasOutcome = hasOutcome(state, tx) }
         return state
     }
 
-    /// Like `find` for a posted task, but without a call to the source, which may therefore use it.
+    /// Like `find` for a posted task, but without a call to the source, which may therefore use it. Its terms are those
+    /// that were posted, without an agent's defaults.
     package mutating func posted(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
         try cache.state(of: task, tx)
     }
@@ -222,7 +226,9 @@ package struct Tasks: Service, ~Copyable {
 
     mutating func claim(_ claim: Claim, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         _ = try tx.with(Permits.self) { $0.reload($1) }
-        let (agent, state) = (try tx.agent(or: claim.action.agent), try state(of: claim.action.task, tx))
+        let agent = try tx.agent(or: claim.action.agent)
+        var state = try self.state(of: claim.action.task, tx)
+        state.applyDefaults(of: agent, tx)
         if state.offer == nil { try tx.agents.check(agent) }
         try state.record.allowedAgents?.check(agent, for: state.id)
         var decider = Self.decider(of: state, decides: true, &tx)

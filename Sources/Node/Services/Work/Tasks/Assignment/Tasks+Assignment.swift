@@ -65,6 +65,9 @@ extension Tasks {
     private mutating func grant(
         to agent: Name, at connection: Workers.Worker?, _ decider: inout TaskDecider, _ tx: inout Transaction
     ) throws(NodeError) {
+        var state = decider.state
+        state.applyDefaults(of: agent, tx)
+        if state.defaults != decider.state.defaults { decider = Self.decider(of: state, decides: true, &tx) }
         guard try hasValidInput(&decider, &tx), try Self.acquireSlot(of: agent, for: decider.state, &tx) else { return }
         let isAward = connection == nil && decider.state.offer == nil
         try apply(isAward ? .award(agent) : .claim(agent, leaseMs: nil, at: connection), to: &decider, &tx)

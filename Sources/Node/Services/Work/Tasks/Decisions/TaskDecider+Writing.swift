@@ -37,7 +37,8 @@ extension TaskDecider {
             )
             (claim.firstToken, claim.startedMs) = (highest.firstToken, highest.startedMs)
             claim.namesBasis = highest.namesBasis
-            claim.gateway = highest.gateway
+            (claim.gateway, claim.defaults) = (highest.gateway, highest.defaults)
+            claim.defaults.isStrict = state.record.hasStrictDefaults
             if new == .claimed { claim.waiting = highest.waiting }
             if new == .claimed {
                 (claim.seat, claim.instance, claim.version) = (highest.seat, highest.instance, highest.version)

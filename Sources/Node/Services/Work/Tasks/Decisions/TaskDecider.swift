@@ -139,7 +139,7 @@ struct TaskDecider: Sendable {
             attempt: state.attempts + 1, atMs: cluster.nowMs, seen: seen)
         claim.lease = lease(for: claim, ms: leaseMs)
         (claim.seat, claim.instance, claim.losses) = (worker?.connection, worker?.instance, state.highest?.losses ?? 0)
-        claim.version = worker?.version
+        (claim.version, claim.defaults) = (worker?.version, state.defaults)
         if worker?.agent != agent { claim.gateway = worker?.agent }
         claim.namesBasis = state.offer?.isDispatched == true && state.sharesID
         guard !state.terms.strict else { return propose(claim, as: .claim, into: &effects) }

@@ -115,6 +115,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// The decision that counts.
     package var decision: TaskClaim? { decisionIndex.map { claims[$0] } }
     package var decisionState: TaskClaim.State? { decisionIndex.map { claims[$0].state } }
+    var decisionDefaults: TaskDefaults? { decisionIndex.map { claims[$0].defaults } }
 
     /// The decision that has ended the cleanup after a cancellation or the deadline, even if it does not count.
     package var cleanupEnding: TaskClaim? {
@@ -171,6 +172,9 @@ package struct TaskRecord: Equatable, Sendable {
         // Two sides of a partition may issue the same token.
         !returned.isEmpty && claim.seat.flatMap { returned["\($0.node)/\(claim.node)"] } == claim.firstToken
     }
+
+    /// Whether the `TaskDefaults` of an agent have made it strict.
+    package var hasStrictDefaults: Bool { claims.indices.contains { claims[$0].defaults.isStrict } }
 
     var hasEndedAttempts: Bool { !endedAttempts.isEmpty }
 

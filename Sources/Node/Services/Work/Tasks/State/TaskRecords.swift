@@ -138,6 +138,8 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var gateway: Name?
     /// See `WorkerVersion`.
     var version: String?
+    /// Those of its agent when the attempt began (`TaskState.applyDefaults`).
+    var defaults = TaskDefaults()
     /// Nil unless this claim of a strict task waits for its confirmation.
     var proposal: Proposal?
     package var revision = 0
@@ -199,6 +201,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .field("revision", \.revision, .revision).omitting(json: "0"),
         .ifSet("version", \.version, .text), .ifSet("report", \.report, .record),
         .ifSet("gateway", \.gateway, .anyName),
+        .field("defaults", \.defaults, .record).omitting(json: #"{"strict":false}"#),
         .field("code", \.code, .choice).omitting(json: #""failed""#),
         .field("ends", \.ending, .optional(.record)).omittingNull,
         .field("confirmed", \.confirmed, .optional(.record)).omittingNull, .flag("names_basis", \.namesBasis),

@@ -17,14 +17,18 @@ package struct TaskState: Equatable, Sendable {
 
     /// The parts that no decision changes.
     private struct Origin: Equatable, Sendable {
-        let terms: TaskTerms, created: HybridTimestamp, createdMs: UInt64
+        var terms: TaskTerms
+        let created: HybridTimestamp, createdMs: UInt64
         let offer: Offer?, incarnation: WorkIncarnation?
         let address: TaskAddress, demand: Offer.Demand
+        /// The settings of `terms` before `defaults` were applied.
+        let ownSettings: AttemptSettings
+        var defaults = TaskDefaults()
     }
 
     private static let emptyRecord = Box(TaskRecord())
 
-    private let origin: Box<Origin>
+    private var origin: Box<Origin>
     private var boxedRecord: Box<TaskRecord>
     /// For a suspended task: whether one of its waits has ended. `Tasks.find` sets it.
     var hasOutcome = false
@@ -42,7 +46,8 @@ package struct TaskState: Equatable, Sendable {
         origin = Box(
             Origin(
                 terms: terms, created: created, createdMs: atMs ?? created.milliseconds, offer: offer,
-                incarnation: incarnation, address: address, demand: offer?.demand ?? .wanted))
+                incarnation: incarnation, address: address, demand: offer?.demand ?? .wanted,
+                ownSettings: terms.settings))
         boxedRecord = Box(record)
     }
 
@@ -78,7 +83,27 @@ package struct TaskState: Equatable, Sendable {
             && a.awaitsAbsentCallee == b.awaitsAbsentCallee
     }
 
+    /// Applies an agent's `TaskDefaults` to the terms: by default those of the only agent that the task names.
+    ///
+    /// Each claim stores the defaults with which it began, so a deployment changes no running attempt, and all nodes
+    /// agree on its rules. A task that has been strict stays so, because its journal and its tokens rely on that.
+    mutating func applyDefaults(of next: Name? = nil, _ tx: borrowing Transaction) {
+        var defaults = TaskDefaults()
+        if record.isClaimed || record.isCompleted || record.hasFailed {
+            defaults = record.decisionDefaults ?? defaults
+        } else if let agent = next ?? (terms.reservedFor.count == 1 ? terms.reservedFor.first : nil) {
+            defaults = tx.agents.taskDefaults(of: agent)
+        }
+        if record.hasStrictDefaults { defaults.isStrict = true }
+        guard defaults != self.defaults else { return }
+        var changed = origin.value
+        (changed.defaults, changed.terms.settings) = (defaults, changed.ownSettings.applying(defaults))
+        origin = Box(changed)
+    }
+
+    /// The terms in force, once `applyDefaults` has run.
     var terms: TaskTerms { origin.value.terms }
+    var defaults: TaskDefaults { origin.value.defaults }
     /// When its document was created, and in whose log.
     package var created: HybridTimestamp { origin.value.created }
     /// When it was posted or offered, in milliseconds since the Unix epoch.

@@ -8,13 +8,20 @@ import JSON
 /// be silent: at first `leaseMs`, and `heartbeatMs` once the agent has sent a heartbeat. Without either, the lease
 /// lasts until the timeout.
 package struct AttemptSettings: Equatable, JSONRecord {
-    package static let longestMs = 366 * 86_400_000
-    static let leases = 100...86_400_000
+    package static let longestMs = TaskDefaults.longestTimeoutMs
+    static let leases = TaskDefaults.leases
+    private static let defaultLeaseMs: UInt64 = 300_000
     /// The default lease after a heartbeat. It outlasts the takeover from a dead coordinator, and still replaces a dead
     /// agent within 15 seconds.
     private static let defaultHeartbeatMs: UInt64 = 12_000
+    /// The same for exclusive work, whose worker stops when it cannot renew its claim (`TaskState.stopAfterMs`). That must
+    /// not happen in a failover: 3 seconds until the next heartbeat, 10 until a node is declared dead, 3 for a request that
+    /// times out, and a reserve for a busy machine.
+    static let exclusiveHeartbeatMs: UInt64 = 30_000
 
     package var timeoutMs: UInt64?
+    /// Whether `timeoutMs` only stands in for that of an agent's `TaskDefaults`. It is not stored.
+    package var hasDefaultTimeout = false
     var leaseMs: UInt64?
     private(set) var heartbeatMs: UInt64?
     package private(set) var isStrict = false
@@ -29,7 +36,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
             "How long a claim lasts unless it is renewed. By default until the timeout, or 300,000 without one."),
         .ifSet(
             "heartbeat_ms", \.heartbeatMs, .integer(leases),
-            "How long a claim lasts after a heartbeat; 12,000 by default. If it is set, checkpoints count as heartbeats."
+            "How long a claim lasts after a heartbeat; by default 12,000, or 30,000 if it is strict or has a concurrency key. If it is set, checkpoints count as heartbeats."
         ),
         .field(
             "strict", \.isStrict, .bool, "A claim needs a majority of the nodes, and superseded tokens are refused."),
@@ -39,9 +46,22 @@ package struct AttemptSettings: Equatable, JSONRecord {
     package init() {}
 
     /// The length of a lease, before the timeout limits it.
-    func leaseMs(hasHeartbeats: Bool) -> UInt64 {
-        let initial = leaseMs ?? timeoutMs ?? 300_000
-        return hasHeartbeats ? heartbeatMs ?? min(initial, Self.defaultHeartbeatMs) : initial
+    func leaseMs(hasHeartbeats: Bool, isExclusive: Bool = false) -> UInt64 {
+        let initial = leaseMs ?? timeoutMs ?? Self.defaultLeaseMs
+        guard hasHeartbeats else { return initial }
+        return heartbeatMs ?? min(initial, isExclusive ? Self.exclusiveHeartbeatMs : Self.defaultHeartbeatMs)
+    }
+
+    /// Fills in what the task has not set. A posted task without any limit is stored with the default lease.
+    func applying(_ defaults: TaskDefaults) -> AttemptSettings {
+        var settings = self
+        let hasDefaultLease = timeoutMs == nil && leaseMs == Self.defaultLeaseMs
+        if timeoutMs == nil || hasDefaultTimeout { settings.timeoutMs = defaults.timeoutMs ?? timeoutMs }
+        if leaseMs == nil || hasDefaultLease {
+            settings.leaseMs = defaults.leaseMs ?? (settings.timeoutMs == nil ? leaseMs : nil)
+        }
+        settings.isStrict = isStrict || defaults.isStrict
+        return settings
     }
 }
 
@@ -55,7 +75,7 @@ package struct TaskTerms: Equatable, JSONRecord {
     var description = ""
     package var skills: [Name] = []
     private(set) var deadlineMs: UInt64?
-    private(set) var settings = AttemptSettings()
+    var settings = AttemptSettings()
     private(set) var retryMs: UInt64 = 1_000
     /// For a step: the pauses between attempts, instead of doubling `retryMs`. The last one is repeated.
     private var pausesMs: [UInt64] = []

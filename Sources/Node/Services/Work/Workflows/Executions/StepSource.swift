@@ -87,6 +87,7 @@ struct StepSource: WorkSource {
         if step.retry == nil, let retries = prompt?.retries { retry.attempts = min(retries, 999) + 1 }
         if settings.priority == 0 { settings.priority = execution.terms.priority }
         let agentTimeoutMs = prompt?.timeoutMs.map { UInt64(min(max($0, 1), AttemptSettings.longestMs)) }
+        settings.hasDefaultTimeout = settings.timeoutMs == nil && agentTimeoutMs == nil
         settings.timeoutMs = settings.timeoutMs ?? agentTimeoutMs ?? Step.defaultTimeoutMs
         var terms = TaskTerms(
             id: task, createdBy: execution.terms.by.isEmpty ? execution.terms.author.name : execution.terms.by,

@@ -10,14 +10,30 @@ import Tasks
 /// An execution begins no step until it has its key. Its children and calls run under that key, unless they are detached.
 /// A call may have another key too.
 extension Workflows {
-    /// Queues a new execution for its key, if it has one. The key is strict if any step is.
+    /// Queues a new execution for its key, if it has one. The key is strict if any step is, or names a strict agent.
     static func requestKey(for id: Name, _ terms: ExecutionTerms, _ workflow: Workflow, _ tx: inout Transaction)
         throws(NodeError)
     {
         guard let key = terms.concurrencyKey else { return }
+        var isStrict = workflow.hasStrictStep
+        for agent in workflow.agents where tx.agents.taskDefaults(of: agent).isStrict { isStrict = true }
         try Permits.request(
             key: key, of: terms.author.owner, for: .execution(id), in: DocumentKind.execution.name(id),
-            isStrict: workflow.hasStrictStep, &tx)
+            isStrict: isStrict, &tx)
+    }
+
+    /// Whether an execution has a key, or runs under that of an ancestor.
+    func runsUnderKey(_ execution: Execution, _ tx: borrowing Transaction) -> Bool {
+        if execution.terms.concurrencyKey != nil { return true }
+        var next = execution.parent
+        for _ in 0..<Self.maximumDepth {
+            guard let link = next, link.call?.isDetached != true else { break }
+            if Permits.key(of: link.call?.postedTask.map { .task($0) } ?? .execution(link.id), tx) != nil {
+                return true
+            }
+            next = index.all[link.id]?.parent
+        }
+        return false
     }
 
     /// Lets an execution begin after a grant.
@@ -43,9 +59,11 @@ extension Workflows {
             guard !tx.cluster.isQuarantined(.execution, id), let member = try findUnlessMoved(id, tx) else { continue }
             guard let end = member.end else { return .stopping(untilMs: .max) }
             tx.meter.charge(steps: member.tasks.count)
-            let isStrict = member.workflow.hasStrictStep
+            let hasStrictStep = member.workflow.hasStrictStep
             for part in member.tasks.keys {
-                need = max(need, member.task(part)?.permitNeed(afterEndAt: end.atMs, isStrict: isStrict) ?? .over)
+                guard let task = member.task(part) else { continue }
+                let isStrict = hasStrictStep || task.hasStrictDefaults
+                need = max(need, task.permitNeed(afterEndAt: end.atMs, isStrict: isStrict))
             }
         }
         return need
