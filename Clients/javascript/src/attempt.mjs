@@ -44,6 +44,8 @@ export class Attempt {
   #checkpoints = Promise.resolve();
   #taskHasEnded = false;
   #wasRenewed = false;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #stopTimer;
 
   /**
    * @param {import("./transport.mjs").Transport} transport
@@ -64,6 +66,7 @@ export class Attempt {
   async run(handler) {
     const { signal } = this.#cancellation;
     let isAccepted = false;
+    this.#stopAfter(this.#claim.stop_after_ms, performance.now());
     // Until the first heartbeat the claim has its full lease, so a crash of the handler would block the task for minutes.
     await this.#heartbeat();
     try {
@@ -79,6 +82,7 @@ export class Attempt {
       await this.#fail(error);
     } finally {
       this.#done.abort();
+      clearTimeout(this.#stopTimer);
     }
     if (this.#claim.confirms_stop && !isAccepted) await this.#confirmStop().catch(this.#warn);
   }
@@ -213,6 +217,17 @@ export class Attempt {
     return this.#checkpoints;
   }
 
+  /**
+   * Cancels strict or keyed work before its claim can pass to another worker, unless a heartbeat succeeds first.
+   * @type {(ms: number | undefined, requestedAt: number) => void}
+   */
+  #stopAfter(ms, requestedAt) {
+    clearTimeout(this.#stopTimer);
+    if (ms === undefined || this.#done.signal.aborted) return;
+    const stop = () => this.#cancellation.abort(new DOMException("no node has renewed the claim in time", "AbortError"));
+    this.#stopTimer = setTimeout(stop, requestedAt + ms - performance.now());
+  }
+
   /** Renews the lease and schedules the next heartbeat, or cancels the attempt if its claim has ended. */
   async #heartbeat() {
     const [claim, { signal }] = [this.#claim, this.#done];
@@ -220,10 +235,12 @@ export class Attempt {
     const options = { ack: "local", timeoutMs: HEARTBEAT_MS, retryTimeoutMs: 0, signal };
     let pauseMs = 500;
     try {
+      const sentAt = performance.now();
       const receipt = await this.#transport.post(`${this.#path}/heartbeat`, { token: claim.token }, options);
       this.#wasRenewed = true;
+      this.#stopAfter(receipt.stop_after_ms, sentAt);
       // A quarter of the lease, clamped because this machine's clock may differ from the node's.
-      const quarterMs = (Date.parse(receipt.lease_expires_at) - Date.now()) / 4 || HEARTBEAT_MS;
+      const quarterMs = (receipt.stop_after_ms ?? Date.parse(receipt.lease_expires_at) - Date.now()) / 4 || HEARTBEAT_MS;
       pauseMs = Math.min(Math.max(quarterMs, 200), HEARTBEAT_MS);
     } catch (/** @type {any} */ error) {
       const now = hasStatus(error, 409) && (await this.#transport.get(this.#path, {}, options).catch(() => null));

@@ -85,7 +85,7 @@ def start_strict_work(cluster, **fields) -> Worker:
 
 def finish_strict_work(node, bob: Worker):
     """Checks that bob receives both again, and completes them in their first attempts."""
-    tasks = [bob.receive(20)["data"] for _ in range(2)]
+    tasks = [bob.receive(40)["data"] for _ in range(2)]
     assert {task["id"] for task in tasks} == {"strict", "x:s"}
     for task in tasks:
         done = node.post(f"/api/tasks/{task['id']}/complete", {"agent_id": "bob", "token": task["token"]})
@@ -106,12 +106,12 @@ def test_strict_work_follows_its_process_although_its_node_is_dead(make_cluster)
     finish_strict_work(cluster[1], Worker(cluster[1], "bob", capacity=4, instance="first"))
 
 
-def test_strict_work_goes_to_another_process_after_the_time_for_a_reconnection(make_cluster):
+def test_strict_work_goes_to_another_process_after_the_first_has_had_time_to_stop(make_cluster):
     cluster = make_cluster(3).start()
     with start_strict_work(cluster, instance="first").socket:
         second = Worker(cluster[1], "bob", capacity=4, instance="second")
     with pytest.raises(TimeoutError):
-        second.receive(5)
+        second.receive(20)
     finish_strict_work(cluster[1], second)
 
 

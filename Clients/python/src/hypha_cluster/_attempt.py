@@ -34,6 +34,13 @@ _STARTERS_GRACE = 600.0
 _CONFLICT_PAUSES = (0.05, 0.1, 0.2, 0.4, 0.8)
 
 
+def _clock() -> float:
+    """A monotonic clock that continues while the machine sleeps. On macOS and Windows, it has no name of its own."""
+    if not hasattr(time, "clock_gettime"):
+        return time.monotonic()
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
 class Attempt:
     """It lives on the I/O loop. `log`, `print`, `output`, `is_claimed` and `client_wait` are for any thread.
 
@@ -63,7 +70,7 @@ class Attempt:
         self.client_waits = 0
         #: None until the function has waited under this claim.
         self._announced_waiting: bool | None = None
-        self._note_lease(assignment, time.time())
+        self._note_lease(assignment, time.time(), _clock())
         #: Further fields for the report that ends the attempt.
         self.usage: list[dict[str, Any]] = []
         self.parts: list[dict[str, Any]] = []
@@ -102,13 +109,13 @@ class Attempt:
     def renew(self, assignment: dict[str, Any]) -> None:
         """Takes the news from a repeated assignment."""
         self.token = max(self.token, assignment["token"])
-        self._note_lease(assignment, time.time())
+        self._note_lease(assignment, time.time(), _clock())
 
     def resume(self, assignment: dict[str, Any]) -> None:
         """Continues under a new claim after a suspension."""
         self.token, self.losses = assignment["token"], assignment.get("losses", 0)
         self._announced_waiting, self._log_bytes, self.waiting_since = None, 0, time.monotonic()
-        self._note_lease(assignment, time.time())
+        self._note_lease(assignment, time.time(), _clock())
 
     def restart(self) -> None:
         """Forgets the state that a replay after the function's `restart` would not have."""
@@ -196,7 +203,12 @@ class Attempt:
         """False for a client that has outlived its task, which may be deleted by now."""
         return time.time() < self._claimed_until + _STARTERS_GRACE
 
-    def _note_lease(self, grant: dict[str, Any], requested_at: float) -> None:
+    def time_to_stop(self) -> float:
+        """The seconds until strict or keyed work must stop, because its claim may then pass to another worker."""
+        return self._stop_at - _clock()
+
+    def _note_lease(self, grant: dict[str, Any], requested_at: float, requested_on_clock: float) -> None:
+        self._stop_at: float = requested_on_clock + grant.get("stop_after_ms", math.inf) / 1000
         self._lease_end = datetime.fromisoformat(grant["lease_expires_at"].replace("Z", "+00:00")).timestamp()
         self._claimed_until = min(self._lease_end, requested_at + _RECONNECTION_TIME)
         if cancellation := grant.get("cancellation"):
@@ -204,7 +216,7 @@ class Attempt:
 
     def _heartbeat_pause(self) -> float:
         """A quarter of the remaining lease. It is clamped, because this machine's clock may differ from the node's."""
-        return min(max((self._lease_end - time.time()) / 4, 0.2), _HEARTBEAT_INTERVAL)
+        return min(max(min(self._lease_end - time.time(), self.time_to_stop()) / 4, 0.2), _HEARTBEAT_INTERVAL)
 
     def announce_waiting(self, is_waiting: bool) -> None:
         """Stops or continues the attempt's timeout in the cluster. Later heartbeats repeat this, in case it is lost."""
@@ -218,7 +230,7 @@ class Attempt:
         pause = 0.0 if self.is_strict else min(self._heartbeat_pause(), _FIRST_HEARTBEAT_DELAY)
         while True:
             await asyncio.sleep(pause)
-            sent_at = time.time()
+            sent_at = time.time(), _clock()
             try:
                 response = await self.transport.send(
                     "POST",
@@ -228,7 +240,7 @@ class Attempt:
                     timeout=_HEARTBEAT_INTERVAL,
                     retry_timeout=0,
                 )
-                self._note_lease(response.json(), sent_at)
+                self._note_lease(response.json(), *sent_at)
                 pause = self._heartbeat_pause()
             except Conflict:
                 self._claimed_until = 0

@@ -32,6 +32,8 @@ _LINGER_TIME = 2.0
 _POLL_INTERVAL = 3.0
 #: How long the cluster keeps the concurrency key of a cancelled task whose agent has not stopped, in seconds.
 _STOP_TIME = 600.0
+#: How often strict or keyed work reads the clock, in seconds. Timers stand still while the machine sleeps.
+_CLOCK_INTERVAL = 1.0
 
 
 class Host(Protocol):
@@ -72,6 +74,8 @@ class Job:
         #: The claim is ending without a result, so the cluster may assign the task again at any moment.
         self.is_returning = False
         self.has_completed = False
+        #: It has stopped by its own clock.
+        self._has_expired = False
         #: The next assignment of the same task. Two attempts never run at the same time in one worker.
         self.successor: dict[str, Any] | None = None
 
@@ -149,6 +153,9 @@ class Job:
         attempt, run, definition = self.attempt, invocation.run, self._definition
         remaining = definition.timeout_ms / 1000 if definition.timeout_ms else math.inf
         while not invocation.ending.done():
+            if (time_to_stop := attempt.time_to_stop()) <= 0 and not self.is_withdrawn:
+                logger.warning("%s: task %s stops, because its claim was not renewed in time", definition.name, attempt.id)
+                self._has_expired = self.is_withdrawn = True
             if self.is_withdrawn:
                 return _Event.WITHDRAWN
             if attempt.cancellation is not None:
@@ -168,7 +175,8 @@ class Job:
             if is_waiting:
                 await self._wait_for_outcome(invocation)
             else:
-                await attempt.wait_for_change(remaining)
+                pause = min(time_to_stop, _CLOCK_INTERVAL) if time_to_stop < math.inf else math.inf
+                await attempt.wait_for_change(min(remaining, pause))
                 remaining -= time.monotonic() - began
         return _Event.ENDED
 
@@ -210,6 +218,9 @@ class Job:
         # the cluster may have to undo it.
         if isinstance(ending, Completed) and not self.attempt.has_noticed_cancellation:
             return await self._report(ending)
+        # The claim of a disconnected worker may move to another process, whose work a late report would end.
+        if self._has_expired and self.attempt.session.node is None:
+            return None
         return await self._report(Evicted())
 
     # Reporting

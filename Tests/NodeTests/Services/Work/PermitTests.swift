@@ -105,12 +105,12 @@ struct PermitTests {
         for node in world.nodes { #expect(node.core[Permits.self].all.isEmpty) }
     }
 
-    @Test("A cancelled task keeps its key until its agent has stopped, or for ten seconds", arguments: [false, true])
+    @Test("A cancelled task keeps its key until its agent has stopped, or has had time to", arguments: [false, true])
     mutating func cancellation(isConfirmed: Bool) throws {
         postTwo()
         let token = try claim("a")
         #expect(world.taskResponse(0, .delete("/api/tasks/a")).status == 200)
-        world.run(milliseconds: 5_000)
+        world.run(milliseconds: 25_000)
         #expect(act("claim", "b").status == 409)
         if isConfirmed { act("fail", "a", token) } else { world.run(milliseconds: 5_100) }
         #expect(act("claim", "b").status == 200)
@@ -121,7 +121,7 @@ struct PermitTests {
         postTwo()
         let token = try claim("a")
         #expect(world.taskResponse(0, .delete("/api/tasks/a")).status == 200)
-        for _ in 0..<3 {
+        for _ in 0..<7 {
             world.run(milliseconds: 5_000)
             #expect(act("heartbeat", "a", token).status == 409)
         }

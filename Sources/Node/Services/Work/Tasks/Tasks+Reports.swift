@@ -14,6 +14,7 @@ extension Tasks {
         let status: String
         var leaseMs: UInt64?
         var cancellation: Cancellation?
+        var stopAfterMs: UInt64?
 
         static let fields: [JSONField<Self>] = [
             .computed("id", \.id, .anyName), .computed("status", \.status, .text),
@@ -21,6 +22,7 @@ extension Tasks {
                 .omittingNull,
             .computed("cancellation", \.cancellation, .optional(.record), "Set if the agent has to clean up.")
                 .omittingNull,
+            .stopAfterMs { $0.stopAfterMs },
         ]
     }
 
@@ -142,7 +144,8 @@ extension Tasks {
         let claim = try Self.claim(of: agent, report.body.token, in: state)
         guard !claim.isProposal else { return nil }
         let receipt = Receipt(
-            id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs, cancellation: state.cancellation)
+            id: report.task, status: "\(Body.done)", leaseMs: claim.lease.untilMs, cancellation: state.cancellation,
+            stopAfterMs: state.stopAfterMs(under: claim, tx))
         return .ok(receipt, stamp: stamp)
     }
 

@@ -172,6 +172,8 @@ package struct Offer: Equatable, Sendable {
     /// The latest retry of its execution that has continued this step; 0 for none.
     package var round = 0
     package var forcedRetry: ForcedRetry?
+    /// Whether it runs under the concurrency key of its execution or of an ancestor.
+    package var isKeyed = false
     package var demand = Demand.wanted
     /// Set if the task is wanted only for its cleanup.
     package var cancellation: Cancellation?

@@ -8,6 +8,8 @@ public final class AssignedTask: Sendable {
     private let assignment: Mutex<JSONValue>
     /// The fencing token, which may increase when the task's coordinator changes.
     private let token: Mutex<Int>
+    /// When the handler must stop, because the claim may pass to another worker; nil for work that may overlap.
+    private let stopTime: Mutex<ContinuousClock.Instant?>
 
     /// The `parts` and `metadata` of the completion.
     let attachments = Mutex<(parts: [JSONValue], metadata: JSONValue?)>(([], nil))
@@ -18,6 +20,7 @@ public final class AssignedTask: Sendable {
         self.client = client
         assignment = Mutex(json)
         token = Mutex(json["token"]?.wholeNumber ?? 0)
+        stopTime = Mutex(Self.stopTime(in: json, from: .now))
     }
 
     /// All fields of the assignment. Large values have been loaded from their blobs; files are references.
@@ -118,6 +121,20 @@ public final class AssignedTask: Sendable {
 
     func adoptToken(of assignment: JSONValue) {
         token.withLock { $0 = max($0, assignment["token"]?.wholeNumber ?? 0) }
+        stopTime.withLock { $0 = Self.stopTime(in: assignment, from: .now) }
+    }
+
+    private static func stopTime(in grant: JSONValue, from start: ContinuousClock.Instant) -> ContinuousClock.Instant? {
+        grant["stop_after_ms"]?.wholeNumber.map { start + .milliseconds($0) }
+    }
+
+    /// Returns true once no heartbeat has succeeded in the time that the cluster has granted, and false if there is no limit.
+    func waitUntilUnconfirmed() async throws -> Bool {
+        while let end = stopTime.withLock({ $0 }) {
+            guard ContinuousClock.now < end else { return true }
+            try await Task.sleep(until: min(end, ContinuousClock.now + .seconds(1)), clock: .continuous)
+        }
+        return false
     }
 
     func report(
@@ -146,15 +163,17 @@ public final class AssignedTask: Sendable {
 
     /// Sends heartbeats until it is cancelled, or returns true when the task is over. A task that takes less than a second needs none.
     func keepLease() async -> Bool {
-        var delay = min(Self.heartbeatDelay(before: json["lease_expires_at"]), .seconds(1))
+        var delay = min(Self.heartbeatDelay(after: json), .seconds(1))
         var client = client
         (client.retryTimeout, client.requestTimeout) = (.zero, .seconds(6))
         while (try? await Task.sleep(for: delay)) != nil {
             let body: JSONValue = ["agent_id": .string(client.agentID), "token": JSONValue(token.withLock { $0 })]
             do {
+                let sentAt = ContinuousClock.now
                 let receipt = try await client.request(
                     .post, "/api/tasks/\(id)/heartbeat", body: body, retry: .idempotent)
-                delay = Self.heartbeatDelay(before: receipt["lease_expires_at"])
+                stopTime.withLock { $0 = Self.stopTime(in: receipt, from: sentAt) }
+                delay = Self.heartbeatDelay(after: receipt)
             } catch let error as APIError where error.status == 409 {
                 // The claim has ended. Unless the task has too, the result may still be the first.
                 if await isOver() { return true }
@@ -167,10 +186,11 @@ public final class AssignedTask: Sendable {
         return false
     }
 
-    /// Returns a quarter of the time until `expiry`, clamped in case this machine's clock differs from the node's.
-    private static func heartbeatDelay(before expiry: JSONValue?) -> Duration {
-        let expiryMs = expiry?.string.flatMap { ISOTime.milliseconds($0) } ?? 0
-        let remainingMs = Int(clamping: expiryMs) - Int(WallClock.milliseconds())
+    /// Returns a quarter of the granted time, clamped in case this machine's clock differs from the node's.
+    private static func heartbeatDelay(after grant: JSONValue) -> Duration {
+        let expiryMs = grant["lease_expires_at"]?.string.flatMap { ISOTime.milliseconds($0) } ?? 0
+        let leaseMs = Int(clamping: expiryMs) - Int(WallClock.milliseconds())
+        let remainingMs = grant["stop_after_ms"]?.wholeNumber ?? leaseMs
         return .milliseconds(min(max(remainingMs / 4, 200), 3_000))
     }
 }

@@ -6,7 +6,7 @@ import Synchronization
 /// The cluster pushes at most `concurrency` tasks at a time over a WebSocket. While a handler runs, the worker sends
 /// heartbeats. If its node fails, the worker connects to another one, which assigns the same tasks again; the
 /// worker recognizes them by id and lets their handlers continue. When the cluster withdraws a task, its handler is
-/// cancelled.
+/// cancelled. So is that of a strict task or one under a concurrency key, before its claim can pass to another worker.
 public actor Worker {
     /// Returns the task's result, or throws to fail the attempt (see ``TaskFailure``).
     public typealias Handler = @Sendable (AssignedTask) async throws -> JSONValue
@@ -163,7 +163,11 @@ public actor Worker {
                 try await Task.sleep(for: .seconds(1))
             }
         }
-        defer { heartbeats.cancel() }
+        let watchdog = Task { if try await task.waitUntilUnconfirmed() { await onEnd() } }
+        defer {
+            heartbeats.cancel()
+            watchdog.cancel()
+        }
         do {
             try await task.loadMovedValues()
             return .success(try await handler(task))

@@ -119,6 +119,8 @@ extension Tasks {
             if state.terms.strict, !hasReconnected, other == nil || tx.cluster.mayBeCutOff(worker.connection.node) {
                 return nil
             }
+            let heldUntilMs = state.isExclusive ? claim.exclusiveUntilMs : 0
+            let absentUntilMs = absentUntilMs.map { max($0, heldUntilMs) }
             if let same {
                 try apply(.claim(claim.agent, leaseMs: nil, at: same), to: &decider, &tx)
             } else if let other, let absentUntilMs, absentUntilMs <= max(tx.nowMs, timerMs ?? 0) {
@@ -131,7 +133,7 @@ extension Tasks {
                 try apply(.lost, to: &decider, &tx)
                 counters.lost += 1
             } else {
-                absent[state.id] = absentUntilMs ?? tx.nowMs + Presence.reconnectMs
+                absent[state.id] = absentUntilMs ?? max(tx.nowMs + Presence.reconnectMs, heldUntilMs)
             }
         }
         return absent[state.id]

@@ -10,7 +10,7 @@ struct Assignment: JSONView {
     let input: TaskInput
     /// For a gateway: the agent whose work it does.
     let prompt: (agent: Name, settings: Prompt)?
-    let concurrencyKey: Name?, confirmsStop: Bool
+    let concurrencyKey: Name?, confirmsStop: Bool, stopAfterMs: UInt64?
 
     static let schemaName: String? = "Work"
     static let fields: [JSONField<Self>] = [
@@ -51,6 +51,7 @@ struct Assignment: JSONView {
             "deadline_at", { $0.state.timeoutMs(of: $0.claim) ?? $0.claim.lease.untilMs }, .time,
             "The timeout of the attempt; without one, the end of its lease."),
         .computed("lease_expires_at", \.claim.lease.untilMs, .time, "Each heartbeat extends this time."),
+        .stopAfterMs { $0.stopAfterMs },
         .computed("cancellation", \.state.cancellation, .optional(.record), "Set if the task only has to clean up.")
             .omittingNull,
         .computed(
@@ -315,6 +316,7 @@ extension Tasks {
         let prompt = claim.gateway == nil ? nil : Prompt(of: claim.agent, tx).map { (claim.agent, $0) }
         return Assignment(
             state: state, claim: claim, input: (try? input(of: state, tx)) ?? TaskInput(), prompt: prompt,
-            concurrencyKey: concurrencyKey(of: state, tx), confirmsStop: runsUnderPermit(state, tx))
+            concurrencyKey: concurrencyKey(of: state, tx), confirmsStop: runsUnderPermit(state, tx),
+            stopAfterMs: state.stopAfterMs(under: claim, tx))
     }
 }

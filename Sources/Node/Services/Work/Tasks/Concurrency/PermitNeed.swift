@@ -29,28 +29,33 @@ extension TaskRecord {
     /// The time until which the agent of an unreported attempt counts as busy, however the attempt has ended.
     ///
     /// - Parameter workEndMs: The end of the task or its execution, if any. That also ends a running attempt.
-    func busyUntilMs(_ attempt: TaskAttempt, workEndMs: UInt64?, isStrict: Bool) -> UInt64 {
+    func busyUntilMs(_ attempt: TaskAttempt, workEndMs: UInt64?, isStrict: Bool, isKeyed: Bool) -> UInt64 {
         // An undo begins after the cancellation of its execution.
         let interruptedMs = workEndMs.flatMap { $0 >= attempt.startedMs ? $0 : nil }
         let endMs = [attempt.endedMs, interruptedMs].compactMap { $0 }.min() ?? attempt.startedMs
         let heardMs = max(endMs, stoppingMs[attempt.stopKey] ?? 0)
         let untilMs = min(heardMs + Self.stopGraceMs, endMs + Self.stopLimitMs)
-        // The agent of a strict task may be cut off, so it has its whole lease.
-        return isStrict ? max(untilMs, leaseMs(of: attempt) ?? 0) : untilMs
+        // The agent may be cut off. It has its whole lease for a strict task, and under a key until it stops by itself.
+        guard isStrict || isKeyed, let claim = lastDecision(about: attempt) else { return untilMs }
+        return max(untilMs, isStrict ? claim.lease.untilMs : claim.exclusiveUntilMs)
     }
 
-    /// The end of an attempt's lease, unless a retry delay or another attempt has replaced it.
-    private func leaseMs(of attempt: TaskAttempt) -> UInt64? {
+    /// The decision with an attempt's lease, unless a retry delay or another attempt has replaced it.
+    private func lastDecision(about attempt: TaskAttempt) -> TaskClaim? {
         guard let decision, attempt.isSame(as: TaskAttempt(decision)), decision.state != .waiting,
             decision.state == .claimed || decision.reason == attempt.error
         else { return nil }
-        return decision.lease.untilMs
+        return decision
     }
 
     /// The need of the attempts that have ended: those of one agent, or of all.
-    package func permitNeed(of agent: Name? = nil, afterEndAt endMs: UInt64?, isStrict: Bool) -> PermitNeed {
+    package func permitNeed(of agent: Name? = nil, afterEndAt endMs: UInt64?, isStrict: Bool, isKeyed: Bool)
+        -> PermitNeed
+    {
         unreportedAttempts.filter { agent == nil || $0.agent == agent }
-            .map { PermitNeed.stopping(untilMs: busyUntilMs($0, workEndMs: endMs, isStrict: isStrict)) }.max() ?? .over
+            .map {
+                PermitNeed.stopping(untilMs: busyUntilMs($0, workEndMs: endMs, isStrict: isStrict, isKeyed: isKeyed))
+            }.max() ?? .over
     }
 }
 
@@ -66,7 +71,7 @@ extension TaskState {
         if !status.isFinal, agent == nil || claimed?.agent == agent { return .ongoing }
         if permit.state != .waiting {
             let endMs = status.isFinal ? offer?.endedMs ?? endedMs ?? record.updatedMs : nil
-            let need = record.permitNeed(of: agent, afterEndAt: endMs, isStrict: terms.strict)
+            let need = record.permitNeed(of: agent, afterEndAt: endMs, isStrict: terms.strict, isKeyed: agent == nil)
             if need > .stopping(untilMs: nowMs) { return need }
         }
         guard isAvailable else { return .over }

@@ -29,7 +29,7 @@ extension Tasks {
         let (record, nowMs) = (state.record, tx.nowMs)
         return record.unreportedAttempts.contains {
             $0.error == TaskDecider.timedOut
-                && nowMs < record.busyUntilMs($0, workEndMs: nil, isStrict: state.terms.strict)
+                && nowMs < record.busyUntilMs($0, workEndMs: nil, isStrict: state.terms.strict, isKeyed: false)
         }
     }
 
@@ -130,7 +130,7 @@ extension Tasks {
     /// Whether other work may be waiting for a task's agent to stop.
     func runsUnderPermit(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
         guard Self.permits(of: .task(state.id), tx).isEmpty else { return true }
-        return state.offer != nil && concurrencyKey(of: state, tx) != nil
+        return state.offer?.isKeyed == true
     }
 
     /// The key under which a task runs: its own, or that of the first execution of its tree.

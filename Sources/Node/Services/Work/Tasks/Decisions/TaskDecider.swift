@@ -155,7 +155,7 @@ struct TaskDecider: Sendable {
     private func lease(for claim: TaskClaim, ms: UInt64?) -> Lease {
         var (settings, timeoutMs) = (self.settings, state.timeoutMs(of: claim))
         if timeoutMs == nil { settings.timeoutMs = nil }
-        let length = ms ?? settings.leaseMs(hasHeartbeats: claim.hasHeartbeats)
+        let length = ms ?? settings.leaseMs(hasHeartbeats: claim.hasHeartbeats, isExclusive: state.isExclusive)
         let cleanupEndMs = state.terms.strict ? state.cancellation?.expiresMs : nil
         return Lease(untilMs: min(cluster.nowMs + length, timeoutMs ?? cleanupEndMs ?? .max))
     }

@@ -124,6 +124,7 @@ struct StepSource: WorkSource {
         }
         if !execution.messages.isEmpty { offer.inbox = execution.inbox(of: part.name) }
         (offer.round, offer.forcedRetry) = (execution.round(ofPart: part.name), execution.rounds.forced)
+        offer.isKeyed = workflows.service.runsUnderKey(execution, tx)
         offer.starters = execution.terms.starters
         offer.isWithoutUsage = !execution.hasUsage
         offer.isForPostedTask = execution.terms.isForPostedTask

@@ -63,7 +63,7 @@ extension Workflows {
             for part in member.tasks.keys {
                 guard let task = member.task(part) else { continue }
                 let isStrict = hasStrictStep || task.hasStrictDefaults
-                need = max(need, task.permitNeed(afterEndAt: end.atMs, isStrict: isStrict))
+                need = max(need, task.permitNeed(afterEndAt: end.atMs, isStrict: isStrict, isKeyed: true))
             }
         }
         return need
