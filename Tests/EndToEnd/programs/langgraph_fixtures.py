@@ -34,7 +34,7 @@ def effect(name):
 
 def refund(order: str = "") -> str:
     """Pays."""
-    assert "/refund:" in idempotency_key()
+    assert len(idempotency_key()) == 40
     return step(effect, "refund" + order).result()
 
 

@@ -156,3 +156,27 @@ def test_time_travel_runs_the_tools_again(run):
         return await run.call(graph, "invoke", None, earlier.config)
 
     assert run.start(function).text() == "done refund" and effects["refund"] == 2
+
+
+def test_an_answer_counts_only_for_the_question_that_was_shown(run):
+    drafts = iter("abb")
+
+    def send(_):
+        draft = next(drafts, "b")
+        return {"notes": [effect(f"sent {draft} after {interrupt(draft)}")]}
+
+    run.invoke(durable(chain(send)), {"notes": []}).answer(lambda question: f"approving {question}")
+    eventually(lambda: run.waiting().question == "b", "it asks again")
+    assert run.answer(lambda question: f"approving {question}").result() == {"notes": ["sent b after approving b"]}
+    assert effects == {"sent b after approving b": 1}
+
+
+def test_a_question_that_keeps_changing_fails_before_the_effect(run):
+    def send(_):
+        interrupt(f"draft {effects[effect('draft')]}")
+        effect("sent")
+
+    run.invoke(durable(chain(send)), {"notes": []})
+    for number in (1, 2, 3):
+        run.client.answer(eventually(lambda number=number: (it := run.waiting()).question == f"draft {number}" and it, "it asks"), True)
+    assert "another value to interrupt()" in run.ended("failed").failure.message and "sent" not in effects

@@ -6,7 +6,6 @@ import os
 
 import pytest
 from hypha_cluster import NonRetryableError, sleep, start, step, workflow
-from hypha_cluster._frameworks import TOOL_BEGUN, TOOL_FINISHED
 from hypha_cluster.errors import ExecutionFailed
 from hypha_cluster.pydantic_ai import HyphaDurability, stored_messages
 from hypha_cluster.testing import eventually
@@ -46,7 +45,7 @@ def test_a_conversation_is_stored_once_with_its_images_and_can_be_deleted(desk):
 
 
 @pytest.mark.parametrize("entry", ["run", "run_sync"])
-def test_later_turns_see_the_finished_tools_of_a_cancelled_one(desk, entry):
+def test_a_cancelled_turn_adds_nothing_to_the_history(desk, entry):
     tools = [pay, Tool(pay, name="sign", requires_approval=True)]
     assistant = clerk([payment(1)], [payment(2), ("sign", {"order": 3})], tools=tools, store_conversations=True)
 
@@ -58,12 +57,8 @@ def test_later_turns_see_the_finished_tools_of_a_cancelled_one(desk, entry):
     desk.id = client.start(talk, "one", conversation=entry).id
     desk.suspended()
     client.cancel(desk.id)
-    for text in ("two", "three"):
-        seen = client.execute(talk, text, conversation=entry, timeout=60).split(", ")
-        assert seen[:2] == ["paid 1", "paid 2"] and "interrupted" in seen[2] and seen[-1] == text
-    parts = [part for it in asyncio.run(stored_messages(entry, client)) for part in it.parts]
-    assert [it.content for it in parts if it.part_kind == "user-prompt"] == ["one", "two", "three"]
-    assert client.execution(desk.id).status == "cancelled" and effects.count("pay 1") == 1
+    eventually(lambda: client.execution(desk.id).status == "cancelled", "it has cleaned up")
+    assert stored(desk, entry) == [] and effects.count("pay 1") == 1
 
 
 def stored(desk, id):
@@ -79,7 +74,7 @@ def serve_turns(desk, assistant, id, **options):
     return desk.client, desk.definition
 
 
-def test_a_failed_turn_is_in_the_history_until_its_retry_replaces_it(desk):
+def test_a_failed_turn_enters_the_history_when_its_retry_completes(desk):
     def mail() -> str:
         eventually(lambda: "pay 2" in effects, "the parallel tool has run")
         if "fix" not in effects:
@@ -90,10 +85,10 @@ def test_a_failed_turn_is_in_the_history_until_its_retry_replaces_it(desk):
     client, talk = serve_turns(desk, assistant, "failed", durable=True)
     with pytest.raises(ExecutionFailed):
         client.execute(talk, "one", id="failed", timeout=60)
-    assert "paid 1" in client.execute(talk, "two", timeout=60)
+    assert stored(desk, "failed") == []
     effects.append("fix")
     client.result(client.retry("failed").id, timeout=60)
-    assert stored(desk, "failed") == ["one", "paid 1", "sent", "paid 2", "two"]
+    assert stored(desk, "failed") == ["one", "paid 1", "sent", "paid 2"]
     assert [it for it in effects if "pay" in it] == ["pay 1", "pay 2"]
 
 
@@ -108,19 +103,6 @@ def test_a_refused_prompt_does_not_fail_later_turns(desk):
     with pytest.raises(ExecutionFailed):
         client.execute(talk, "forbidden", timeout=60)
     assert client.execute(talk, "two", timeout=60) == "fine"
-
-
-def test_a_turn_that_is_stopped_without_cleanup_keeps_its_tools(desk):
-    async def hang() -> None:
-        await asyncio.sleep(60)
-
-    assistant = clerk([payment(1)], [payment(2), ("hang", {})], tools=[pay, hang], store_conversations=True)
-    client, talk = serve_turns(desk, assistant, "stopped")
-    first, expected = client.start(talk, "one"), ["one", "paid 1", TOOL_FINISHED, TOOL_BEGUN]
-    eventually(lambda: stored(desk, "stopped") == expected, "the draft has all tools")
-    client.cancel(first.id, force=True)
-    assert client.execute(talk, "two", timeout=60) == ", ".join([*expected[1:], "two"])
-    assert stored(desk, "stopped") == [*expected, "two"]
 
 
 def test_a_child_that_is_cancelled_and_retried_has_one_turn(desk):

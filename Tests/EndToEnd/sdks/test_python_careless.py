@@ -12,7 +12,6 @@ import pydantic
 import pytest
 from hypha_cluster import Retry, StepFailed, approve, branch, call, gather, patched, race, receive, restart, sleep, step
 from hypha_cluster._durable import pending
-from hypha_cluster._durable.interface import Failed
 
 from support.durable_engine import Execution, do, echo, fail, forever
 
@@ -201,15 +200,17 @@ def test_a_random_choice_does_not_pay_both_ways():
     assert "must be deterministic" in execution.bug(function) and execution.begun == ["transfer#1"]
 
 
-@pytest.mark.parametrize("value", [threading.Lock(), pydantic.SecretStr("key"), float("nan")], ids=["lock", "secret", "nan"])
+@pytest.mark.parametrize("value", [threading.Lock(), pydantic.SecretStr("key")], ids=["lock", "secret"])
 def test_a_result_that_cannot_be_stored_is_not_taken_for_a_failed_payment(value):
     def function():
         for _ in range(3):
             with contextlib.suppress(Exception):
                 return step(lambda: value, name="pay", retry=Retry(first=0)).result()
 
-    failed = (execution := Execution()).run(function)
-    assert isinstance(failed, Failed) and "its result cannot be stored" in failed.error["message"] and execution.begun == ["pay#1"]
+    assert (execution := Execution()).value(function) is value and "key" not in str(execution.entries)
+    assert "pay#1 has run, but its result cannot be stored" in execution.bug(function) and execution.begun == ["pay#1"]
+    execution.accept()
+    assert execution.value(function) is value and execution.begun == ["pay#1"] * 2
 
 
 def test_a_lambda_may_hide_an_async_function():

@@ -89,6 +89,7 @@ def in_thread(work):
 @pytest.mark.parametrize("run", [in_pool, in_thread])
 def test_cleanup_in_another_thread(run, fault):
     def function():
+        do("pay").result()
         try:
             fault().result()
         finally:
@@ -114,6 +115,7 @@ def test_cleanup_after_the_handler_of_a_failure_in_a_thread_pool(is_async, is_du
         step(fail, key="a").result()
 
     def plain():
+        do("pay").result()
         try:
             in_pool(ship)
         except ConnectionError as error:
@@ -123,6 +125,7 @@ def test_cleanup_after_the_handler_of_a_failure_in_a_thread_pool(is_async, is_du
 
     async def with_await():
         current.set(object())
+        await do("pay")
         try:
             await asyncio.to_thread(ship)
         except ConnectionError as error:

@@ -92,6 +92,7 @@ def test_a_retry_continues_if_nothing_was_undone(body, repeated):
 
 def test_a_retry_finishes_a_failed_refund_instead_of_shipping():
     async def function():
+        await do("pay")
         try:
             await step(ship)
         except ConnectionError:
@@ -104,6 +105,7 @@ def test_a_retry_finishes_a_failed_refund_instead_of_shipping():
 @pytest.mark.parametrize("between", [now, lambda: step(fail)])
 def test_a_refund_counts_after_an_operation_that_has_undone_nothing(between):
     async def function():
+        await do("pay")
         (error,) = await gather(step(fail), return_exceptions=True)
         with branch("a"), contextlib.suppress(ConnectionError):
             await between()

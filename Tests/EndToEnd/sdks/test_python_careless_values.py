@@ -17,7 +17,7 @@ from uuid import uuid4
 import httpx
 import pydantic
 import pytest
-from hypha_cluster import Client, Retry, StepFailed, call, gather, restart, step
+from hypha_cluster import Client, Retry, StepFailed, call, gather, restart, step, storable
 
 from support.durable_engine import Execution, do, echo, fail
 
@@ -64,11 +64,13 @@ class Price(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("value", [Bill(100), [Bill(100)], Lines([]), Due(datetime(2027, 1, 1)), Price(cents=5), Price(discount=5), Price().taxed()], ids=repr)
-def test_a_value_that_would_change_is_refused(value):
+def test_a_value_that_would_change_is_kept_by_a_step_and_refused_elsewhere(value):
     def quote() -> type(value):
         return value
 
-    for operation in (lambda: step(quote), lambda: do("quote", value), lambda: call("pay", value), lambda: restart(value)):
+    storable(Bill)
+    assert Execution().value(lambda: step(quote).result()) == value
+    for operation in (lambda: call("pay", value), lambda: restart(value)):
         assert "would change on its way through JSON" in Execution().run(lambda it=operation: it().result()).error["message"]
     with Client("http://127.0.0.1:1") as client, pytest.raises(TypeError, match="would change"):
         client.send_message("order", value)

@@ -106,7 +106,11 @@ async def undoing(key):
 
 
 def test_the_cleanup_of_a_failed_sibling_refuses_a_retry(each):
-    assert failed(functools.partial(each, undoing, "ab"), "ab")[1].cleaned_up
+    async def function():
+        await do("pay")
+        await each(undoing, "ab")
+
+    assert failed(function, "ab")[1].cleaned_up
 
 
 def test_a_failing_function_waits_for_the_cleanup_in_a_pool_that_outlives_it():
@@ -121,6 +125,7 @@ def test_a_failing_function_waits_for_the_cleanup_in_a_pool_that_outlives_it():
             do("undo", key="b").result()
 
     def function():
+        do("pay").result()
         pool.submit(item)
         has_failed.wait(20)
         step(fail).result()
@@ -161,6 +166,7 @@ def test_a_step_after_a_wait_for_the_first_exception_may_be_cleanup(is_async):
             done.pop().result()
 
     async def with_tasks():
+        await do("pay")
         done, _ = await asyncio.wait([asyncio.create_task(ship("a")), asyncio.Future()], return_when=FIRST_EXCEPTION)
         await do("undo")
         done.pop().result()

@@ -36,7 +36,9 @@ def test_a_caller_cannot_catch_the_mismatch_of_an_agent(hypha_node):
     hypha_node.serve(paying, order)
     client.start(order, None, id="e")
     child = eventually(lambda: [it.execution_id for it in client.steps("e") if it.kind == "call"], "it has called")[0]
-    assert eventually(lambda: client.execution(child).failure, "the agent has stopped").code == "mismatch"
+    assert eventually(lambda: client.execution(child).failure, "the agent has paused").code == "bug"
+    client.resume(child)
+    eventually(lambda: (failure := client.execution(child).failure) and failure.code == "mismatch", "the agent has stopped")
     assert (client.execution(child).status, client.execution("e").status) == ("paused", "running")
     client.resume(child, accept=True)
     assert (client.result("e", timeout=30), payments) == ("paid", [1])

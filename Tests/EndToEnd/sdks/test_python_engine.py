@@ -243,12 +243,14 @@ def test_a_value_is_the_same_in_the_first_run_and_in_a_replay(annotation, value,
 
 
 def test_a_value_that_does_not_fit_its_type_is_kept_until_the_type_is_corrected():
-    def load() -> int:
+    def load() -> str:
         return "text"
 
-    assert "load#1 does not fit its type" in (execution := Execution()).bug(lambda: step(load).result())
+    (execution := Execution()).value(lambda: step(load).result())
+    load.__annotations__["return"] = int
+    assert "load#1 does not fit its type" in execution.bug(lambda: step(load).result(), version="2")
     load.__annotations__["return"] = str
-    assert execution.value(lambda: step(load).result(), version="2") == "text" and execution.begun == ["load#1"]
+    assert execution.value(lambda: step(load).result(), version="3") == "text" and execution.begun == ["load#1"]
 
 
 def test_an_exception_keeps_its_class_and_fields():
@@ -335,6 +337,7 @@ def test_retry_continues_all_failed_branches_and_ignores_the_cleanup_of_siblings
 
 def test_a_bug_pauses_unless_cleanup_has_begun():
     async def function(cleans_up):
+        await do("acquire")
         try:
             raise KeyError("typo")
         finally:
@@ -628,9 +631,10 @@ def test_replayed_code_is_muted():
 # Cancellation
 
 
-def test_a_cancellation_lets_a_step_finish_and_stops_the_next_unless_it_is_shielded():
+def test_a_cancellation_is_raised_from_the_running_step_and_from_the_next_unless_it_is_shielded():
     def function():
-        step(execution.cancel).result()
+        with pytest.raises(Cancelled):
+            step(execution.cancel).result()
         with shield():
             call("shielded", 1).result()
         with pytest.raises(Cancelled):

@@ -53,7 +53,63 @@ def test_steps_need_no_keys_in_the_tasks_and_threads_of_a_framework(execution):
         run = AgentRun.begin("a")
         return [await in_task(lambda: run.step("tool", "pay", body)) for _ in range(2)]
 
-    assert execution.replayed(function) == [[f"task/0/agent:a#1/pay#{count}", 1] for count in (1, 2)]
+    (first, one), (second, other) = execution.replayed(function)
+    assert first != second and one == other == 1
+
+
+def paying(call_ids, keys, *, fails=False):
+    """Pays twice for one order and once for another. Notes the keys of each tool, and of a step inside it."""
+
+    def pay():
+        keys.extend([idempotency_key(), step(idempotency_key).result()])
+        if fails:
+            fail()
+
+    async def function():
+        run = AgentRun.begin("a")
+        for id, order in zip(call_ids, ("A17", "B2", "A17"), strict=True):
+            await tool(run, "pay", pay, key=id, arguments={"order": order})
+
+    return function
+
+
+def test_the_key_of_a_tool_follows_from_its_arguments_and_their_count_and_not_from_the_id_of_its_call(execution):
+    execution.value(paying("abc", one_side := []))
+    Execution().value(paying("xyz", other_side := []))
+    assert one_side == other_side and len(set(one_side)) == 6 and max(map(len, one_side)) <= 64
+
+
+def test_a_tool_has_one_try_and_keeps_its_key_in_a_retry(execution):
+    execution.retry(execution.run(paying("abc", keys := [], fails=True)))
+    assert len(keys) == 2
+    execution.value(paying("abc", keys))
+    assert keys[:2] == keys[2:4] and len(set(keys)) == 6
+
+
+def test_a_tool_that_has_begun_under_the_previous_release_keeps_its_key(execution):
+    execution.crash(paying("abc", []), before="agent:a#1/pay:a#1")
+    execution.append({"name": "agent:a#1/pay:a#1", "kind": "step", "status": "open", "metadata": {"tries": 0, "delay_ms": 0, "running": True}})
+    execution.value(paying("abc", keys := []))
+    assert keys[:2] == ["task/0/agent:a#1/pay:a#1", "task/0/agent:a#1/pay:a#1/idempotency_key#1"]
+
+
+SHARED = {"ledger": []}
+
+
+def test_a_replay_leaves_the_parts_of_global_objects_that_a_variable_leads_to(execution):
+    async def function():
+        run, notes = AgentRun.begin("a"), {"own": [], "ledger": SHARED["ledger"]}
+
+        def note():
+            for it in notes.values():
+                it.append(1)
+
+        await tool(run, "note", note, variables=run.variables(note))
+        return notes["own"]
+
+    assert execution.value(function) == [1]
+    SHARED["ledger"].append(2)
+    assert execution.value(function) == [1] and SHARED["ledger"] == [1, 2]
 
 
 @pytest.mark.parametrize("arguments", [lambda it: [it], lambda it: ["Refund me", {"user": it, "began": random.random()}]])
@@ -201,6 +257,7 @@ def test_a_failed_tool_that_is_cancelled_while_it_waits_for_a_sibling_was_not_in
 
 def test_a_run_in_the_handler_of_the_application_is_cleanup(execution):
     async def function():
+        await do("pay")
         try:
             await step(fail)
         finally:
@@ -270,9 +327,9 @@ def test_a_replay_restores_the_changes_of_tools_to_their_context(execution):
             context.extra.setdefault(1, []).append(IMAGE)
             context.ledger.append(1)
 
-        await asyncio.gather(*(run.step("tool", "t", change, key=it, state=context) for it in range(3)))
+        await asyncio.gather(*(run.step("tool", "t", change, key=it, context=context) for it in range(3)))
         with contextlib.suppress(ConnectionError):
-            await tool(run, "u", lambda: notes.append("failed") or fail(), state=context, is_handled=bool)
+            await tool(run, "u", lambda: notes.append("failed") or fail(), context=context, is_handled=bool)
         return context.seat, notes, context.tags, context.extra
 
     first = execution.value(function)
@@ -283,7 +340,7 @@ def test_a_replay_restores_the_changes_of_tools_to_their_context(execution):
 def test_a_change_that_cannot_be_restored_stops_the_replay(execution):
     async def function():
         context = {}
-        await tool(AgentRun.begin("a"), "t", lambda: context.update(user=object()), state=context)
+        await tool(AgentRun.begin("a"), "t", lambda: context.update(user=object()), context=context)
 
     execution.value(function)
     assert "`dict.user`, which a replay cannot restore" in execution.bug(function)
@@ -443,28 +500,6 @@ def test_a_conversation_names_its_grants_and_continues_after_a_failed_turn(clust
             cluster.client.execute(guarded, text if number else "granted", concurrency_key="guarded", timeout=30)
 
 
-def test_a_draft_stores_each_item_once_and_leaves_no_keys(cluster):
-    @agent
-    async def drafting(text: str):
-        run, items = AgentRun.begin("a"), []
-        turn, history = await Turn.begin(run, History("drafted"), lambda: {"items": list(items)})
-        for letter in text:
-            items.append(letter)
-            await tool(run, "draft", turn.draft)
-        if history:
-            await turn.finish({"items": items})
-        return history
-
-    def drafts():
-        return [it.value["change"]["items"] for it in client.list_context(namespace=log.namespace, prefix="drafted/drafts/")]
-
-    client, log = cluster.client, History("drafted", cluster.client)
-    cluster.serve(drafting)
-    assert client.execute(drafting, "ab") == [] and drafts() == [["a"], ["b"]]
-    assert client.execute(drafting, "cd") == ["a", "b"] and drafts() == []
-    assert block(log.items()) == list("abcd") and len(block(log.read())) == 2
-
-
 def test_a_turn_that_both_sides_have_finished_follows_the_journal(hypha_cluster):
     ids, sides = [f"split-{number}" for number in range(8)], hypha_cluster.nodes[:2]
     clients = [Client(it.url, ack="local") for it in sides]
@@ -473,7 +508,7 @@ def test_a_turn_that_both_sides_have_finished_follows_the_journal(hypha_cluster)
         @agent(name="split", durable=True, concurrency=8)
         async def split(id: str):
             run = AgentRun.begin("a")
-            turn, history = await Turn.begin(run, History(id), dict)
+            turn, history = await Turn.begin(run, History(id))
             await turn.finish({"items": (items := [await tool(run, "side", lambda: side)])})
             return history + items
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 import pydantic
 import pytest
 from hypha_cluster import StepFailed, step, storable
+from hypha_cluster._durable.interface import Settings
 from hypha_cluster._frameworks.state import State
 
 from programs.active_records import ACTIVE_RECORDS, ran
@@ -244,7 +245,7 @@ class Context:
     [["pay", "__func__", "__globals__", "SETTINGS", "url"], ["settings", "url"], ["__dict__", "token"], ["token"], ["path"], ["pay"]],
 )
 def test_a_recorded_change_stays_inside_the_data_of_its_context(path):
-    state = State(context := Context())
+    state = State(context := Context(), Settings("task"))
     assert state.restore({"action": "set", "data": [["notes", "a"], 1]})
     assert not state.restore({"action": "set", "data": [path, "theirs"]})
     assert vars(context) == {"settings": {"url": "ours"}, "token": "ours", "notes": {"a": 1}} and ran == []

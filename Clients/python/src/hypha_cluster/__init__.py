@@ -4,6 +4,7 @@ from ._agent import Agent, agent
 from ._blocking_chat import Chat
 from ._chat import AsyncChat
 from ._client import AsyncClient
+from ._codecs import register_codec
 from ._definition import Target, remote
 from ._durable.concurrency import gather, race
 from ._durable.control import branch, patched, restart, shield
@@ -81,6 +82,7 @@ __all__ = [
     "race",
     "random",
     "receive",
+    "register_codec",
     "remote",
     "restart",
     "run",

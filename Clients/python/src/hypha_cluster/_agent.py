@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar, overload
 
-from ._definition import Definition
+from typing_extensions import Unpack
+
+from ._definition import Definition, Options
 from ._task import AsyncTask, Task
-from ._values import Duration, milliseconds, names, present
+from ._values import present
 
 In = TypeVar("In")
 Out = TypeVar("Out")
@@ -16,25 +18,8 @@ Out = TypeVar("Out")
 class Agent(Definition[In, Out]):
     """A function that does tasks. Create it with `@agent`."""
 
-    def __init__(
-        self,
-        function: Callable[..., Any],
-        name: str | None = None,
-        capabilities: Sequence[str] = (),
-        concurrency: int = 10,
-        timeout: Duration | None = None,
-        cluster_concurrency: int | None = None,
-        durable: bool = False,
-        version: str | None = None,
-        cleanup_timeout: Duration | None = None,
-        record_prompts: bool = False,
-    ) -> None:
-        super().__init__("agent_id", function, name, concurrency, version, cleanup_timeout)
-        self.is_durable, self.records_prompts = durable, record_prompts
-        if cluster_concurrency is not None and not 1 <= cluster_concurrency <= 100_000:
-            raise ValueError(f"cluster_concurrency: expected 1 to 100,000, found {cluster_concurrency}")
-        self.cluster_concurrency = cluster_concurrency
-        self.capabilities, self.timeout_ms = names("capabilities", capabilities), milliseconds(timeout)
+    def __init__(self, function: Callable[..., Any], *, durable: bool = False, **options: Unpack[Options]) -> None:
+        super().__init__("agent_id", function, durable, **options)
 
     def _step(self) -> dict[str, Any]:
         return super()._step() | present(timeout_ms=self.timeout_ms)
@@ -58,18 +43,7 @@ def agent(
 @overload
 def agent(function: Callable[[In], Out] | Callable[[In, Task], Out], /) -> Agent[In, Out]: ...
 @overload
-def agent(
-    *,
-    name: str = ...,
-    capabilities: Sequence[str] = ...,
-    concurrency: int = ...,
-    cluster_concurrency: int = ...,
-    timeout: Duration = ...,
-    durable: bool = ...,
-    version: str = ...,
-    cleanup_timeout: Duration = ...,
-    record_prompts: bool = ...,
-) -> _Decorator: ...
+def agent(*, durable: bool = ..., **options: Unpack[Options]) -> _Decorator: ...
 def agent(function: Any = None, /, **options: Any) -> Any:
     """Turns a plain or async function into an agent.
 
@@ -79,11 +53,12 @@ def agent(function: Any = None, /, **options: Any) -> Any:
     Args:
         name: The agent's name; by default that of the function.
         capabilities: Tasks that require one of these can go to this agent.
-        concurrency: The most tasks that one worker does at a time.
+        concurrency: The most tasks that one worker does at a time: 10 by default, or 100 if it is durable.
         cluster_concurrency: The most tasks that all workers together do at a time.
-        timeout: The time limit of one attempt, not counting its waits.
+        timeout: The time limit of one attempt, not counting its waits. A durable agent has none by default.
         durable: Declares that the code outside its steps is deterministic, and may be replayed at any time. The agent
-            then waits without a worker, and `task.chat` is a step.
+            then behaves like a `@workflow`: it waits without a worker, pauses on a bug, and `task.chat` is a step.
+        strict: During a partition, the function and the agents that it calls run only on the side with a majority.
         version: Identifies the code; by default a digest of the application's source files.
         cleanup_timeout: How long its operations may continue after a cancellation; 5 minutes by default.
         record_prompts: Stores the prompts of its model steps in the journal, and shows them with their responses.

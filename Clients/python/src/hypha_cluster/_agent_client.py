@@ -25,9 +25,10 @@ async def merge_manifest(transport: Transport, name: str, fields: Mapping[str, A
     try:
         return await transport.json("PUT", _path(name), fields, merge=True)
     except UnknownField as error:
-        if error.field != "merge":
+        if error.field not in ("merge", "task_defaults"):
             raise
-    # A node of release 0.3.0 can merge only into an existing manifest.
+    # A node of release 0.3.0 can merge only into an existing manifest, and knows no defaults for tasks.
+    fields = {name: it for name, it in fields.items() if name != "task_defaults"}
     try:
         return await transport.json("PATCH", _path(name), fields)
     except NotFound:

@@ -91,6 +91,7 @@ class AgentWorker:
                 description=definition.description or None,
                 cluster_concurrency=definition.cluster_concurrency,
             )
+            declared["task_defaults"] = definition._task_defaults()
             await merge_manifest(self._transport, definition.name, declared | definition._manifest)
             if (workflow := definition._stored_workflow()) is not None:
                 await self._transport.json("PUT", f"/api/workflows/{name}", workflow)

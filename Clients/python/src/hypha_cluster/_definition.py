@@ -13,20 +13,23 @@ from collections.abc import Callable, Sequence
 from datetime import date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, cast, overload
 from uuid import UUID
 
 import pydantic
+from typing_extensions import TypedDict
 
+from . import _codecs
 from ._values import (
     Duration,
     adapter,
     check_round_trip,
     from_plain,
+    milliseconds,
+    names,
     present,
     time_limit_ms,
     to_faithful_plain,
-    to_plain,
     to_stable_plain,
     without_unset,
 )
@@ -36,6 +39,24 @@ In = TypeVar("In")
 Out = TypeVar("Out")
 
 _CLEANUP_TIMEOUT = 300
+#: The cluster's longest time limit, which begins again with each claim.
+_NO_TIMEOUT_MS = 366 * 86_400_000
+#: The lease of a durable function until its first heartbeat.
+_LEASE_MS = 60_000
+
+
+class Options(TypedDict, total=False):
+    """The options that `@agent` and `@workflow` share."""
+
+    name: str
+    capabilities: Sequence[str]
+    concurrency: int
+    cluster_concurrency: int
+    timeout: Duration
+    strict: bool
+    version: str
+    cleanup_timeout: Duration
+    record_prompts: bool
 
 
 class Target(Generic[In, Out]):
@@ -64,6 +85,9 @@ class Target(Generic[In, Out]):
 
     def _output(self, value: Any) -> Out:
         try:
+            if _codecs.has_tags(value):
+                value = _codecs.decode(value)
+                return cast(Out, adapter(self._output_type()).validate_python(value, by_name=True))
             output: Out = from_plain(value, self._output_type(), extra="ignore")
         except ValueError as error:
             raise NonRetryableError(f"invalid output of {self.name}: {error}") from None
@@ -127,10 +151,17 @@ class Definition(Target[In, Out]):
         self,
         kind: str,
         function: Callable[..., Any],
-        name: str | None,
-        concurrency: int,
-        version: str | None,
-        cleanup_timeout: Duration | None,
+        is_durable: bool,
+        *,
+        name: str | None = None,
+        capabilities: Sequence[str] = (),
+        concurrency: int | None = None,
+        cluster_concurrency: int | None = None,
+        timeout: Duration | None = None,
+        strict: bool = False,
+        version: str | None = None,
+        cleanup_timeout: Duration | None = None,
+        record_prompts: bool = False,
     ) -> None:
         code = innermost(function)
         if not (name := name or getattr(function, "__name__", None)):
@@ -138,23 +169,27 @@ class Definition(Target[In, Out]):
         super().__init__(kind, name)
         if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
             raise TypeError(f"{self.name} must return its result; stream partial results with task.output()")
+        if concurrency is None:
+            concurrency = 100 if is_durable else 10
         if not 1 <= concurrency <= 1000:
             raise ValueError(f"concurrency: expected 1 to 1000, found {concurrency}")
+        if cluster_concurrency is not None and not 1 <= cluster_concurrency <= 100_000:
+            raise ValueError(f"cluster_concurrency: expected 1 to 100,000, found {cluster_concurrency}")
         if version is not None and not re.fullmatch("[!-~]{1,64}", version):
             raise ValueError(f"version: expected 1 to 64 ASCII characters without spaces, found {version!r}")
         #: Unless it is given, the first worker sets it to a digest of the application's code.
         self.version = version
         self.cleanup_timeout_ms = time_limit_ms(_CLEANUP_TIMEOUT if cleanup_timeout is None else cleanup_timeout)
         #: Whether it may be evicted and replayed, and so waits without a worker.
-        self.is_durable = False
-        self.records_prompts = False
+        self.is_durable = is_durable
+        self._is_strict, self.records_prompts = strict, record_prompts
         #: The undecorated function, for unit tests.
         self.function = function
         self.concurrency = concurrency
-        self.cluster_concurrency: int | None = None
+        self.cluster_concurrency = cluster_concurrency
         self.description = (inspect.getdoc(code) or "").partition("\n\n")[0]
-        self.capabilities: Sequence[str] = ()
-        self.timeout_ms: int | None = None
+        self.capabilities: Sequence[str] = names("capabilities", capabilities)
+        self.timeout_ms = milliseconds(timeout)
         #: Further fields for its registration.
         self._manifest: dict[str, Any] = {}
         self._is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(code)
@@ -226,7 +261,9 @@ class Definition(Target[In, Out]):
 
     def _encode_output(self, value: Any, omits_unset: bool = False) -> Any:
         try:
-            plain = to_plain(value)
+            plain = _codecs.escape(value)
+            if _codecs.has_tags(plain):
+                return plain
             # The work is done, so a result that contradicts its annotation is stored, and only a typed caller refuses it.
             with contextlib.suppress(NonRetryableError):
                 check_round_trip(value, copy := self._output(plain))
@@ -250,6 +287,12 @@ class Definition(Target[In, Out]):
         if parameter.kind == parameter.POSITIONAL_ONLY:
             return self.function(*arguments, task)
         return self.function(*arguments, **{parameter.name: task})
+
+    def _task_defaults(self) -> dict[str, Any] | None:
+        """The settings of its tasks, however they are started. A durable function needs no limit, as it has heartbeats."""
+        if self.is_durable:
+            return {"timeout_ms": self.timeout_ms or _NO_TIMEOUT_MS, "lease_ms": _LEASE_MS, "strict": self._is_strict}
+        return present(timeout_ms=self.timeout_ms, strict=self._is_strict or None) or None
 
     def _stored_workflow(self) -> dict[str, Any] | None:
         """The workflow that a worker stores under this name."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from . import _tracing
 from ._attempt import Attempt
-from ._definition import Definition
+from ._definition import Definition, innermost
 from ._durable.interface import Ending, Entry, Evicted, Settings
 from ._durable.results import deterministic
 from ._durable.run import RunFactory
@@ -48,6 +48,7 @@ class Invocation:
             after_try=attempt.supersede_output,
             encode_input=definition._encode_input,
             code=getattr(inspect.unwrap(definition.function), "__code__", None),
+            function=innermost(definition.function),
             loop=user_loop,
             records_prompts=definition.records_prompts,
         )

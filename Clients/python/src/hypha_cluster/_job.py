@@ -169,8 +169,8 @@ class Job:
             self._host.isolation.set_running(self, not is_waiting and not attempt.client_waits)
             if is_waiting and self._time_to_suspension(invocation) <= 0 and run.suspend():
                 return _Event.SUSPENDED
-            # A workflow has no time limit, so the cluster need not know.
-            if not definition._is_workflow:
+            # Only its own option can give a workflow a time limit. Without one, the cluster need not know.
+            if definition.timeout_ms or not definition._is_workflow:
                 attempt.announce_waiting(is_waiting)
             if is_waiting:
                 await self._wait_for_outcome(invocation)
@@ -234,7 +234,7 @@ class Job:
             case Failed(_, error, operations, cleaned_up):
                 await self._fail(error, retry=False, operations=operations, cleaned_up=cleaned_up)
             case Bug(_, error):
-                await self._fail(error, pause=self._definition._is_workflow)
+                await self._fail(error, pause=self._definition.is_durable)
             case Evicted(None):
                 reason = "the worker has stopped" if self._host.is_draining else "it was cancelled"
                 await self._give_back(reason, counts_as_loss=self.is_withdrawn)

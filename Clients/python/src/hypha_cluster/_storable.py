@@ -95,6 +95,15 @@ def find_class(name: str) -> type | None:
     return found if is_class(found := find_loaded(module, path)) else None
 
 
+def storable_class(name: str, annotations: tuple[Any, ...] = ()) -> type:
+    """Raises ValueError unless stored data may name the class. `annotations` can have classes that a function defines."""
+    kind = next((it for it in _classes_in(annotations) if class_name(it) == name), None) or find_class(name)
+    if kind is None:
+        raise ValueError(f"the class {name} cannot be found; annotate the return type of the step's function")
+    require_storable(kind, annotations)
+    return kind
+
+
 def declared_classes() -> list[type]:
     """It expands the declarations only now, because a field may name a class that is defined later."""
     declare(*_declared)

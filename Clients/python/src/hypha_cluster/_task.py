@@ -45,7 +45,6 @@ class _AskOptions(TypedDict, total=False):
     timeout: Duration | None
     name: str | None
     key: Key | None
-    compare: bool
 
 
 def current_task() -> Task | AsyncTask | None:
@@ -284,7 +283,6 @@ class BaseTask:
         timeout: Duration | None = None,
         name: str | None = None,
         key: Key | None = None,
-        compare: bool = True,
     ) -> Operation[Any]:
         def keep(answer: dict[str, Any]) -> None:
             self._attempt.answer = answer
@@ -292,7 +290,7 @@ class BaseTask:
         # An attempt that begins at a checkpoint skips the questions before it, so their count begins again there.
         if name is None and not self._is_durable and self._last_checkpoint is not None:
             name = f"ask@{digest(canonical(self._last_checkpoint))}"
-        return waits.question(question, timeout, on_answer=keep, name=name, key=key, compare=compare)
+        return waits.question(question, timeout, on_answer=keep, name=name, key=key)
 
 
 class AsyncTask(BaseTask):

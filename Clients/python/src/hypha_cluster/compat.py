@@ -264,7 +264,7 @@ def as_agent(instance: Any, *, name: str | None = None, concurrency: int = 1) ->
 
     capabilities = getattr(instance, "capabilities", None) or getattr(instance, "CAPABILITIES", ())
     name = name or getattr(instance, "name", None) or type(instance).__name__
-    wrapped: Agent[Any, Any] = Agent(execute, name, [str(it) for it in capabilities], concurrency)
+    wrapped = Agent[Any, Any](execute, name=name, capabilities=[str(it) for it in capabilities], concurrency=concurrency)
     wrapped.description = inspect.cleandoc(type(instance).__doc__ or "").partition("\n\n")[0]
     wrapped._manifest = present(
         agent_type=getattr(instance, "agent_type", None), metadata=getattr(instance, "metadata", None) or None

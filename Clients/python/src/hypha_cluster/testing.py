@@ -356,7 +356,7 @@ class LocalCluster:
             return outcome
 
         capabilities = target.capabilities if isinstance(target, Definition) else [target.name]
-        self.serve(Agent(replacement, target.name, capabilities))
+        self.serve(Agent(replacement, name=target.name, capabilities=capabilities))
         if target._kind == "workflow":
             self.client.define_workflow(target.name, [{"id": "run", "agent_id": target.name, "input": "{{input}}"}])
         return stub

@@ -14,7 +14,6 @@ import pytest
 from agents import GuardrailFunctionOutput, RunContextWrapper, SQLiteSession, function_tool, handoff
 from agents.mcp import MCPServerStdio
 from hypha_cluster import Retry, Worker, agent, approve, idempotency_key, now, step, storable, workflow
-from hypha_cluster._frameworks import TOOL_BEGUN, TOOL_FINISHED
 from hypha_cluster.errors import Cancelled, ExecutionFailed
 from hypha_cluster.openai_agents import Agent, HyphaSession, Runner, _recorder
 from hypha_cluster.testing import LocalCluster, eventually
@@ -594,7 +593,7 @@ def test_the_next_turn_sees_the_finished_tools_of_a_cancelled_one(world, streams
 
 
 @both_modes
-def test_a_turn_that_is_cancelled_after_a_crash_keeps_its_begun_tool(world, streams):
+def test_a_turn_that_is_cancelled_after_a_crash_keeps_the_items_of_the_sdk(world, streams):
     def pay() -> None:
         world.client.cancel(eventually(lambda: world.id, "the start"))
 
@@ -608,23 +607,7 @@ def test_a_turn_that_is_cancelled_after_a_crash_keeps_its_begun_tool(world, stre
     world.id, session, crash = None, world.session(), world.cluster.crash(before_record="pay")
     world.start(body, "one")
     eventually(lambda: world.client.execution(world.id).status == "cancelled" and effects.count("end") == 2, "the replay has ended")
-    assert history(session) == ["one", *TOOL * 2] and crash.has_happened
-    assert asyncio.run(session.get_items())[-1]["output"] == TOOL_BEGUN
-
-
-@both_modes
-def test_a_turn_that_is_stopped_without_cleanup_keeps_its_tools(world, streams):
-    async def hang() -> None:
-        await asyncio.sleep(60)
-
-    world.script([REFUND], [("hang", {}), REFUND])
-    subject, session = support(tools=[function_tool(refund), function_tool(hang)]), world.session()
-    world.start(body := reply(subject, streams, session=session), "one", "ordinary")
-    eventually(lambda: TOOL_FINISHED in str(asyncio.run(session.get_items())[5:]), "the draft has all tools")
-    world.client.cancel(world.id, force=True)
-    world.script("Hello")
-    world.result(world.start(body, "two"))
-    assert [it.get("type") or it["content"] for it in world.provider.requests[-1]["input"]] == ["one", *TOOL * 3, "two"]
+    assert history(session) == ["one", *TOOL] and crash.has_happened
 
 
 @pytest.mark.parametrize("option", ["previous_response_id", "conversation_id", "input"])

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, Protocol
 
 from .._loop import call_soon
+from .._transport import logger
 from .._values import present
 from ..errors import ReplayDiverged
 from .activity import Activity, State
@@ -115,6 +116,8 @@ class Engine:
         #: It has a new claim, and has not collected its outcomes yet.
         self.is_resuming = False
         self.has_requested_restart = self.has_tried_step = False
+        #: False once a step has produced something that the journal lacks. The function then waits in memory.
+        self.is_replayable = True
         self.region = Region()
         #: By the name of a record, the operations that wait for its outcome.
         self.watchers: dict[str, list[Started]] = {}
@@ -268,6 +271,18 @@ class Engine:
     def accept(self, **changes: Any) -> None:
         name = f"{ACCEPTED}{self.history.inherited}.{next(self._acceptances)}"
         self.writer.defer({"name": name, "kind": "marker", "status": "completed", "value": changes})
+
+    def note_unstored(self, problem: str) -> None:
+        self.is_replayable = False
+        logger.warning("task %s continues, but would stop after a crash or a deployment: %s", self.settings.id, problem)
+
+    def repeat(self, record: Record) -> None:
+        """Lets an operation that the function has just reached begin again. Later ones keep their outcomes."""
+        with self.lock:
+            self.turns[record.name] = None
+            self.sequencer.skip(record.position)
+            self.history.note_removal(record)
+            self.forget(record)
 
     def forget(self, record: Record) -> None:
         del self.history.records[record.name]

@@ -71,15 +71,28 @@ def causes(error: BaseException, outside: BaseException | None) -> Iterator[Base
             stack += [it.__context__, it.__cause__, *members(it)]
 
 
-def failed_operation(error: BaseException) -> OperationFailed | None:
-    """The failure that an exception is, or that a handler has deliberately replaced by it."""
+#: The exceptions with which a framework ends a run as designed, as at a guardrail. Its integration adds them.
+framework_endings: list[type[Exception]] = []
+
+
+def _replacements(error: BaseException) -> Iterator[BaseException]:
+    """Yields an exception, and those that handlers have deliberately replaced by it."""
     seen = set()
-    while not isinstance(error, OperationFailed):
+    while id(error) not in seen:
         seen.add(id(error))
-        if (cause := error.__cause__ or _replaced(error)) is None or id(cause) in seen:
-            return None
+        yield error
+        if (cause := error.__cause__ or _replaced(error)) is None:
+            return
         error = members(cause)[0]
-    return error
+
+
+def failed_operation(error: BaseException) -> OperationFailed | None:
+    return next((it for it in _replacements(error) if isinstance(it, OperationFailed)), None)
+
+
+def is_failure(error: BaseException) -> bool:
+    """False for a bug."""
+    return any(isinstance(it, (OperationFailed, *framework_endings)) for it in _replacements(error))
 
 
 def _replaced(error: BaseException) -> BaseException | None:

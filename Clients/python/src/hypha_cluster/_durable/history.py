@@ -68,6 +68,12 @@ class Record:
         return self.entry["status"] not in ("open", "abandoned")
 
     @property
+    def may_have_effect(self) -> bool:
+        """Whether it is a step or a call that a handler could have to undo."""
+        is_work = self.entry["kind"] in ("step", "call") and not self.metadata.keys() & {"listens", "no_effect"}
+        return is_work and (self.status in ("completed", "abandoned") or "detached" in self.entry)
+
+    @property
     def is_deliverable(self) -> bool:
         """The winner of a race is the function's own decision, so it is not delivered."""
         return "winner" not in self.metadata if self.has_outcome else self.status == "open" and "detached" in self.entry
@@ -116,6 +122,8 @@ class History:
         self.reset_steps: dict[str, Record] = {}
         #: By name, the idempotency keys of the steps that continue those of another journal.
         self.adopted_keys: dict[str, str] = {}
+        #: The aliases that steps have taken. See `keys`.
+        self.aliases: set[str] = set()
         #: The operations that have others recorded inside them.
         self.parents: set[str] = set()
         #: By name, the arguments that an operator has accepted instead of the recorded ones.
@@ -158,6 +166,8 @@ class History:
     def apply(self, entry: Entry) -> None:
         """Folds an entry as the node does (JournalEntry.swift)."""
         name, kind = entry["name"], entry["kind"]
+        if isinstance(alias := (entry.get("metadata") or {}).get("alias"), str):
+            self.aliases.add(alias)
         if kind == "attempt":
             self._writing_version = entry.get("version")
         elif kind == "restart":
@@ -174,7 +184,7 @@ class History:
         elif entry["status"] == "reset":
             self.firings.pop(name, None)
             if (removed := self.records.pop(name, None)) is not None:
-                self._note_removal(removed)
+                self.note_removal(removed)
             elif kind == "step" and name not in self.reset:
                 # A fork lists the steps that it has not copied last, so any copied record may have followed them.
                 self._after_removed = [range(self.length)]
@@ -195,7 +205,7 @@ class History:
                 self.parents.update(outer for _, outer in lineage(name) if outer != name)
         self.length += 1
 
-    def _note_removal(self, record: Record) -> None:
+    def note_removal(self, record: Record) -> None:
         if record.entry["kind"] == "step":
             self.reset_steps[record.name] = record
         start = record.position
@@ -228,6 +238,11 @@ class History:
             and _decision(old.status, old.entry.get("value")) != _decision(new.status, new.entry.get("value"))
             for name, old in self._originals.items()
         )
+
+    def names_within(self, operations: set[str]) -> list[str]:
+        """Those of the records of these operations, and of the operations inside them."""
+        names = list(self.records) if operations else []
+        return [name for name in names if any(outer in operations for _, outer in lineage(name))]
 
     def outcome_positions(self) -> list[int]:
         return [record.position for record in self.unreplayed.values() if record.is_deliverable]

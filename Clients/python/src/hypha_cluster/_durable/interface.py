@@ -85,9 +85,16 @@ class Settings:
     encode_input: Callable[[Any], Any] = to_faithful_plain
     #: That of the function, which tells its own variables from those around it.
     code: CodeType | None = None
+    #: The function itself. Its closure outlasts the run.
+    function: Callable[..., Any] | None = None
     #: The event loop of the worker's async functions.
     loop: asyncio.AbstractEventLoop | None = None
     records_prompts: bool = False
+
+    @property
+    def package(self) -> str:
+        """The top-level package of the function, which counts as the application even if it is installed."""
+        return (getattr(self.function, "__module__", None) or "").partition(".")[0]
 
 
 @dataclass(frozen=True)
@@ -107,7 +114,7 @@ class Failed:
 
 @dataclass(frozen=True)
 class Bug:
-    """An unexpected exception or a mismatch. A workflow pauses on both, and a called agent on a mismatch."""
+    """An unexpected exception or a mismatch. A durable function pauses on both, and another agent on a mismatch."""
 
     exception: BaseException
     error: dict[str, Any]

@@ -16,7 +16,7 @@ from .operation import Operation
 from .pending import Pending
 from .scope import Scope, current_scope, entering
 from .signals import Signal, current_owner
-from .threads import PooledThread
+from .threads import PooledThread, ThreadSlots
 
 #: Lost code that reaches no operation for this many seconds is cancelled where it is.
 _IDLE_TIME = 0.05
@@ -87,13 +87,27 @@ class Job:
 
     async def _evaluate(self, value: Any) -> Any:
         if callable(value):
-            value = value() if self._is_async else await self._run_in_thread(value)
+            run = self._run_in_thread if self._is_step else self._run_in_slot
+            value = value() if self._is_async else await run(value)
         # A lambda or a decorator can hide that a function is async.
         while inspect.isawaitable(value):
             self.scope.engine.sequencer.release(self.scope.names.owner)
             self.scope.names.owner = current_owner()
             value = await value
         return value
+
+    async def _run_in_slot(self, function: Callable[[], Any]) -> Any:
+        """A step has taken its slot before it began."""
+        engine, slots, signal = self.scope.engine, self.scope.threads, Signal()
+        with engine.lock:
+            slots.request(self, signal.set)
+        try:
+            while not slots.is_granted(self):
+                await signal.wait()
+            return await self._run_in_thread(function)
+        finally:
+            with engine.lock:
+                slots.release(self)
 
     async def _run_in_thread(self, function: Callable[[], Any]) -> Any:
         def call() -> Any:
@@ -122,7 +136,7 @@ class Job:
         with engine.lock:
             activity = Activity(engine.lock, self.scope.activity, engine.review)
             engine.sequencer.threads.add(thread)
-        context.run(current_scope.set, self.scope._replace(activity=activity))
+        context.run(current_scope.set, self.scope._replace(activity=activity, threads=ThreadSlots()))
         try:
             yield
         finally:

@@ -1,7 +1,10 @@
-"""Records a step's arguments before a service sees its idempotency key.
+"""Derives a step's idempotency key, and records its arguments before a service sees that.
 
-The key does not depend on the arguments, because a step with random ones would then pay twice. But after a crash, a replay
-with other arguments must not use the same key. An `open` entry makes that a mismatch.
+The key follows from the step's name, and not from its arguments, because a step with random ones would then pay twice. But
+after a crash, a replay with other arguments must not use the same key. An `open` entry makes that a mismatch.
+
+The name of a tool's step has the id of its call, which a model chooses anew on each side of a partition. So that step
+records an *alias*, which replaces its name in its own key and in those of the steps inside it.
 
 `idempotency_key()` is not async, so it blocks until the entry is stored. To keep the event loop free, an async step that is
 expected to read its key writes the entry before it begins.
@@ -10,9 +13,13 @@ expected to read its key writes the entry before it begins.
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import itertools
 
 from ..errors import NonRetryableError, TaskCancelled
-from .arguments import Invocation
+from .arguments import Invocation, digest
+from .engine import Engine
+from .history import History, lineage
 from .interface import Entry
 from .pending import Pending
 from .scope import Frame
@@ -23,6 +30,34 @@ from .writer import Write
 #: The steps that have blocked an event loop of this process for their key.
 _readers: set[str] = set()
 _MAX_READERS = 4096
+
+
+def unique_name(engine: Engine, name: str) -> str:
+    """It differs from the names in other tasks, and from those before a restart."""
+    restart = engine.history.restart
+    return f"{engine.settings.id}/{restart['value'] if restart else 0}/{name}"
+
+
+def key_of(engine: Engine, name: str) -> str:
+    with engine.lock:
+        adopted, aliased = engine.history.adopted_keys.get(name), _aliased(engine.history, name)
+    key = unique_name(engine, aliased)
+    return adopted or (key if aliased == name else hashlib.sha256(key.encode()).hexdigest()[:40])
+
+
+def _aliased(history: History, name: str) -> str:
+    for _, outer in reversed(list(lineage(name))):
+        if (record := history.records.get(outer)) is not None and "alias" in record.metadata:
+            return f"{record.metadata['alias']}{name.removeprefix(outer)}"
+    return name
+
+
+def take_alias(history: History, run: str, call: str) -> str:
+    """The alias for a new call of a tool, given the digest of its name and arguments. The caller holds the run's lock."""
+    label = digest([_aliased(history, run), call])
+    alias = next(it for count in itertools.count(1) if (it := f"{label}#{count}") not in history.aliases)
+    history.aliases.add(alias)
+    return alias
 
 
 class KeyUse:

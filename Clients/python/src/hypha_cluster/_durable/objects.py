@@ -25,6 +25,7 @@ from typing import Any
 
 import pydantic
 
+from .._codecs import array_checksum
 from .._version import is_installed, is_of_library
 from .results import SCALARS, STANDARD_VALUES, fields_of
 
@@ -32,7 +33,7 @@ PACKAGE = __name__.partition(".")[0] + "."
 COLLECTIONS = (list, tuple, deque, set, frozenset, Mapping)
 _TEXTS = (str, enum.Enum, *STANDARD_VALUES)
 _Opener = Callable[[Any], dict[str, Any] | None]
-#: A sketch has at most this many parts, so that an object with a large cache does not slow its steps down.
+#: The most parts that identify an object, or are searched for another one.
 _MAX_PARTS = 1000
 #: Credentials and limits, which may change while a function runs.
 _SETTING = re.compile("(api|access|auth|refresh)_?(key|token)|secret|password|timeout|retries")
@@ -53,8 +54,8 @@ def _is_among(value: Any, variables: dict[str, Any]) -> bool:
     return id(value) in map(id, list(variables.values()))
 
 
-def _contains(outer: CodeType, inner: CodeType) -> bool:
-    return outer is inner or any(_contains(it, inner) for it in outer.co_consts if isinstance(it, CodeType))
+def contains_code(outer: CodeType, inner: CodeType) -> bool:
+    return outer is inner or any(contains_code(it, inner) for it in outer.co_consts if isinstance(it, CodeType))
 
 
 def _variables(frame: FrameType) -> dict[str, Any]:
@@ -83,7 +84,7 @@ class Holdings:
         for frame in frames:
             self._globals.update(map(id, list(frame.f_globals.values())))
             # A branch has no frame of the durable function, but uses its variables.
-            outer = root if root is not None and _contains(root, frame.f_code) else frame.f_code
+            outer = root if root is not None and contains_code(root, frame.f_code) else frame.f_code
             for name, it in _variables(frame).items():
                 if name in frame.f_code.co_freevars and name in outer.co_freevars:
                     self._enclosing.add(id(it))
@@ -134,8 +135,12 @@ class Holdings:
         return {name: it for name, it in attributes if not isinstance(getattr(kind, name, None), functools.cached_property)}
 
     def snapshot(self, value: Any) -> dict[str, list[Any]]:
-        parts = self._state(value) | ({"content": value} if isinstance(value, COLLECTIONS) else {})
-        return {name: sketch(it, self._state, self.is_shared) for name, it in parts.items()}
+        parts = self._state(value) | ({"content": value} if _has_content(value) else {})
+        return {name: sketch(it, self._state, self.is_shared, sys.maxsize) for name, it in parts.items()}
+
+
+def _has_content(value: Any) -> bool:
+    return isinstance(value, COLLECTIONS) or array_checksum(value) is not None
 
 
 def changed_attributes(value: Any, before: dict[str, list[Any]], after: dict[str, list[Any]]) -> list[str]:
@@ -262,43 +267,45 @@ def identifying_parts(value: Any) -> dict[str, Any]:
     return {name: it for name, it in parts.items() if not is_client(value) or is_label(name, it)}
 
 
-def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None) -> Iterator[Any]:
+def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None, most: int = _MAX_PARTS) -> Iterator[Any]:
     """A value and its first parts, breadth first."""
     queue, opened = [value], set()
     for it in queue:
         if skips is not None and skips(it):
             continue
         yield it
-        if type(it) in SCALARS or len(queue) == _MAX_PARTS or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
+        if type(it) in SCALARS or len(queue) == most or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
             continue
         # Another thread may be changing it, and a jar of cookies may refuse to list them.
         with contextlib.suppress(Exception):
+            # Without a limit, a collection that contains itself would never end.
+            if most > _MAX_PARTS or not isinstance(it, COLLECTIONS):
+                opened.add(id(it))
             if isinstance(it, COLLECTIONS):
                 parts = it.values() if isinstance(it, Mapping) else it
             else:
-                opened.add(id(it))
                 parts = [part for _, part in sorted((parts_of(it) or {}).items())]
-            queue += itertools.islice(parts, _MAX_PARTS - len(queue))
+            queue += itertools.islice(parts, most - len(queue))
 
 
-def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = None) -> list[Any]:
+def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = None, most: int = _MAX_PARTS) -> list[Any]:
     """JSON for the first parts of a value. `parts_of` opens objects, and `skips` leaves some out."""
     if type(value) in SCALARS:
         return [value]
     forms: list[Any] = []
-    for it in _walk(value, parts_of, skips):
+    for it in _walk(value, parts_of, skips, most):
         if type(it) in SCALARS:
             forms.append(it)
         elif isinstance(it, _TEXTS):
             forms.append(str(it))
         elif isinstance(it, set | frozenset):
-            forms.append(
-                sorted(str(part) for part in list(it) if type(part) in SCALARS) if len(it) < _MAX_PARTS else len(it)
-            )
+            forms.append(sorted(str(part) for part in list(it) if type(part) in SCALARS) if len(it) < most else len(it))
         elif isinstance(it, COLLECTIONS):
             forms.append([len(it)])
         elif isinstance(it, bytes | bytearray):
             forms.append(zlib.crc32(it))
+        elif most > _MAX_PARTS and (checksum := array_checksum(it)) is not None:
+            forms.append(checksum)
     return forms
 
 

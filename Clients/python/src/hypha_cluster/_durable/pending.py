@@ -56,6 +56,8 @@ class Request:
     #: The full name of a step's function, unless the step has a name of its own.
     function: str | None = None
     has_effect: bool = True
+    #: It asks a person. An answer counts only for the arguments that they have seen.
+    is_question: bool = False
     #: An integration has created it for a framework.
     is_managed: bool = False
     #: Metadata for people, which is not compared.
@@ -176,6 +178,8 @@ class Pending:
             with self.engine.lock:
                 del self.engine.history.records[self.name]
                 self.engine.turns[self.name] = None
+        if (record := self.record) and self._is_another_question(record):
+            self.engine.repeat(record)
         if (record := self.record) is not None:
             self.compare(record)
             if not record.has_outcome:
@@ -186,9 +190,19 @@ class Pending:
             self._compare_repetition(earlier)
         return self.record
 
+    def _is_another_question(self, record: Record) -> bool:
+        is_comparable = (
+            self.request.is_question and record.entry["kind"] == self.request.kind and "listens" in record.metadata
+        )
+        return is_comparable and self._difference(record) is not None
+
     def _compare_repetition(self, earlier: Record) -> None:
-        """A failed step may have had its effect. Other code may correct it, unless a service has seen its key."""
-        if self.engine.history.is_of_other_code(earlier) and not earlier.metadata.get("used_key"):
+        """A failed step may have had its effect. Other code may correct it, unless a service has seen its key.
+
+        A completed one belonged to a handler, which may now report another failure.
+        """
+        may_differ = earlier.status == "completed" or self.engine.history.is_of_other_code(earlier)
+        if may_differ and not earlier.metadata.get("used_key"):
             return
         if (problem := self._difference(earlier)) and not self.is_accepted():
             self.engine.stop(

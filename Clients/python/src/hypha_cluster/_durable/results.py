@@ -2,6 +2,7 @@
 
 The value is stored as ordinary JSON, and converted back to the function's return type. Where that is not enough, because
 the type is missing or a time has a named zone, the entry also has a *shape*: a sparse tree of the necessary corrections.
+A value that no shape can restore is stored in the tagged form of `_codecs`, which does not depend on the return type.
 """
 
 from __future__ import annotations
@@ -25,14 +26,15 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 
-from .._storable import class_name, find_class, require_storable
+from .. import _codecs
+from .._storable import class_name, find_class, require_storable, storable_class
 from .._values import (
     _fields,
+    _walk,
     adapter,
     dump,
     from_plain,
     is_altered,
-    is_simple,
     is_simple_tree,
     substitute,
     to_plain,
@@ -56,7 +58,9 @@ _MAX_SHAPE_BYTES = 2000
 def deterministic(parse: Callable[[Any], T], value: Any) -> T:
     """Converts JSON, and refuses a type whose defaults or validators would give a replay another value."""
     parsed = parse(value)
-    if parsed is not value and (again := parse(value)) != parsed and to_stable_plain(again) != to_stable_plain(parsed):
+    if parsed is value or _codecs.has_tags(value):
+        return parsed
+    if (again := parse(value)) != parsed and to_stable_plain(again) != to_stable_plain(parsed):
         raise NonRetryableError(
             f"{type(parsed).__name__} would differ in each replay, probably by a default_factory; give those fields a value"
         )
@@ -116,18 +120,20 @@ def _origin(kind: type) -> type:
 
 def encode(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
     """Returns a plain value, and the metadata that `decode` needs. Raises TypeError."""
-    if is_simple(value):
-        return value, {}
     if (annotation is Any or annotation is type(value)) and is_simple_tree(value):
         return substitute(value, lambda it: it), {}
+    if not any(map(_codecs.needs_codec, _walk(value))):
+        with contextlib.suppress(TypeError, ValueError):
+            return _encode_with_shape(value, annotation)
+    return _codecs.encode(value), {"tagged": True}
+
+
+def _encode_with_shape(value: Any, annotation: Any) -> tuple[Any, dict[str, Any]]:
     plain, metadata = to_plain(value), dict[str, Any]()
     try:
         shape = _shape(value, from_plain(plain, annotation, extra="ignore"))
-    except ValueError:
-        # The step has run, so its value is stored. `decode` refuses it until the annotation is corrected.
-        shape = _shape(value, plain)
-    except TypeError:
-        # The annotation would give it another class, such as its base class.
+    except (TypeError, ValueError):
+        # It contradicts the annotation, or would get another class, such as its base class.
         shape, metadata = _shape(value, plain), {"untyped": True}
     if shape and len(dump(shape)) > _MAX_SHAPE_BYTES:
         return {"value": plain, "shape": shape}, metadata | {"wrapped": True}
@@ -141,6 +147,8 @@ def is_decoded(plain: Any, metadata: dict[str, Any], annotation: Any) -> bool:
 
 def decode(plain: Any, metadata: dict[str, Any], annotation: Any, declared: tuple[Any, ...] = ()) -> Any:
     """Raises ValueError. Besides the storable classes, the shape may name those in `annotation` and `declared`."""
+    if metadata.get("tagged"):
+        return _codecs.decode(plain, lambda name: storable_class(name, (annotation, *declared)))
     plain, shape = (plain["value"], plain["shape"]) if metadata.get("wrapped") else (plain, metadata.get("shape"))
     is_converted = metadata.get("untyped") or type(plain) is annotation
     value = plain if is_converted else from_plain(plain, annotation, extra="ignore")
@@ -151,7 +159,7 @@ def _is_restorable(kind: type) -> bool:
     return _is_model(kind) or issubclass(kind, (enum.Enum, *STANDARD_VALUES, *_COLLECTIONS))
 
 
-def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
+def _shape(value: Any, copy: Any) -> Shape:
     """The corrections that turn `copy`, which has been through JSON, into `value`. Raises TypeError if there are none."""
     kind, shape = type(value), dict[str, Any]()
     if kind in SCALARS and value == copy:
@@ -162,10 +170,7 @@ def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
         shape["class"] = class_name(kind)
         copy = copy if isinstance(value, _COLLECTIONS) else _instance(kind, copy)
     if is_altered(value, copy):
-        raise TypeError(
-            f"{place} would change on its way through JSON, which runs validators and __post_init__ again, and drops "
-            "excluded and private fields; return plain data"
-        )
+        raise TypeError(f"a {kind.__name__} would change on its way through JSON")
     if isinstance(value, datetime):
         return shape | ({"zone": value.tzinfo.key} if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key else {})
     if isinstance(value, dict) and isinstance(copy, dict):
@@ -182,8 +187,8 @@ def _shape(value: Any, copy: Any, place: str = "the value") -> Shape:
     elif kind in SCALARS or isinstance(value, list | dict) or value == copy:
         return shape
     else:
-        raise TypeError(f"a {kind.__name__} would change on its way through JSON; return plain data, a dataclass or a model")
-    parts = {str(key): part for key, it, other in pairs if (part := _shape(it, other, f"`{key}` of a {kind.__name__}"))}
+        raise TypeError(f"a {kind.__name__} would change on its way through JSON")
+    parts = {str(key): part for key, it, other in pairs if (part := _shape(it, other))}
     return shape | ({"parts": parts} if parts else {})
 
 

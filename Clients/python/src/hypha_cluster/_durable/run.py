@@ -14,11 +14,12 @@ from ..errors import BlobError, Cancelled, NonRetryableError, OperationFailed, R
 from .cancellation import TaskBody
 from .control import Restart
 from .engine import Engine
-from .failures import describe, failed_operation, members, origin_of
+from .failures import describe, is_failure, members, origin_of
 from .interface import Bug, Cancellation, Completed, Ending, Entry, Evicted, Failed, Hooks, Journal, Restarted, Settings
 from .loops import watch_loop
 from .scope import Frame, Names, Scope, current_scope, entering
 from .signals import current_owner, drive
+from .threads import ThreadSlots
 from .writer import Write
 
 #: The most operations that a `fail` request may name.
@@ -47,8 +48,8 @@ class Run:
     ) -> None:
         self._engine = engine = Engine(journal, entries, settings, on_waiting, hooks)
         engine.cancellation = cancellation
-        frame = Frame(None, None, engine.region, engine.signal)
-        self._scope = Scope(engine, Names("", None, False), frame, engine.activity, {}, (engine.region,))
+        frame = Frame(engine.history, None, None, engine.region, engine.signal)
+        self._scope = Scope(engine, Names("", None, False), frame, engine.activity, {}, (engine.region,), ThreadSlots())
         engine.writer.take_marker = self._fired_timers
 
     def _fired_timers(self) -> Entry | None:
@@ -93,6 +94,8 @@ class Run:
         """Returns whether the claim may be released. If so, nothing is written and no step begins until `resume`."""
         with self._engine.lock:
             if not self.is_waiting or self._engine.writer.is_busy or self._has_timer() or self._has_running_code():
+                return False
+            if not self._engine.is_replayable:
                 return False
             self._engine.writer.flush()
             if not self._engine.writer.is_busy:
@@ -209,9 +212,7 @@ class Run:
         # These exceptions may come from using an operation as its value.
         if error is None or type(error) in (Restart, TypeError, AttributeError, NonRetryableError):
             await scope.require_awaited()
-        is_bug = error is not None and not all(
-            isinstance(it, (*_FINAL, Restart)) or failed_operation(it) for it in members(error)
-        )
+        is_bug = error is not None and not all(isinstance(it, (*_FINAL, Restart)) or is_failure(it) for it in members(error))
         if error is not None and is_bug and await self._forget_reactions(error):
             await self._keep_late_results(error)
             return Bug(error, self._describe_bug(error))
@@ -229,7 +230,7 @@ class Run:
         code = first.code if isinstance(first, Cancelled) else "bug" if is_bug else self._failure_code(first)
         await self._keep_late_results(error)
         retried = scope.frame.retried_operations(error)
-        operations = retried or scope.frame.failed_operations(error)
+        operations = retried or scope.frame.forced_operations(error)
         if not operations and isinstance(first, NonRetryableError):
             operations = self._caught_failures()
         operations += [name for name in scope.frame.interrupted if name in engine.history.records]

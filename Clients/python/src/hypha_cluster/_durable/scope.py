@@ -19,13 +19,14 @@ from ..errors import Cancelled
 from .activity import Activity, State
 from .engine import Engine, Region
 from .failures import Origin, causes, origin_of, release_variables
-from .history import Record, has_key
+from .history import History, Record, has_key
 from .interface import Entry
 from .owners import Trail
 from .sequencer import SLICE
 from .siblings import Exit, Siblings, exits_of, unhandled_siblings
 from .signals import Signal, current_owner, settle
 from .stacks import is_called_by_framework
+from .threads import ThreadSlots
 
 Key = str | int | UUID
 
@@ -120,7 +121,10 @@ class Frame:
     #: The number of its requests to the model gateway.
     gateway_calls = 0
 
-    def __init__(self, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal) -> None:
+    def __init__(
+        self, history: History, step: tuple[str, int] | None, parent: Frame | None, region: Region, signal: Signal
+    ) -> None:
+        self._history = history
         #: The step's name and the number of the try.
         self.step = step
         self.parent, self.region, self.signal = parent, region, signal
@@ -200,15 +204,26 @@ class Frame:
             return None
         names = self.failed_operations(error)
         is_interrupted = self.interrupted or any(isinstance(it, Cancelled) for it in chain)
-        for reaction in self._reactions_to(chain):
+        reactions = list(self._reactions_to(chain))
+        for reaction in reactions:
             if not reaction.has_effect:
                 names.append(reaction.name)
             elif reaction.failure is None or reaction.failure.cleaned_up or is_interrupted:
-                return None
+                return self.forced_operations(error) if not is_interrupted and self._had_nothing_to_undo(reactions) else None
             else:
                 # A failed refund may have had its effect. So Retry continues there, and keeps the failure before it.
                 names = list(reaction.failure.operations)
         return names
+
+    def _had_nothing_to_undo(self, reactions: list[Reaction]) -> bool:
+        own = set(self._history.names_within({it.name for it in reactions}))
+        others = (it for it in list(self._history.records.values()) if it.name not in own)
+        return self._history.restart is None and not any(it.may_have_effect for it in others)
+
+    def forced_operations(self, error: BaseException) -> list[str]:
+        """The failed operations and all those of their handlers, whatever they have undone."""
+        reactions = {it.name for it in self._reactions_to(list(causes(error, self.outer_exception)))}
+        return list(dict.fromkeys(self.failed_operations(error) + self._history.names_within(reactions)))
 
     def effectless_reactions(self, error: BaseException) -> list[str] | None:
         """The operations that have begun because of this exception, or None if any may have undone something."""
@@ -240,6 +255,7 @@ class Scope(NamedTuple):
     unawaited: dict[str, str]
     #: From the outermost.
     regions: tuple[Region, ...]
+    threads: ThreadSlots
     #: How many of those lie outside of the innermost shield.
     shielded_regions: int = 0
     is_cleanup: bool = False

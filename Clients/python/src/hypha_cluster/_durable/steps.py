@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import datetime, timezone
 from random import SystemRandom
 from typing import Any, ParamSpec, TypeVar, overload
@@ -16,21 +17,22 @@ from typing_extensions import TypedDict, TypeVarTuple, Unpack
 
 from .._definition import Target
 from .._values import Duration, milliseconds, present, seconds, truncate
-from ..errors import NonRetryableError, RetryAfter
+from ..errors import NonRetryableError, RetryAfter, StepFailed
 from . import failures, functions, results
 from .activity import State
-from .arguments import Invocation
+from .arguments import Invocation, digest
 from .cancellation import is_interruption
 from .engine import Region
 from .history import Record
 from .interface import Bug, Entry, Failed
 from .jobs import Group, Job
-from .keys import KeyUse
+from .keys import KeyUse, key_of
 from .operation import Operation
 from .pending import Pending, Request
 from .retry import Retry
 from .scope import Frame, Key, Names, Scope, current_scope, entering, require_scope
 from .signals import on_loop, running_loop
+from .threads import ThreadSlots
 from .watch import Sliced, Watch, advice, is_awaitable
 
 P = ParamSpec("P")
@@ -64,6 +66,9 @@ class Step:
         #: Those of the latest try.
         self._job: Job | None = None
         self._entry: Entry | None = None
+        #: A result that has no stored form, which only this run can receive.
+        self._unstored: tuple[Any] | None = None
+        self._needs_thread = not invocation.is_async and (timeout is not None or running_loop() is not None)
 
     async def run(self) -> Any:
         pending = self._pending
@@ -103,19 +108,59 @@ class Step:
     async def _run_tries(self) -> Any:
         pending = self._pending
         record = await pending.find()
+        if record is not None and "unstored" in record.metadata:
+            self._repeat_unstored(record)
+            record = None
         while record is None or record.status == "open":
             if record is not None:
                 pending.has_used_key |= record.metadata.get("used_key", False)
                 await self._back_off(record)
-            if not await self._begin():
-                break
-            self._job = self._entry = None
-            entry = self._entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
+            async with self._thread_slot() if self._needs_thread else contextlib.nullcontext():
+                if not await self._begin():
+                    break
+                self._job = self._entry = None
+                entry = self._entry = await self._try(1 if record is None else record.metadata["tries"] + 1)
             await self._end(entry)
             record = pending.record
-        return await self._result(await pending.deliver())
+        return await self._deliver()
+
+    def _repeat_unstored(self, record: Record) -> None:
+        if not self._engine.history.is_accepting:
+            advice = "To run the step again with the same idempotency key, resume or retry with --accept"
+            self._engine.stop(f"{record.metadata['unstored']}. {advice}", record.name, "mismatch")
+        self._engine.repeat(record)
+
+    @contextlib.asynccontextmanager
+    async def _thread_slot(self) -> AsyncIterator[None]:
+        pending, slots = self._pending, self._pending.scope.threads
+        with self._engine.lock:
+            slots.request(self, pending.wake)
+        try:
+            await pending.idle_until(
+                lambda: slots.is_granted(self) or pending.is_cancelled or pending.scope.is_lost, State.ABSENT
+            )
+            yield
+        finally:
+            with self._engine.lock:
+                slots.release(self)
+
+    async def _deliver(self) -> Any:
+        """Raises a cancellation that has arrived while the step was running, so that the handlers around the step see it."""
+        pending = self._pending
+        record = await pending.deliver()
+        if not pending.is_cancelled or record.metadata.get("cancelled") != self._task_digest():
+            return await self._result(record)
+        with contextlib.suppress(StepFailed):
+            await self._result(record)
+        raise pending.cancelled()
+
+    def _task_digest(self) -> str:
+        """A fork copies records, but not their cancellation."""
+        return digest(self._engine.settings.id)
 
     async def _end(self, entry: Entry) -> None:
+        if self._pending.is_cancelled and entry["status"] != "open":
+            entry["metadata"] = entry.get("metadata", {}) | {"cancelled": self._task_digest()}
         if (hooks := self._engine.hooks) is not None:
             hooks.before_record(self._pending.name)
         await self._record(entry)
@@ -189,11 +234,14 @@ class Step:
 
     async def _try(self, number: int) -> Entry:
         pending, outer = self._pending, self._pending.scope
-        frame = Frame((pending.name, number), outer.frame, Region(), pending.signal)
+        frame = Frame(self._engine.history, (pending.name, number), outer.frame, Region(), pending.signal)
         frame.on_key_use = self._key_use.record
         names = Names(f"{pending.name}/", outer.names, pending.is_foreign)
         regions = (*outer.regions, frame.region)
-        scope = Scope(self._engine, names, frame, pending.activity, {}, regions, outer.shielded_regions, outer.is_cleanup)
+        threads = ThreadSlots() if self._needs_thread else outer.threads
+        scope = Scope(
+            self._engine, names, frame, pending.activity, {}, regions, threads, outer.shielded_regions, outer.is_cleanup
+        )
         pending.activity.on_change = self._activity_changed
         started_at = timestamp(self._engine.settings.clock())
         engine, history = self._engine, self._engine.history
@@ -296,8 +344,9 @@ class Step:
         try:
             plain, metadata = results.encode(value, self._invocation.returns)
         except Exception as error:
-            problem = NonRetryableError(self._lost_result(error))
-            return self._pending.entry("failed", error=failures.describe(problem, "bug"))
+            problem = f"{self._lost_result(error)}. Return plain data, or call register_codec for its class"
+            self._engine.note_unstored(problem)
+            self._unstored, plain, metadata = (value,), None, {"unstored": truncate(problem, 1000)}
         return self._pending.entry("completed", metadata, value=plain)
 
     def _policy(self, error: Exception) -> Retry:
@@ -321,7 +370,7 @@ class Step:
             progress = {"tries": number, "delay_ms": delay_ms, "pause": self._engine.history.length}
             return self._pending.entry("open", progress, error=described)
         retried = frame.retried_operations(error)
-        causes = retried or frame.failed_operations(error)
+        causes = retried or frame.forced_operations(error)
         while sum(len(name.encode()) + 3 for name in causes) > _MAX_CAUSE_BYTES:
             # No replay enters this step before a retry, so the operations that do not fit can be removed now.
             with self._engine.lock:
@@ -347,12 +396,15 @@ class Step:
             self._refuse_change(record.metadata.get("changed"))
             raise failures.step_failure(record.name, error, record.metadata)
         self._refuse_change(record.metadata.get("changed"))
+        if self._unstored is not None:
+            return self._unstored[0]
         # Only another try of a step around it would read the value again.
         plain = record.entry.get("value") if pending.scope.frame.step else record.entry.pop("value", None)
         if results.is_decoded(plain, record.metadata, self._invocation.returns):
             return plain
         returns, classes = self._invocation.returns, self._invocation.given_classes()
-        return pending.convert(record, lambda it: results.decode(it, record.metadata, returns, classes), plain)
+        decode = functools.partial(results.decode, metadata=record.metadata, annotation=returns, declared=classes)
+        return pending.convert(record, decode, plain)
 
 
 class _Options(TypedDict, total=False):
@@ -401,7 +453,8 @@ def step(function: Any, /, *args: Any, **kwargs: Any) -> Operation[Any]:  # type
     arguments, preview, captured = invocation.summary(name)
     request = Request("step", f"step({name})", arguments, preview, captured, invocation.stored_arguments())
     request.function = None if options.get("name") else functions.full_name(function)
-    request.has_effect = function not in (_now, _uuid, _random)
+    if function in (_now, _uuid, _random):
+        request.has_effect, request.annotations = False, {"no_effect": True}
     return Operation(request, name, options.get("key"), lambda it: Step(it, invocation, retry, options.get("timeout")).run())
 
 
@@ -414,13 +467,7 @@ def idempotency_key() -> str:
     if scope.frame.step is None:
         raise RuntimeError("idempotency_key() identifies a step; call it inside the step's function")
     scope.frame.on_key_use(scope.frame)
-    name = scope.frame.step[0]
-    return scope.engine.history.adopted_keys.get(name) or unique_name(scope, name)
-
-
-def unique_name(scope: Scope, name: str) -> str:
-    restart = scope.engine.history.restart
-    return f"{scope.engine.settings.id}/{restart['value'] if restart else 0}/{name}"
+    return key_of(scope.engine, scope.frame.step[0])
 
 
 def _now() -> datetime:

@@ -1,6 +1,6 @@
 """Threads for plain functions. They are reused, because starting one is a large part of a step's cost.
 
-A `ThreadPoolExecutor` would limit their number, although they may wait for each other, and would delay the process's exit.
+A `ThreadPoolExecutor` would deadlock once all its threads wait for work inside them, and would delay the process's exit.
 """
 
 from __future__ import annotations
@@ -15,8 +15,39 @@ from typing import Any
 from ..errors import TaskCancelled
 
 _MAX_IDLE = 16
+#: The most threads that one function, plain step or plain branch uses at a time.
+_MAX_THREADS = 100
 _idle: list[PooledThread] = []
 os.register_at_fork(after_in_child=_idle.clear)
+
+
+class ThreadSlots:
+    """Lets further work wait for a thread, in the order of its arrival. Its user holds the run's lock.
+
+    Work that holds a slot has slots of its own for the work inside it, so it never waits for itself.
+    """
+
+    def __init__(self) -> None:
+        self._holders: set[object] = set()
+        #: Each with the function that wakes it.
+        self._waiting: dict[object, Callable[[], None]] = {}
+
+    def request(self, user: object, wake: Callable[[], None]) -> None:
+        if len(self._holders) < _MAX_THREADS:
+            self._holders.add(user)
+        else:
+            self._waiting[user] = wake
+
+    def is_granted(self, user: object) -> bool:
+        return user in self._holders
+
+    def release(self, user: object) -> None:
+        """Also withdraws a request."""
+        self._waiting.pop(user, None)
+        self._holders.discard(user)
+        if self._waiting and len(self._holders) < _MAX_THREADS:
+            self._holders.add(successor := next(iter(self._waiting)))
+            self._waiting.pop(successor)()
 
 
 class PooledThread(threading.Thread):

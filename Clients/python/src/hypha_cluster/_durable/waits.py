@@ -219,19 +219,19 @@ def approve(
     timeout: Duration | None = None,
     name: str = "approve",
     key: Key | None = None,
-    compare: bool = True,
 ) -> Operation[Decision]:
     """Waits until a person approves or rejects. The end of `timeout` is a rejection.
 
-    Only the agents in `by` can answer. Without it, an operator or the worker's own token can.
+    Only the agents in `by` can answer. Without it, an operator or the worker's own token can. If a replay has another
+    question or other approvers, the approval is requested again.
     """
     if isinstance(by, str):
         raise TypeError(f"by: expected a list, such as [{by!r}]")
     approvers, form = None if by is None else list(by), canonical(question)
     settings = present(by=approvers, question="{{input}}", within_ms=time_limit_ms(timeout))
-    # The approvers are compared too, so that a change cannot reuse another person's approval.
-    arguments = digest([approvers and sorted(approvers), form]) if compare else None
+    arguments = digest([approvers and sorted(approvers), form])
     request = Request("call", "approve()", arguments, preview("approve", [form]), input=to_stable_plain(question))
+    request.is_question = True
     steps = [{"id": "call", "approve": settings, "on_fail": "continue"}]
 
     async def perform(pending: Pending) -> Decision:
@@ -251,7 +251,6 @@ def question(
     on_answer: Callable[[dict[str, Any]], object] = lambda _: None,
     name: str | None = None,
     key: Key | None = None,
-    compare: bool = True,
 ) -> Operation[Any]:
     """`ask`, which also passes the whole answer with its parts and metadata to `on_answer`."""
 
@@ -260,27 +259,23 @@ def question(
         return answer.get("text", answer.get("data", data))
 
     form = canonical(content)
-    arguments = digest(form) if compare else None
-    request = Request("question", "ask()", arguments, preview("ask", [form]), input=to_stable_plain(content))
+    request = Request("question", "ask()", digest(form), preview("ask", [form]), input=to_stable_plain(content))
+    request.is_question = True
 
     async def perform(pending: Pending) -> Any:
-        engine, metadata = pending.engine, _LISTENS
-        # An ordinary agent need not be deterministic, and asking again does no harm. So it may skip or change a question.
-        if not engine.settings.is_durable:
-            metadata = metadata | {"optional": True}
-            with engine.lock:
-                if (old := pending.record) and old.entry["kind"] == "question" and old.entry.get("arguments") != arguments:
-                    engine.forget(old)
+        # An ordinary agent need not be deterministic, so it may skip a question.
+        metadata = _LISTENS if pending.engine.settings.is_durable else _LISTENS | {"optional": True}
         return _value(pending, await pending.perform_wait(metadata, **present(timeout_ms=time_limit_ms(timeout))), parse)
 
     return Operation(request, name or "ask", key, perform)
 
 
-def ask(
-    content: Any, /, *, timeout: Duration | None = None, name: str = "ask", key: Key | None = None, compare: bool = True
-) -> Operation[Any]:
-    """Asks a person a question, which is a text or an object, and returns the answer. Raises TimeoutError."""
-    return question(content, timeout, name=name, key=key, compare=compare)
+def ask(content: Any, /, *, timeout: Duration | None = None, name: str = "ask", key: Key | None = None) -> Operation[Any]:
+    """Asks a person a question, which is a text or an object, and returns the answer. Raises TimeoutError.
+
+    If a replay has another question, the person is asked again.
+    """
+    return question(content, timeout, name=name, key=key)
 
 
 # Time, events and messages

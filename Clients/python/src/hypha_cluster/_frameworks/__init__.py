@@ -1,5 +1,6 @@
 """The layer that the integrations of agent frameworks share. It imports no framework."""
 
+from .._durable.failures import framework_endings
 from .._durable.signals import drive
 from .._loop import block, on_io_loop
 from .blocking import run_async
@@ -8,12 +9,10 @@ from .extras import requires
 from .media import pack, unpack
 from .options import check_options, rejection_reason
 from .runs import AgentRun
-from .steps import OpenStep, Span, is_refusal
-from .turns import TOOL_BEGUN, TOOL_FINISHED, Change, History, Turn
+from .steps import OpenStep, Span, is_about_content, is_refusal
+from .turns import Change, History, Turn
 
 __all__ = [
-    "TOOL_BEGUN",
-    "TOOL_FINISHED",
     "AgentRun",
     "Change",
     "ConversationLog",
@@ -25,6 +24,8 @@ __all__ = [
     "check_options",
     "cluster_client",
     "drive",
+    "framework_endings",
+    "is_about_content",
     "is_refusal",
     "on_io_loop",
     "pack",

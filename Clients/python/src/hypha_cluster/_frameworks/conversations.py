@@ -100,9 +100,9 @@ class ConversationLog:
         # Both sides of a partition may have finished the same turn.
         return [value for entry in {it.id: it for it in line.values()}.values() for value in entry.values]
 
-    async def append(self, value: Any, id: str | None = None) -> Position:
-        """Adds an entry unless one has this id, and returns the position before it."""
-        return await self._access(self._append([pack(value)], id or random_id()))
+    async def append(self, value: Any, id: str | None = None, *, ends_turn: bool = False) -> Position:
+        """Adds an entry unless one has this id, and returns the position before it. `ends_turn` saves a write."""
+        return await self._access(self._append([pack(value)], id or random_id(), ends_turn=ends_turn))
 
     async def replace(self, values: list[Any], id: str | None = None, position: Position | None = None) -> None:
         """Atomically replaces the values at a position, or all, and frees their space.
@@ -161,7 +161,9 @@ class ConversationLog:
             total -= _cache.popitem(last=False)[1][1]
         return entries
 
-    async def _append(self, values: list[Any], id: str, replaced: Position | None = None) -> Position:
+    async def _append(
+        self, values: list[Any], id: str, replaced: Position | None = None, *, ends_turn: bool = False
+    ) -> Position:
         replaces = replaced is not None
         line = await self._fetch(tips := await self._names("tips") if replaced is None else replaced)
         if (earlier := next((it for it in line.values() if it.id == id), None)) is not None:
@@ -170,8 +172,7 @@ class ConversationLog:
             raise NonRetryableError(
                 f"the conversation {self.id} has {_MAX_ENTRIES:,} entries; delete it, or continue under another id"
             )
-        if self._task is not None:
-            await self._require_free()
+        turn = None if self._task is None else await self._require_free()
 
         def write(key: str, **fields: Any) -> dict[str, Any]:
             return {"context": {"namespace": self.namespace, "key": self.prefix + key} | fields}
@@ -182,6 +183,8 @@ class ConversationLog:
         for tip in tips:
             # Setting it first lets the deletion succeed in a repeated or concurrent batch.
             writes += [write(f"tips/{tip}", value=True), write(f"tips/{tip}") | {"method": "DELETE"}]
+        if ends_turn and turn is not None and self._is_own(turn):
+            writes += [write("turn", value=turn.value), write("turn") | {"method": "DELETE"}]
         await self._client._transport.send("POST", "/api/batch", {"writes": writes})
         return tips
 
@@ -225,8 +228,11 @@ class ConversationLog:
 
     async def _end_turn(self) -> None:
         turn = await self._turn()
-        if turn is not None and (self._holder() | present(run=self.run_id)).items() <= turn.value.items():
+        if turn is not None and self._is_own(turn):
             await self._client.delete_context(turn.key, namespace=self.namespace)
+
+    def _is_own(self, turn: ContextEntry) -> bool:
+        return bool((self._holder() | present(run=self.run_id)).items() <= turn.value.items())
 
     async def _require_free(self) -> ContextEntry | None:
         turn = await self._turn()

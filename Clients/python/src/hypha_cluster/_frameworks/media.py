@@ -1,4 +1,8 @@
-"""Turns long base64 texts into bytes and back. Bytes are stored as blobs, so an image is stored only once."""
+"""Prepares a framework's plain values for storage.
+
+Long base64 texts become bytes, which are stored as blobs, so an image is stored only once. Numbers and texts that JSON
+cannot represent are escaped.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +10,23 @@ import base64
 import re
 from typing import Any
 
+from .. import _codecs
 from .._values import substitute
 
 #: A blob takes at least this much space.
 _MIN_LENGTH = 4096
-_MARK = "$base64"
+_MARK, _ESCAPED = "$base64", "$hypha.scalar"
 _HEADER = re.compile(r"(data:[^,]{0,200};base64,)?")
 
 
 def pack(plain: Any) -> Any:
-    return substitute(plain, lambda it: _pack_text(it) if isinstance(it, str) and len(it) >= _MIN_LENGTH else it)
+    return substitute(plain, _pack_scalar)
+
+
+def _pack_scalar(value: Any) -> Any:
+    if _codecs.is_odd_scalar(value):
+        return {_ESCAPED: _codecs.encode(value)}
+    return _pack_text(value) if isinstance(value, str) and len(value) >= _MIN_LENGTH else value
 
 
 def _pack_text(text: str) -> Any:
@@ -35,6 +46,8 @@ def unpack(plain: Any) -> Any:
         return [unpack(it) for it in plain]
     if not isinstance(plain, dict):
         return plain
+    if _ESCAPED in plain:
+        return _codecs.decode(plain[_ESCAPED])
     if isinstance(plain.get(_MARK), bytes):
         return plain["prefix"] + base64.b64encode(plain[_MARK], plain["alphabet"].encode()).decode()
     return {name: unpack(it) for name, it in plain.items()}

@@ -12,12 +12,13 @@ import contextlib
 import inspect
 import itertools
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from .._durable import objects, results, stacks, waits
 from .._durable.arguments import canonical, digest
 from .._durable.history import Record
+from .._durable.keys import unique_name
 from .._durable.loops import watch_loop
 from .._durable.operation import Operation, note_reaction, noting_cleanup
 from .._durable.pending import Pending, Request
@@ -26,14 +27,15 @@ from .._durable.retry import Retry
 from .._durable.scope import Key, Names, Scope, current_scope, entering, escape
 from .._durable.signals import current_owner, running_loop
 from .._durable.spans import Outcome, SpanType, describe_span
-from .._durable.steps import unique_name
 from .._loop import block
 from .._task import BaseTask, current_task
 from .._values import Duration, present
 from ..errors import ClusterUnreachable, Unavailable
 from .conversations import ConversationBusy, ConversationLog, Position
+from .media import unpack
 from .state import State
-from .steps import FrameworkStep, OpenStep, Predicate, SingleTry, Span, Work
+from .steps import Bookkeeping, FrameworkStep, OpenStep, Predicate, SingleTry, Span, Work
+from .variables import held_variables
 
 T = TypeVar("T")
 
@@ -107,7 +109,7 @@ class AgentRun:
             self._is_new = marker is None
             self.name = self._add_marker(facts) if marker is None else marker.name
             scope.engine.history.reach(scope.names.path, self.name)
-        self.id = unique_name(scope, self.name)
+        self.id = unique_name(scope.engine, self.name)
         names = Names(f"{self.name}/", scope.names, True)
         names.run_path = names.path
         self._reaction = note_reaction(scope, self.name, has_effect=True)
@@ -197,7 +199,8 @@ class AgentRun:
         to: str | None = None,
         model: str | None = None,
         arguments: Any = None,
-        state: Any = None,
+        context: Any = None,
+        variables: Mapping[str, Any] | None = None,
         retry: Retry | None = None,
         is_handled: Predicate | None = None,
         is_pause: Predicate | None = None,
@@ -205,16 +208,46 @@ class AgentRun:
         """Records the plain value that a plain or async function returns. Raises `StepFailed`.
 
         Args:
-            arguments: For the preview.
-            state: An object whose changes a replay restores.
-            retry: `Retry()` by default.
+            arguments: For the preview, and for the idempotency key of a tool.
+            context: The run's context object, whose changes a replay restores.
+            variables: Further such objects, by label.
+            retry: By default a model call has `Retry()`, because it changes nothing. Any other step has one try.
             is_handled: True for an exception that the framework handles, and that therefore gets no further try.
             is_pause: True for an exception that passes through unchanged. The next step of this name continues this one.
         """
-        watched = None if state is None else self._states.setdefault(id(state), State(state))
-        work = Work(self._task, body, inspect.iscoroutinefunction(body), watched, retry, is_handled, is_pause)
+        states = self.states(present(**{"": context}) | dict(variables or {}), self._states)
+        retry = retry or (Retry() if type == "model" else None)
+        call = self._call(type, name, arguments)
+        work = Work(self._task, body, inspect.iscoroutinefunction(body), states, retry, is_handled, is_pause, call)
         span = present(type=type, name=name, agent=agent, to=to, model=model)
         return self._operation(span, key, arguments, lambda it: FrameworkStep(it, work, self._steps).run())
+
+    def bookkeeping(
+        self,
+        name: str,
+        body: Callable[[Span], Any],
+        *,
+        key: Key | None = None,
+        retry: Retry | None = None,
+        is_handled: Predicate | None = None,
+    ) -> Operation[Any]:
+        """Like `step`, for this package's own requests to the cluster."""
+        work = Work(self._task, body, inspect.iscoroutinefunction(body), {}, retry or Retry(), is_handled)
+        span = {"type": "internal", "name": name}
+        return self._operation(span, key, None, lambda it: Bookkeeping(it, work, self._steps).run())
+
+    def _call(self, type: SpanType, name: str, arguments: Any) -> tuple[str, str] | None:
+        return (self.name, digest([name, canonical(arguments, False)])) if type == "tool" else None
+
+    def variables(self, *tools: Any) -> dict[str, Any]:
+        """Those of the function that the code of tools, nodes or other callbacks can change."""
+        return held_variables(tools, self._place())
+
+    def states(self, roots: Mapping[str, Any], known: dict[int, State]) -> dict[str, State]:
+        """Parallel steps that use the same `known` share the baseline of a root."""
+        engine = self._scope.engine
+        with engine.lock:
+            return {label: known.setdefault(id(it), State(it, engine.settings)) for label, it in roots.items()}
 
     def try_step(
         self,
@@ -224,23 +257,30 @@ class AgentRun:
         *,
         key: Key,
         arguments: Any,
-        state: State | None,
+        states: Mapping[str, State],
         is_pause: Predicate,
     ) -> Operation[Any]:
         """Like `step`, for a `SingleTry`."""
-        work = Work(self._task, body, inspect.iscoroutinefunction(body), state, None, lambda _: True, is_pause)
+        call = self._call(type, name, arguments)
+        work = Work(self._task, body, inspect.iscoroutinefunction(body), states, None, lambda _: True, is_pause, call)
         return self._operation({"type": type, "name": name}, key, arguments, lambda it: SingleTry(it, work, set()).run())
 
-    def has_begun(self, name: str, key: Key) -> bool:
-        """Whether the journal knows such a step. After a cancellation or a failure, a replay does not enter it."""
-        history, full = self._scope.engine.history, f"{self._place().names.path}{escape(name)}:{escape(str(key))}#1"
-        record = history.records.get(full)
-        return full in history.reset_steps or (record is not None and "started_at" in record.entry)
+    def recorded(self, scope: Scope, name: str, key: Key) -> Any:
+        """The value of a completed `open_step`, or None. Unlike that operation, it does not wait for its turn."""
+        record = scope.engine.history.records.get(f"{scope.names.path}{escape(name)}:{escape(str(key))}#1")
+        is_completed = record is not None and record.status == "completed"
+        return unpack(results.decode(record.entry["value"], record.metadata, Any)) if record and is_completed else None
 
-    def watch(self, state: Any) -> None:
+    def skip_paused(self, name: str, key: Key | None) -> None:
+        """Lets other operations begin before a replay has come back to a paused step."""
+        names, label = self._place().names, escape(name) + ("" if key is None else f":{escape(str(key))}")
+        with self._scope.engine.lock:
+            self._scope.engine.history.reach(names.path, f"{names.path}{label}#{names.counts.get(label, 0) + 1}")
+
+    def watch(self, root: Any) -> None:
         """Tracks an object between steps too, so that a paused step's outcome includes its earlier changes."""
         with self._scope.engine.lock:
-            self._states.setdefault(id(state), State(state)).watch(self)
+            self.states({"": root}, self._states)[""].watch(self)
 
     def open_step(
         self, type: SpanType, name: str, *, key: Key | None = None, agent: str | None = None, model: str | None = None
@@ -264,7 +304,7 @@ class AgentRun:
     def ask(
         self, content: Any, *, key: Key | None = None, name: str = "interrupt", timeout: Duration | None = None
     ) -> Operation[Any]:
-        return self._create(lambda: waits.ask(content, timeout=timeout, name=name, key=key, compare=False))
+        return self._create(lambda: waits.ask(content, timeout=timeout, name=name, key=key))
 
     @contextlib.contextmanager
     def scope(self, name: str, key: Key | None = None) -> Iterator[str]:
@@ -316,8 +356,7 @@ class AgentRun:
             return await log.begin_turn()
 
         log.run_id = self.id
-        return self.step(
-            "internal",
+        return self.bookkeeping(
             "turn",
             acquire if running_loop() else lambda span: block(acquire(span)),
             retry=_TURN_RETRY,

@@ -1,27 +1,33 @@
-"""Records the changes that tools make to the context object of their run, and repeats them in a replay.
+"""Records the changes that tools and nodes make in place, and repeats them in a replay.
+
+A *root* is the context object of a run, one of the function's `variables`, or a value in the input of a node.
 
 A *change* assigns or deletes a part, or replaces the end of a list. Parallel tools share one baseline, which each outcome
 advances. So the changes apply in the order of the journal, whichever tool has made them.
 
 As for other steps, global objects, clients, objects of libraries and `__transient__` attributes count as external services.
+A variable may lead to any part of the program, so there the parts of global objects count as external too.
 """
 
 from __future__ import annotations
 
 import collections
+import contextlib
 import copy
 import enum
 import functools
 import inspect
 import logging
 import sys
-from collections.abc import Iterator
-from types import ModuleType, SimpleNamespace
+from collections.abc import Collection, Iterator
+from types import CellType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import pydantic
 
+from .._codecs import array_checksum
 from .._durable import objects, results
+from .._durable.interface import Settings
 from .._storable import UndeclaredClass
 from .._values import substitute
 from .._version import is_installed, is_of_library
@@ -31,6 +37,9 @@ logger = logging.getLogger("hypha_cluster")
 Change = dict[str, Any]
 #: These are compared with a copy, and refilled as a whole.
 _BAGS = (set, collections.deque, bytearray)
+_CONTENTS = "cell_contents"
+#: The most objects that are searched for those that outlast a run.
+_MAX_SHARED = 100_000
 
 
 class _Node(NamedTuple):
@@ -50,6 +59,11 @@ def _parts(value: Any, package: str) -> dict[Any, Any] | None:
     kind = type(value)
     if isinstance(value, dict):
         return dict(value)
+    if kind is CellType:
+        # Its variable may have been deleted.
+        with contextlib.suppress(ValueError):
+            return {_CONTENTS: value.cell_contents}
+        return {}
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     if objects.is_opaque(value) or isinstance(value, enum.Enum) or inspect.isroutine(value):
@@ -62,14 +76,14 @@ def _parts(value: Any, package: str) -> dict[Any, Any] | None:
 
 
 class _Extent:
-    """Tells the parts of a context object from the external objects that it refers to."""
+    """Tells the parts of a root from the external objects that it refers to."""
 
-    def __init__(self, root: Any) -> None:
+    def __init__(self, root: Any, package: str) -> None:
         self._root = root
         self._globals = {id(it) for module in _application_modules(len(sys.modules)) for it in list(module.values())}
         # The application may itself be installed.
-        is_plain = isinstance(root, (SimpleNamespace, *objects.COLLECTIONS))
-        self.package = "" if is_plain else type(root).__module__.partition(".")[0]
+        is_plain = isinstance(root, (CellType, SimpleNamespace, *objects.COLLECTIONS))
+        self.package = package if is_plain else type(root).__module__.partition(".")[0]
 
     def excludes(self, value: Any) -> bool:
         return type(value) in results.SCALARS or id(value) in self._globals or _is_service(value, self._root)
@@ -83,13 +97,13 @@ class _Extent:
         return target
 
     def _open(self, value: Any) -> dict[Any, Any]:
-        if self.excludes(value) or (parts := {} if isinstance(value, _BAGS) else _parts(value, self.package)) is None:
+        if self.excludes(value) or (parts := {} if _is_filled(value) else _parts(value, self.package)) is None:
             raise LookupError(f"a {type(value).__name__} is not a part of the context")
         return parts
 
 
-def _snapshot(root: Any) -> _Node:
-    extent = _Extent(root)
+def _snapshot(root: Any, package: str) -> _Node:
+    extent = _Extent(root, package)
     nodes: dict[int, _Node] = {}
     unopened: list[tuple[dict[Any, _Node], dict[Any, Any]]] = []
 
@@ -100,7 +114,7 @@ def _snapshot(root: Any) -> _Node:
             return _Node(value, content=copy.copy(value))
         if id(value) not in nodes:
             if (parts := _parts(value, extent.package)) is None:
-                return _Node(value)
+                return _Node(value, content=array_checksum(value))
             nodes[id(value)] = _Node(value, children := dict[Any, _Node]())
             unopened.append((children, parts))
         return nodes[id(value)]
@@ -111,6 +125,26 @@ def _snapshot(root: Any) -> _Node:
     return top
 
 
+def _shared_objects(settings: Settings) -> set[int]:
+    """The ids of the objects that the program's modules, or the closure of its function, lead to."""
+    queue = [it for module in _application_modules(len(sys.modules)) for it in list(module.values())]
+    if inspect.isfunction(function := getattr(settings.function, "__func__", settings.function)):
+        queue += [*objects.closure_of(function).values(), *list(function.__globals__.values())]
+    queue.append(getattr(settings.function, "__self__", None))
+    found: set[int] = set()
+    for value in queue:
+        if id(value) not in found and len(found) < _MAX_SHARED:
+            found.add(id(value))
+            # Another thread may be resizing it.
+            with contextlib.suppress(RuntimeError):
+                queue += [it for it in (_parts(value, settings.package) or {}).values() if type(it) not in results.SCALARS]
+    return found
+
+
+def _is_filled(value: Any) -> bool:
+    return isinstance(value, _BAGS) or array_checksum(value) is not None
+
+
 def _is_service(value: Any, root: Any = None) -> bool:
     return objects.is_client(value) and (value is not root or is_of_library(type(value)))
 
@@ -119,15 +153,15 @@ def _is_same(old: Any, new: Any) -> bool:
     return old is new or (type(old) is type(new) and type(old) in results.SCALARS and old == new)
 
 
-def _differences(before: _Node, after: _Node) -> Iterator[tuple[str, list[Any], Any]]:
-    """Yields an action, a path and a value."""
+def _differences(before: _Node, after: _Node, skipped: Collection[int] = ()) -> Iterator[tuple[str, list[Any], Any]]:
+    """Yields an action, a path and a value. `skipped` has the ids of objects to leave out."""
     queue, seen = [(before, after, list[Any]())], set()
     for old, new, path in queue:
-        if id(new.value) in seen:
+        if id(new.value) in seen or id(new.value) in skipped:
             continue
         seen.add(id(new.value))
         if old.content != new.content:
-            yield "fill", path, list(new.value)
+            yield "fill", path, list(new.value) if isinstance(new.value, _BAGS) else new.value
         if old.parts is None or new.parts is None:
             continue
         kept = [key for key, it in new.parts.items() if key in old.parts and _is_same(old.parts[key].value, it.value)]
@@ -145,33 +179,41 @@ def _differences(before: _Node, after: _Node) -> Iterator[tuple[str, list[Any], 
 
 
 class State:
-    """The context object of a run. Its user holds the run's lock."""
+    """One root. Its user holds the run's lock."""
 
-    def __init__(self, root: Any) -> None:
-        self.root = root
+    def __init__(self, root: Any, settings: Settings) -> None:
+        self.root, self._settings, self._package = root, settings, settings.package
         self._steps: set[object] = set()
         self._baseline = _Node(root)
 
     def watch(self, step: object) -> None:
         if not self._steps:
-            self._baseline = _snapshot(self.root)
+            self._baseline = _snapshot(self.root, self._package)
         self._steps.add(step)
 
     def unwatch(self, step: object) -> None:
         self._steps.discard(step)
+        if not self._steps:
+            self._baseline = _Node(self.root)
 
-    def changes(self, *, advance: bool) -> list[Change]:
-        present = _snapshot(self.root)
-        found = [self._encode(*it) for it in _differences(self._baseline, present)]
+    def changes(self, label: str, *, advance: bool) -> list[Change]:
+        """The label of a context object is empty."""
+        present = _snapshot(self.root, self._package)
+        differences = list(_differences(self._baseline, present))
+        if differences and label:
+            differences = list(_differences(self._baseline, present, _shared_objects(self._settings)))
+        found = [self._encode(label, *it) | ({"root": label} if label else {}) for it in differences]
         self._baseline = present if advance else self._baseline
         return found
 
-    def _encode(self, action: str, path: list[Any], value: Any) -> Change:
-        place = ".".join(map(str, [type(self.root).__name__, *(path[:-1] if action == "splice" else path)]))
+    def _encode(self, label: str, action: str, path: list[Any], value: Any) -> Change:
+        keys = (path[:-1] if action == "splice" else path)[isinstance(self.root, CellType) :]
+        place = ".".join(map(str, [label or type(self.root).__name__, *keys]))
         try:
             plain, metadata = results.encode([path, value], Any)
             results.decode(substitute(plain, lambda it: it), metadata, Any, (type(self.root),))
         except UndeclaredClass as error:
+            # A deployment can still declare it.
             logger.warning("a replay will not be able to restore `%s`: %s", place, error)
         except Exception:
             return {"place": place, "action": "lost"}
@@ -187,12 +229,18 @@ class State:
         return True
 
     def _apply(self, action: str, path: list[Any], value: Any) -> None:
-        target = _Extent(self.root).find(path if action == "fill" else path[:-1])
-        if isinstance(target, _BAGS) != (action == "fill") or isinstance(target, list) != (action == "splice"):
+        target = _Extent(self.root, self._package).find(path if action == "fill" else path[:-1])
+        if _is_filled(target) != (action == "fill") or isinstance(target, list) != (action == "splice"):
             raise TypeError(f"cannot {action} a {type(target).__name__}")
-        if action in ("set", "delete") and not isinstance(target, dict):
+        if action in ("set", "delete") and not isinstance(target, dict | CellType):
             _require_data_attribute(target, path[-1])
-        if action == "fill":
+        if action == "splice" and path[-1] > len(target):
+            raise IndexError("the list is shorter than it was")
+        if isinstance(target, CellType):
+            target.cell_contents = value
+        elif action == "fill" and not isinstance(target, _BAGS):
+            target[...] = value
+        elif action == "fill":
             target.clear()
             (target.update if isinstance(target, set) else target.extend)(value)
         elif action == "splice":

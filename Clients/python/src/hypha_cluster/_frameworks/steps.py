@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
-from .._durable import activity, failures
+from .._durable import activity, failures, keys
 from .._durable.arguments import Invocation
 from .._durable.history import WAITS, Record
 from .._durable.interface import Entry, Evicted
@@ -32,12 +32,19 @@ Predicate = Callable[[Exception], bool]
 #: A failed step has no value, so its changes are a part of its metadata.
 _MAX_FAILED_STATE_BYTES = 600
 _TRANSIENT_STATUSES = (408, 409, 429)
+#: With these, a provider objects to the content of a request, such as a history that exceeds the model's context.
+_CONTENT_STATUSES = (400, 413, 422)
 
 
 def is_refusal(error: BaseException) -> bool:
     """Whether a model's provider would refuse the same request again."""
     status = getattr(error, "status_code", None)
     return status in range(400, 500) and status not in _TRANSIENT_STATUSES
+
+
+def is_about_content(error: BaseException) -> bool:
+    """Whether a model's provider would also refuse a later turn that has the same messages in its history."""
+    return getattr(error, "status_code", None) in _CONTENT_STATUSES
 
 
 class Span:
@@ -89,10 +96,13 @@ class Work:
     task: BaseTask
     body: Callable[[Span], Any]
     is_async: bool = False
-    state: State | None = None
+    #: By label, the roots whose changes it records.
+    states: Mapping[str, State] = field(default_factory=dict)
     retry: Retry | None = None
     is_handled: Predicate | None = None
     is_pause: Predicate | None = None
+    #: For a tool: the name of its run, and a digest of its own name and arguments.
+    call: tuple[str, str] | None = None
 
 
 class FrameworkStep(Step):
@@ -105,7 +115,7 @@ class FrameworkStep(Step):
     def __init__(self, pending: Pending, work: Work, peers: set[FrameworkStep]) -> None:
         invocation = Invocation(self._call, (), {}, {"compare": False}, sys._getframe(), None)
         invocation.is_async = work.is_async
-        super().__init__(pending, invocation, work.retry or Retry(), None)
+        super().__init__(pending, invocation, work.retry, None)
         self._work, self._peers = work, peers
         self._description = pending.request.annotations["span"]
         #: The steps that were running beside it when it failed.
@@ -125,8 +135,11 @@ class FrameworkStep(Step):
         finally:
             self._peers.discard(self)
             self._is_working, self._siblings = False, []
-            if self._work.state is not None:
-                self._work.state.unwatch(self)
+            with self._engine.lock:
+                for state in self._work.states.values():
+                    state.unwatch(self)
+                    if (record := self._pending.record) is not None and record.has_outcome:
+                        state.unwatch(record.name)
 
     # Beginning
 
@@ -144,7 +157,7 @@ class FrameworkStep(Step):
     async def _announce(self) -> None:
         pending, request = self._pending, self._pending.request
         earlier = pending.record or self._engine.history.reset_steps.get(pending.name)
-        request.annotations, request.input = {"span": self._description}, None
+        request.annotations, request.input = present(span=self._description, alias=self._alias(earlier)), None
         if earlier is not None and "tries" in (known := earlier.metadata):
             interrupted = known.get("interrupted", 0) + (known.get("running", False) and not self._has_waited(earlier))
             request.annotations |= present(runs=known.get("runs", 1) + 1, interrupted=interrupted or None)
@@ -159,6 +172,13 @@ class FrameworkStep(Step):
         if self._engine.ending != Evicted() or self._engine.is_evicted:
             await pending.require_running()
 
+    def _alias(self, earlier: Record | None) -> str | None:
+        """A tool that has begun keeps its key. In release 0.3.0, it had no alias."""
+        if earlier is not None and earlier.metadata.keys() & {"alias", "tries"}:
+            return earlier.metadata.get("alias")
+        with self._engine.lock:
+            return self._work.call and keys.take_alias(self._engine.history, *self._work.call)
+
     def _has_waited(self, earlier: Record) -> bool:
         """Whether its last run has ended in a wait, as in a suspension."""
         with self._engine.lock:
@@ -170,9 +190,9 @@ class FrameworkStep(Step):
         # The framework may run the application's code in another task or thread.
         scope.names.is_vacant = True
         self.span = Span(self._work.task, self._pending, scope, self._failed_tries + 1)
-        if self._work.state is not None:
-            with self._engine.lock:
-                self._work.state.watch(self)
+        with self._engine.lock:
+            for state in self._work.states.values():
+                state.watch(self)
         return self._work.body(self.span)
 
     # Ending
@@ -216,7 +236,10 @@ class FrameworkStep(Step):
         return self._is_working and self._pending.activity.state is activity.State.BUSY
 
     async def _pause(self) -> None:
-        """Leaves the step open, and frees its name."""
+        """Leaves the step open, and frees its name. The step that continues it also records its changes so far."""
+        with self._engine.lock:
+            for state in self._work.states.values():
+                state.watch(self._pending.name)
         await self._pending.require_running()
         await self._pending.try_write(self._open_entry())
         self._free_name()
@@ -237,20 +260,24 @@ class FrameworkStep(Step):
                 elif sibling in self._peers and self not in sibling._siblings:
                     sibling._siblings.append(self)
 
-    # The run's context object
+    # Changes in place
 
     def _seal(self, entry: Entry) -> None:
-        state, is_completed = self._work.state, entry["status"] == "completed"
-        if state is None or entry["status"] == "open" or "has_state" in entry["metadata"]:
+        states, is_completed = self._work.states.items(), entry["status"] == "completed"
+        if entry["status"] == "open" or "has_state" in entry["metadata"]:
             return
         # Retry removes a failed step, so later changes must not build on its own.
-        if not (changes := state.changes(advance=is_completed)):
+        if not (changes := [it for label, state in states for it in state.changes(label, advance=is_completed)]):
             return
         if is_completed:
             entry["value"], entry["metadata"]["has_state"] = {"value": entry.get("value"), "state": pack(changes)}, True
         else:
             fits = is_simple_tree(changes) and len(dump(changes)) <= _MAX_FAILED_STATE_BYTES
-            entry["metadata"]["state"] = changes if fits else [{"place": changes[0]["place"][:100], "action": "lost"}]
+            changes = entry["metadata"]["state"] = (
+                changes if fits else [{"place": changes[0]["place"][:100], "action": "lost"}]
+            )
+        for place in [it["place"] for it in changes if it["action"] == "lost"][:1]:
+            self._engine.note_unstored(f"{self._pending.name} has changed `{place}`, which a replay cannot restore")
 
     async def _result(self, record: Record) -> Any:
         changes = record.metadata.get("state", [])
@@ -262,9 +289,15 @@ class FrameworkStep(Step):
         return unpack(await super()._result(record))
 
     def _restore(self, changes: list[Change]) -> None:
-        name, state = self._pending.name, self._work.state
+        def restore(change: Change) -> bool:
+            if (state := states.get(label := change.get("root", ""))) is None:
+                # A deployment has removed the run's context, or renamed a variable.
+                return not label and change["action"] != "lost"
+            return state.restore(change)
+
+        name, states = self._pending.name, self._work.states
         with self._engine.lock:
-            places = [it["place"] for it in changes if state is not None and not state.restore(it)]
+            places = [it["place"] for it in changes if not restore(it)]
         if places and not self._pending.is_accepted():
             self._engine.stop(
                 f"{name} has changed `{places[0]}`, which a replay cannot restore. Keep only plain data, dataclasses and "
@@ -273,6 +306,13 @@ class FrameworkStep(Step):
                 name,
                 "mismatch",
             )
+
+
+class Bookkeeping(FrameworkStep):
+    """A step of this package, which is safe to repeat. So it saves the commit of its beginning."""
+
+    async def _announce(self) -> None:
+        await self._pending.require_running()
 
 
 class SingleTry(FrameworkStep):

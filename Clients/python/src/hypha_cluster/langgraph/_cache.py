@@ -30,7 +30,7 @@ class _RecordedCache(BaseCache[Any]):
         async def body(_: Span) -> Any:
             return self._codec.encode([(key, list(writes)) for key, writes in (await read(keys)).items()])
 
-        return dict(self._codec.decode(await self._run.step("internal", "cache", step_body(body), key=short_digest(keys))))
+        return dict(self._codec.decode(await self._run.bookkeeping("cache", step_body(body), key=short_digest(keys))))
 
     def get(self, keys: Sequence[Any]) -> dict[Any, Any]:
         async def read(keys: Any) -> Any:

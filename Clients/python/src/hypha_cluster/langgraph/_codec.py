@@ -22,6 +22,7 @@ from langgraph.func import entrypoint
 from langgraph.types import Command, Interrupt, Overwrite, Send
 from pydantic import BaseModel
 
+from .. import _codecs
 from .._storable import UndeclaredClass, class_name, require_storable
 from ..errors import NonRetryableError
 from . import _msgpack
@@ -64,12 +65,14 @@ class Codec:
             return value
         if (kind is int and abs(value) < 2**53) or (kind is float and math.isfinite(value) and not value.is_integer()):
             return value
+        if _codecs.needs_codec(value) and kind is not float:
+            return {"$": "codec", "value": self._encode_tagged(value)}
         if kind is int or kind is float:
             return {"$": kind.__name__, "value": repr(value)}
         if kind is list:
             return [self.encode(it) for it in value]
         if kind is dict:
-            if all(type(key) is str and key[:1] != "$" for key in value):
+            if all(type(key) is str and key[:1] != "$" and not _codecs.is_odd_scalar(key) for key in value):
                 return {key: self.encode(it) for key, it in value.items()}
             return {"$": "dict", "value": [self.encode(list(it)) for it in value.items()]}
         if kind is tuple:
@@ -82,6 +85,12 @@ class Codec:
             fields = {it.name: getattr(value, it.name) for it in dataclasses.fields(value) if it.init}
             return {"$": kind.__name__, "value": self.encode(fields)}
         return self._serialize(value)
+
+    def _encode_tagged(self, value: Any) -> Any:
+        try:
+            return _codecs.encode(value)
+        except TypeError as error:
+            raise NonRetryableError(f"a value of the type {type(value).__name__} cannot be stored: {error}") from None
 
     def _encode_model(self, model: BaseModel) -> Any:
         try:
@@ -105,7 +114,7 @@ class Codec:
         except (TypeError, ValueError) as error:
             raise NonRetryableError(
                 f"a value of the type {type(value).__name__} cannot be stored: {error}. Keep plain data, dataclasses and "
-                "Pydantic models in a graph's state, and pass other objects in context="
+                "Pydantic models in a graph's state, call register_codec for its class, or pass it in context="
             ) from None
         return {"$": "serde", "format": format, "value": base64.b64encode(data).decode()}
 
@@ -123,6 +132,8 @@ class Codec:
             return plain
         if (tag := plain.get("$")) is None:
             return {key: self._decode(it) if type(it) in _CONTAINERS else it for key, it in plain.items()}
+        if tag == "codec":
+            return _codecs.decode(plain["value"], stored_class)
         value = self._decode(plain["value"])
         match tag:
             case "message":

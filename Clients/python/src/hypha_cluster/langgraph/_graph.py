@@ -13,7 +13,7 @@ from langchain_core.runnables.config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.constants import CONFIG_KEY_CHECKPOINTER, START
-from langgraph.errors import NodeCancelledError
+from langgraph.errors import GraphRecursionError, NodeCancelledError, NodeTimeoutError
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -21,20 +21,22 @@ from langgraph.types import Command
 
 from .._durable.retry import Retry
 from .._durable.signals import running_loop
-from .._frameworks import AgentRun, check_options, drive
+from .._frameworks import AgentRun, check_options, drive, framework_endings
 from .._task import current_task
 from .._values import Duration
 from ..errors import Cancelled, StepFailed
 from ._cache import with_recorded_cache
 from ._checkpointer import Checkpointer
 from ._classes import declare_schemas
-from ._internals import INTERRUPT, copy_tool_node, intercept_tools, is_inside_graph
+from ._internals import INTERRUPT, copy_tool_node, intercept_tools, is_inside_graph, is_prebuilt, unwrapped
 from ._messages import with_completions, with_message_ids
 from ._steps import PLACE, Node, Place, Subgraph, arun_tool, run_tool, with_checkpoints
 from ._turn import Options, Turn
 
 G = TypeVar("G", bound=Pregel[Any, Any, Any, Any])
 _STOPS = Exception, GeneratorExit, Cancelled, asyncio.CancelledError
+
+framework_endings += [GraphRecursionError, NodeTimeoutError]
 
 
 def durable(
@@ -56,7 +58,7 @@ def durable(
         interrupts: With `inbox`, a call waits for the answers. With `return`, its caller passes `Command(resume=…)`.
         approvers: The agents that may decide the requests of `HumanInTheLoopMiddleware`.
         approval_timeout: After it, an approval is rejected, and a question raises `TimeoutError`.
-        retry: For nodes without a retry policy or an error handler; `Retry()` by default.
+        retry: For nodes without a retry policy or an error handler; one try by default.
     """
     if not isinstance(graph, Pregel):
         raise TypeError(f"graph: expected a compiled graph such as builder.compile(), found {type(graph).__name__}")
@@ -105,10 +107,7 @@ def _with_tool_steps(runnable: Any) -> Any:
 def _add_tool_steps(graph: Any) -> None:
     """For a graph that LangGraph has found in the code of a node. That code would not call a copy."""
     for node in getattr(graph, "nodes", {}).values():
-        runnable = node.bound
-        while (inner := getattr(runnable, "bound", None) or getattr(runnable, "runnable", None)) is not None:
-            runnable = inner
-        if isinstance(runnable, ToolNode):
+        if isinstance(runnable := unwrapped(node.bound), ToolNode):
             intercept_tools(runnable, run_tool, arun_tool)
         for subgraph in node.subgraphs:
             _add_tool_steps(subgraph)
@@ -142,8 +141,7 @@ def _wrap_routers(graph: Any) -> None:
         writers = graph.nodes[start].writers
         del writers[len(writers) - len(branches) :]
         for name, branch in branches.items():
-            module = getattr(getattr(branch.path, "func", None), "__module__", None) or ""
-            if not module.startswith(("langgraph.", "langchain.")):
+            if not is_prebuilt(branch.path):
                 branch = branch._replace(path=Node(branch.path, f"{start}.{name}", {}, "internal"))
             graph.attach_branch(start, name, branch)
 
@@ -233,7 +231,7 @@ class _Call:
         if self._is_root and isinstance(error, GeneratorExit):
             await self._turn.save_early()
         elif self._is_root:
-            await self._turn.save_failure()
+            await self._turn.save_failure(error)
         if isinstance(error, NodeCancelledError) and isinstance(error.__cause__, Cancelled):
             raise error.__cause__ from None
         if isinstance(error, StepFailed):

@@ -19,6 +19,7 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import patch_config
 from langgraph.prebuilt import ToolNode
 from langgraph.prebuilt.tool_node import ToolCallRequest
+from langgraph.types import interrupt
 
 INTERRUPT = "__interrupt__"
 _RUNTIME, _SCRATCHPAD, _CALL, _RESUMING = "__pregel_runtime", "__pregel_scratchpad", "__pregel_call", "__pregel_resuming"
@@ -54,6 +55,7 @@ def verify() -> None:
         for it in ("resume", "get_null_resume", "interrupt_counter", "call_counter", "subgraph_counter")
         if it not in fields
     ]
+    changed += [] if "value" in inspect.signature(interrupt).parameters else ["interrupt"]
     changed += [] if _MESSAGE_STREAM else ["StreamMessagesHandler"]
     changed += [] if chunks_to_events else ["chunks_to_events"]
     changed += [f"BaseChatModel.{it}" for it in _MODEL_METHODS if not hasattr(BaseChatModel, it)]
@@ -66,7 +68,7 @@ def verify() -> None:
         raise RuntimeError(
             f"hypha_cluster.langgraph does not support langgraph {importlib.metadata.version('langgraph')}, "
             f"which has changed {', '.join(changed)}; upgrade hypha-cluster, "
-            "or install langgraph 1.3 and langgraph-prebuilt 1.2"
+            "or install the versions that hypha-cluster[langgraph] names"
         )
 
 
@@ -177,12 +179,16 @@ def with_chosen_answers(
     )
 
 
-def with_interrupt_counter(config: RunnableConfig, count: Callable[[], int]) -> RunnableConfig:
-    return _with_scratchpad(config, interrupt_counter=count)
+def with_answers(config: RunnableConfig, find: Callable[[Any], list[Any]]) -> RunnableConfig:
+    """`find` receives the value of each `interrupt` call, and returns a list with its answer, or an empty one."""
+    answers: list[Any] = []
 
+    def index() -> int:
+        number = len(answers)
+        answers.extend(find(sys._getframe(1).f_locals["value"]))
+        return number
 
-def with_answers(config: RunnableConfig, answers: list[Any]) -> RunnableConfig:
-    return _with_scratchpad(config, resume=answers)
+    return _with_scratchpad(config, interrupt_counter=index, resume=answers)
 
 
 def with_subgraphs_from(config: RunnableConfig, number: int) -> RunnableConfig:
@@ -196,7 +202,20 @@ def rewound(config: RunnableConfig) -> RunnableConfig:
     return patch_config(config, configurable={_RESUMING: True})
 
 
-# Tools
+# Nodes and tools
+
+
+def unwrapped(runnable: Any) -> Any:
+    """The runnable inside wrappers such as `with_fallbacks`."""
+    while (inner := getattr(runnable, "bound", None) or getattr(runnable, "runnable", None)) is not None:
+        runnable = inner
+    return runnable
+
+
+def is_prebuilt(runnable: Any) -> bool:
+    """Whether it runs a function of the framework, and not one of the application."""
+    function = getattr(runnable, "func", None) or getattr(runnable, "afunc", None)
+    return (getattr(function, "__module__", None) or "").startswith(("langgraph.", "langchain."))
 
 
 def is_one_tool_call(input: Any) -> bool:

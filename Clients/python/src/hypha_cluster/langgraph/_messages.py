@@ -47,8 +47,11 @@ def with_completions(input: Any, channels: Mapping[str, Any], completion: Callab
     return completed
 
 
-def with_message_ids(update: Any, channels: Mapping[str, Any], seed: str) -> Any:
-    """Returns a copy of a graph's input or a node's result. The ids depend only on the seed."""
+def with_message_ids(update: Any, channels: Mapping[str, Any], seed: str, in_place: bool = False) -> Any:
+    """Returns a copy of a graph's input or a node's result. The ids depend only on the seed.
+
+    With `in_place`, the given messages get their ids too, as in LangGraph. A node may have added one to its input as well.
+    """
     ids = (str(uuid.uuid5(uuid.NAMESPACE_OID, f"{seed}/{number}")) for number in itertools.count())
 
     def identify(value: Any, converts: bool) -> Any:
@@ -60,7 +63,10 @@ def with_message_ids(update: Any, channels: Mapping[str, Any], seed: str) -> Any
             return value | {"id": next(ids)}
         if converts and isinstance(value, str | tuple):
             value = convert_to_messages([value])[0]
-        return value.model_copy(update={"id": next(ids)}) if isinstance(value, BaseMessage) and not value.id else value
+        if isinstance(value, BaseMessage) and not value.id:
+            value = value if in_place else value.model_copy()
+            value.id = next(ids)
+        return value
 
     def visit(value: Any) -> Any:
         if isinstance(value, Command):

@@ -1,12 +1,14 @@
 """Makes the calls of any LangChain chat model steps. A callback handler opens and finishes them, and forwards streamed text.
 
-A blocking call on an event loop cannot wait for the journal, so it is recorded at the end of its node or tool.
+A blocking call on an event loop cannot wait for the journal, so it is recorded at the end of its node or tool. When that
+runs again, the call takes its response from the journal without being an operation.
 """
 
 from __future__ import annotations
 
 import contextvars
 import enum
+import itertools
 import json
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -25,7 +27,7 @@ from .._durable.signals import current_owner, running_loop
 from .._frameworks import AgentRun, OpenStep, Span, drive
 from ._codec import Codec, short_digest
 from ._internals import streams_messages
-from ._responses import intercept_requests, started_calls
+from ._responses import blocking_calls, intercept_requests, started_calls
 
 _ROLES = {"human": "user", "ai": "assistant", "AIMessageChunk": "assistant"}
 
@@ -66,6 +68,10 @@ class _Call:
     state: _State = _State.STARTED
     step: OpenStep | None = None
     outcome: Sequence[Generation] | BaseException = ()
+    #: The encoded response that an earlier run has recorded.
+    recorded: Any = None
+    #: The key of its step, if that has to begin after the call.
+    key: str | None = None
 
     @property
     def open_step(self) -> OpenStep | None:
@@ -73,13 +79,14 @@ class _Call:
 
     async def open(self, key: str | None) -> OpenStep:
         self.step = await self.owner.run.open_step("model", "model", key=key, model=self.metadata.get("ls_model_name"))
+        self.recorded = self.step.value
         return self.step
 
     def replay(self) -> Any:
-        if self.state is not _State.STARTED or self.step is None or not self.step.is_replayed:
+        if self.state is not _State.STARTED or self.recorded is None:
             return None
-        self.state, self.outcome = _State.REPLAYED, self.owner.codec.decode(self.step.value)
-        return self.owner.codec.decode(self.step.value)
+        self.state, self.outcome = _State.REPLAYED, self.owner.codec.decode(self.recorded)
+        return self.owner.codec.decode(self.recorded)
 
     async def finish(self, generations: Sequence[Generation]) -> None:
         if self.state is _State.STARTED:
@@ -89,7 +96,7 @@ class _Call:
     async def record(self) -> None:
         """A request that has ignored its recorded response gets another step, because it has used tokens."""
         self.state = _State.RECORDED
-        step = self.open_step or await self.open(self.id.hex[-12:])
+        step = self.open_step or await self.open(self.key or self.id.hex[-12:])
         if isinstance(self.outcome, BaseException):
             await step.fail(self.outcome)
             return
@@ -148,6 +155,7 @@ class ModelCalls(BaseCallbackHandler):
         )
         self._owner, self._scope = current_owner(), current_scope.get()
         self._calls: dict[UUID, _Call] = {}
+        self._blocking_numbers = itertools.count(1)
         #: Encoded, and including those of the steps inside.
         self.streamed_responses: list[Any] = []
 
@@ -157,12 +165,21 @@ class ModelCalls(BaseCallbackHandler):
         call = _Call(self, run_id, messages[0], given.get("tags") or [], metadata, self._scope.frame.gateway_calls)
         self._calls[run_id] = call
         if not can_wait:
+            self._begin_blocking(call)
             return
         if is_batch or current_owner() is not self._owner or metadata.get("langgraph_checkpoint_ns") != self._namespace:
             # Such calls may begin in another order the next time.
             key = short_digest([[_readable(it) for it in messages[0]], given.get("invocation_params")])
         started_calls.set([*started_calls.get(), call][-given.get("batch_size", 1) :])
         if (await call.open(key)).is_replayed or is_batch:
+            intercept_requests()
+
+    def _begin_blocking(self, call: _Call) -> None:
+        key = f"blocking.{next(self._blocking_numbers)}"
+        if (recorded := self.run.recorded(self._scope, "model", key)) is None:
+            call.key = key
+        else:
+            call.recorded, blocking_calls[call.id] = recorded, call
             intercept_requests()
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, **given: Any) -> None:

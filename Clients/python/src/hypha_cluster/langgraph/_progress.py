@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from .._durable.history import Record, lineage
+from .._durable.keys import key_of
 from .._durable.scope import Scope
-from .._durable.steps import unique_name
 
 
 def _is_tool(record: Record) -> bool:
@@ -39,7 +39,7 @@ def export_progress(scope: Scope, node: str, turn: str) -> list[Any]:
             elif record.name in history.adopted_keys:
                 items.append(item | {"key": history.adopted_keys[record.name]})
             elif record.entry["kind"] == "step" and record.name not in undone:
-                items.append(item | {"key": unique_name(scope, record.name), "turn": turn})
+                items.append(item | {"key": key_of(scope.engine, record.name), "turn": turn})
     # Successive exports share the storage of their common beginning.
     return sorted((it for it in items if it["name"] or "key" in it), key=lambda it: "key" in it)
 

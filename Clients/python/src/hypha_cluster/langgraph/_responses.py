@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextvars
 import functools
 import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Protocol
 from uuid import UUID
@@ -34,9 +35,13 @@ class Call(Protocol):
 
 #: The call that has started last in this context. A batch has several.
 started_calls: contextvars.ContextVar[Sequence[Call]] = contextvars.ContextVar("hypha_cluster.started", default=())
+#: The blocking calls on an event loop that have a recorded response. Their callbacks run in another context.
+blocking_calls: weakref.WeakValueDictionary[UUID, Call] = weakref.WeakValueDictionary()
 
 
 def _call_of(manager: Any) -> Call | None:
+    if manager and (call := blocking_calls.pop(manager.run_id, None)) is not None:
+        return call
     return next((it for it in started_calls.get() if manager and it.id == manager.run_id), None)
 
 

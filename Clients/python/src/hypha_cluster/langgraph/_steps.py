@@ -1,8 +1,8 @@
 """Runs nodes, routers, tools and the tasks of the functional API as steps.
 
-Only a node is tried again. An error that a `ToolNode` handles is its tool's recorded result. Other exceptions of tools and
-tasks reach middleware and the calling code unchanged. The node's next try replays the finished ones and repeats the others.
-The middleware around a tool is a step too, which records the errors that it handles.
+Only a node can be tried again. An error that a `ToolNode` handles is its tool's recorded result. Other exceptions of tools
+and tasks reach middleware and the calling code unchanged. The node's next try replays the finished ones and repeats the
+others. The middleware around a tool is a step too, which records the errors that it handles.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import patch_config, var_child_runnable_config
 from langgraph.config import get_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, GraphRecursionError, ParentCommand, is_invalid_resume
-from langgraph.prebuilt.tool_node import ToolCallRequest
+from langgraph.prebuilt.tool_node import ToolCallRequest, ToolNode
 from langgraph.types import Command, RetryPolicy
 
+from .._durable.results import SCALARS, fields_of
 from .._durable.scope import current_scope
 from .._durable.signals import running_loop
 from .._durable.spans import SpanType
@@ -44,6 +45,9 @@ from ._models import ModelCalls, current_calls, stream_responses
 from ._turn import Turn
 
 PLACE = "__hypha_place"
+
+#: How often one `interrupt` call may ask, if its question keeps changing.
+_MAX_QUESTIONS = 3
 
 Work = Callable[[RunnableConfig], Awaitable[Any]]
 
@@ -102,10 +106,12 @@ class _Try:
         # A node's code need not be deterministic, so its next try may skip any operation.
         self.scope.names.is_optional = True
         self._namespace, self._runtime = config["configurable"].get("checkpoint_ns"), _internals.runtime_of(config)
-        #: The steps inside it track the context separately, because its own record has to include their changes.
-        self.state = None if self._runtime.context is None else State(self._runtime.context)
+        #: The steps inside it have their own baselines, because its record has to include their changes.
+        self._states: dict[int, State] = {}
         self._events: list[Any] = []
         self._interrupts = 0
+        #: The id of the latest `interrupt` call's question.
+        self._question = ""
         self._asker = self.scope.names.path.split("/")[-2] if is_tool else ""
         if not self._turn.uses_inbox:
             answers = self._answers = self._turn.answers_of(config)
@@ -113,9 +119,7 @@ class _Try:
                 config, lambda: answers.index(self._asker, self._count_interrupt()), answers.keep
             )
         else:
-            config = _internals.with_interrupt_counter(config, self._count_interrupt)
-            ids = itertools.takewhile(self._turn.answers.__contains__, map(self._interrupt_id, itertools.count()))
-            config = _internals.with_answers(config, [self._turn.answers[it] for it in ids])
+            config = _internals.with_answers(config, self._find_answer)
         if not is_tool:
             config = _internals.with_task_wrapper(config, _task_as_step)
         self.config = _internals.with_stream_writer(config, self._write)
@@ -125,8 +129,26 @@ class _Try:
         self._interrupts += 1
         return self._interrupts - 1
 
-    def _interrupt_id(self, index: int) -> str:
-        return hashlib.sha256(f"{self.scope.names.path}{index}".encode()).hexdigest()[:32]
+    def _find_answer(self, question: Any) -> list[Any]:
+        """An answer counts only for the question that the person has seen. A changed one gets another id."""
+        turn, place = self._turn, f"{self.scope.names.path}{self._count_interrupt()}"
+        # The asked questions have been through storage, which turns a subclass of `str` into a text, for example.
+        stored = turn.codec.encode(turn.codec.decode(turn.codec.encode(question)))
+        for changes in range(_MAX_QUESTIONS):
+            id = self._question = hashlib.sha256(f"{place}{'+' * changes}".encode()).hexdigest()[:32]
+            if id not in turn.answers:
+                return []
+            if turn.codec.encode(turn.questions[id].value) == stored:
+                return [turn.answers[id]]
+        raise NonRetryableError(
+            f"{self.scope.names.path[:-1]} has passed another value to interrupt() after each of {_MAX_QUESTIONS} answers, "
+            "so none applies; compute that value in a step, a @task or an earlier node"
+        )
+
+    def states(self, code: Any) -> dict[str, State]:
+        """The roots for a step inside it."""
+        run = self.place.run
+        return run.states(present(**{"": self._runtime.context}) | run.variables(code), self._states)
 
     def _write(self, event: Any) -> None:
         with contextlib.suppress(NonRetryableError):
@@ -177,7 +199,7 @@ class _Try:
             if isinstance(error, GraphInterrupt):
                 self._answers.questions += [(it, self._asker) for it in error.args[0]]
             return
-        id = self._interrupt_id(self._interrupts - 1)
+        id = self._question
         if isinstance(error, GraphInterrupt) and id not in self._turn.answers:
             error.args = (tuple(dataclasses.replace(it, id=id) for it in error.args[0]),)
         elif is_invalid_resume(error):
@@ -231,13 +253,24 @@ class Node(Runnable[Any, Any]):
             return await self.inner.ainvoke(input, config, **kwargs)
         return await self._run(place, input, config, lambda it: self.inner.ainvoke(input, it, **kwargs))
 
+    def _variables(self, run: AgentRun, input: Any) -> dict[str, Any]:
+        """Later nodes see the changes that one makes in the values of its input. The frameworks' own nodes make none."""
+        inner = _internals.unwrapped(self.inner)
+        variables = run.variables(inner, *(inner.tools_by_name.values() if isinstance(inner, ToolNode) else ()))
+        if _internals.is_prebuilt(inner):
+            return variables
+        values = input if isinstance(input, dict) else fields_of(input) or {"__root__": input}
+        return variables | {f"state.{key}": it for key, it in values.items() if type(it) not in SCALARS}
+
     async def _run(self, place: Place, input: Any, config: RunnableConfig, work: Work) -> Any:
         turn, runtime, (position, index) = place.turn, _internals.runtime_of(config), _position(config)
         identity, has_run = f"{place.run.name}/{self.label}:{place.prefix or ''}{position}", False
         if place.prefix is None and turn.context is None and runtime.context is not None:
             turn.context = runtime.context
             place.run.watch(turn.context)
+        key = index if place.prefix is None else place.prefix + position
         if identity in turn.paused:
+            place.run.skip_paused(self.label, key)
             raise GraphInterrupt(turn.codec.decode(turn.paused[identity]))
         if identity in place.failures:
             raise place.failures[identity]
@@ -245,7 +278,9 @@ class Node(Runnable[Any, Any]):
 
         async def identified(config: RunnableConfig) -> Any:
             result = await work(config)
-            return with_message_ids(result, self.channels, secrets.token_hex(8)) if self.span_type == "node" else result
+            if self.span_type != "node":
+                return result
+            return with_message_ids(result, self.channels, secrets.token_hex(8), in_place=True)
 
         async def body(span: Span) -> Any:
             nonlocal has_run
@@ -267,15 +302,16 @@ class Node(Runnable[Any, Any]):
                 self.span_type,
                 self.label,
                 step_body(body),
-                key=index if place.prefix is None else place.prefix + position,
-                state=runtime.context,
+                key=key,
+                context=runtime.context,
+                variables=self._variables(place.run, input),
                 retry=turn.options.retry,
                 is_pause=is_pause,
                 is_handled=is_final,
             )
             # The nodes of a graph that a node calls are a part of that node's progress.
-            is_own, key = place.run is turn.run, f"{self.label}:{index}"
-            value = await (turn.run_node(step, _internals.checkpoint_of(config), key) if is_own else step)
+            is_own, node = place.run is turn.run, f"{self.label}:{index}"
+            value = await (turn.run_node(step, _internals.checkpoint_of(config), node) if is_own else step)
         except GraphInterrupt as error:
             if place.run is turn.run:
                 turn.paused[identity] = turn.codec.encode(error.args[0])
@@ -323,8 +359,9 @@ class Subgraph(Runnable[Any, Any]):
 
 
 async def _inner_step(
-    outer: _Try, type: SpanType, name: str, key: str, arguments: Any, config: RunnableConfig, work: Work
+    outer: _Try, type: SpanType, name: str, key: str, arguments: Any, config: RunnableConfig, work: Work, code: Any
 ) -> Any:
+    """`work` runs `code`, which is a tool or the function of a task."""
     has_run = False
 
     async def body(span: Span) -> Any:
@@ -340,10 +377,10 @@ async def _inner_step(
         step_body(body),
         key=key,
         arguments=arguments,
-        state=outer.state,
+        states=outer.states(code),
         is_pause=lambda error: isinstance(error, GraphBubbleUp),
     )
-    if has_run and type == "tool":
+    if type == "tool":
         await outer.place.turn.save_progress()
     return _result(value, outer.place.turn, config, not has_run)
 
@@ -367,7 +404,7 @@ async def arun_tool(type: SpanType, request: ToolCallRequest, config: RunnableCo
     if not (is_direct and outer.has_one_tool_call):
         # A replayed tool starts no subgraph, so a shared count would give its checkpoints to the next tool.
         config = _internals.with_subgraphs_from(config, int(short_digest([name, key]), 16))
-    return await _inner_step(outer, type, name, key, arguments, config, work)
+    return await _inner_step(outer, type, name, key, arguments, config, work, request.tool)
 
 
 def _task_as_step(function: Any) -> Any:
@@ -379,10 +416,11 @@ def _task_as_step(function: Any) -> Any:
 
     @functools.wraps(function)
     async def run_async(*args: Any, **kwargs: Any) -> Any:
-        return await _inner_step(outer, "node", name, key, None, get_config(), lambda _: function(*args, **kwargs))
+        return await _inner_step(outer, "node", name, key, None, get_config(), lambda _: function(*args, **kwargs), function)
 
     @functools.wraps(function)
     def run(*args: Any, **kwargs: Any) -> Any:
-        return drive(_inner_step(outer, "node", name, key, None, get_config(), _plain(lambda _: function(*args, **kwargs))))
+        work = _plain(lambda _: function(*args, **kwargs))
+        return drive(_inner_step(outer, "node", name, key, None, get_config(), work, function))
 
     return run_async if inspect.iscoroutinefunction(function) else run

@@ -14,6 +14,7 @@ not steps, which would count as cleanup and prevent a retry. A replay never read
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import secrets
 import weakref
@@ -28,7 +29,7 @@ from .._durable.history import Record
 from .._durable.operation import Operation
 from .._durable.retry import Retry
 from .._durable.scope import current_scope
-from .._frameworks import AgentRun, Span, rejection_reason, unpack
+from .._frameworks import AgentRun, Span, is_about_content, rejection_reason, unpack
 from .._task import current_task
 from .._values import Duration, present
 from ..errors import HyphaError, NonRetryableError
@@ -126,7 +127,7 @@ class Turn:
             return await request(self._thread.snapshot()) if self._thread else None
 
         await self._save_earlier_calls()
-        self._snapshot = await self.run.step("internal", "state", step_body(snapshot))
+        self._snapshot = await self.run.bookkeeping("state", step_body(snapshot))
         await self._load()
 
     async def _load(self) -> None:
@@ -169,7 +170,7 @@ class Turn:
             records = sorted(self._engine.history.records.values(), key=lambda it: not it.is_adopted)
             return [it for it in records if it.status == "completed" and it.name.startswith(f"{self.run.name}/")]
 
-    def _note_results(self) -> list[Any]:
+    def _note_results(self) -> None:
         """They come from the journal, because a replay does not enter a node that has failed."""
         tools = [it for it in self._finished_steps() if it.metadata.get("span", {}).get("type") == "tool"]
         results = [found for it in tools for found in unpack(tool_results(it.entry.get("value"))[-1:])]
@@ -180,7 +181,6 @@ class Turn:
         with self._engine.lock:
             for name, (address, key) in self._unfinished.copy().items():
                 self.tables.put_progress(address, key, export_progress(self._scope, name, self.seed))
-        return results
 
     async def _append(self, idempotency_key: str | None = None) -> None:
         assert self._thread is not None
@@ -198,17 +198,28 @@ class Turn:
 
     async def save_progress(self) -> None:
         """No code runs after a forced cancellation or the loss of the last attempt's worker."""
-        if self._thread is not None and self._progress_entries < _MAX_PROGRESS_ENTRIES:
+        if self._thread is not None and self._engine.settings.runs_steps and self._progress_entries < _MAX_PROGRESS_ENTRIES:
             self._progress_entries += 1
             self._note_results()
             await self._try_append()
 
-    async def save_failure(self) -> None:
+    async def _withdraw_results(self, thread: Thread) -> None:
+        """Removes the results of the latest tools from the stored progress. The next turn then finds calls without one."""
+        stored = await thread.load(self.codec, await thread.snapshot(), [])
+        if stored.stopped({"configurable": {}}) is not None:
+            stored.put_results([])
+            await thread.save(stored, None)
+
+    async def save_failure(self, error: BaseException) -> None:
         if self._thread is None or self._engine.ending is not None or self._engine.is_evicted:
             return
         key = short_digest([self.seed, [(it.name, it.position) for it in self._finished_steps()]])
-        # A model would refuse all later turns too, if such an input stayed in the thread.
-        is_refused = not self._note_results() and bool(self.refusals)
+        self._note_results()
+        # A model would refuse all later turns too, if these messages stayed in the thread.
+        is_refused = any(map(is_about_content, (*self.refusals, error)))
+        if is_refused and self._engine.settings.runs_steps:
+            with contextlib.suppress(HyphaError, NonRetryableError):
+                await request(self._withdraw_results(self._thread))
         if is_refused or not self._engine.settings.runs_steps or not await self._try_append(key):
             _unsaved.setdefault(self._engine, {})[self.thread_id] = self.tables, key
 
@@ -233,7 +244,7 @@ class Turn:
 
         if thread is None and not tables.interrupts:
             return {}
-        saved: dict[str, Any] = await self.run.step("internal", "checkpoint", step_body(store))
+        saved: dict[str, Any] = await self.run.bookkeeping("checkpoint", step_body(store))
         if thread is not None:
             self._saved_passes.append(saved["pass"])
         self._rows += saved.get("rows", tables.added)

@@ -75,7 +75,8 @@ def _durable_handoff(given: Any) -> Any:
             key=recorder.turn,
             to=target.name,
             arguments=parsed(arguments),
-            state=recorder.context,
+            context=recorder.context,
+            variables=recorder.run.variables(original.on_invoke_handoff),
             is_handled=lambda error: original.failure_error_function is not None or isinstance(error, ModelBehaviorError),
         )
         if name != target.name:

@@ -27,7 +27,8 @@ def durable_guardrail(guardrail: Any, key: str) -> Any:
         if (recorder := current.get()) is None:
             return await resolved(guardrail.guardrail_function(*arguments))
         full_key = f"{recorder.key(arguments[0].context.tool_call_id)}.{key}" if is_of_tool else key
-        info, notes = await recorder.callback("guardrail", name, functools.partial(check, arguments), key=full_key)
+        body = functools.partial(check, arguments)
+        info, notes = await recorder.callback("guardrail", name, body, guardrail.guardrail_function, key=full_key)
         return (ToolGuardrailFunctionOutput if is_of_tool else GuardrailFunctionOutput)(info, notes["verdict"])
 
     wrapper = copy.copy(guardrail)

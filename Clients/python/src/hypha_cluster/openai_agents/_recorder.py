@@ -78,9 +78,14 @@ class Recorder:
         return await self.run.step(type, name, perform, agent=self.agent, retry=self.retry, **options)
 
     async def callback(
-        self, type: SpanType, name: str, body: Callable[[Span], Awaitable[tuple[Any, dict[str, Any]]]], **options: Any
+        self,
+        type: SpanType,
+        name: str,
+        body: Callable[[Span], Awaitable[tuple[Any, dict[str, Any]]]],
+        code: Callable[..., Any],
+        **options: Any,
     ) -> tuple[Any, dict[str, Any]]:
-        """Records code of the application. `body` returns an object of any class, and plain notes about it."""
+        """Records `code` of the application. `body` runs it, and returns an object of any class and plain notes about it."""
         fresh: list[Any] = []
 
         async def perform(span: Span) -> Any:
@@ -88,7 +93,7 @@ class Recorder:
             fresh.append(value)
             return _encode(value) | notes
 
-        record = await self.step(type, name, perform, state=self.context, **options)
+        record = await self.step(type, name, perform, context=self.context, variables=self.run.variables(code), **options)
         return fresh[-1] if fresh else _decode(record, name), record
 
 
@@ -105,7 +110,8 @@ def recorded(
             return await resolved(function(*args, **kwargs)), {}
 
         call_id, arguments = describe(*args, **kwargs)
-        return (await recorder.callback(type, name, body, key=recorder.key(call_id), arguments=arguments, **options))[0]
+        key = recorder.key(call_id)
+        return (await recorder.callback(type, name, body, function, key=key, arguments=arguments, **options))[0]
 
     return wrapper
 

@@ -15,7 +15,7 @@ from typing_extensions import Unpack
 
 from .._durable.retry import Retry
 from .._durable.signals import running_loop
-from .._frameworks import AgentRun, check_options, rejection_reason, run_async
+from .._frameworks import AgentRun, check_options, framework_endings, rejection_reason, run_async
 from .._values import Duration, to_plain
 from ._agent import durable_config, require_durable
 from ._recorder import Recorder, recording
@@ -26,6 +26,14 @@ Input = str | list[agents.TResponseInputItem] | RunState[Any]
 
 #: They name a history that the provider stores.
 _HISTORY_OPTIONS = ("previous_response_id", "conversation_id")
+
+# `UserError` is missing, because it reports a bug.
+framework_endings += [
+    *(agents.MaxTurnsExceeded, agents.ModelBehaviorError, agents.ModelRefusalError),
+    *(agents.ModelTimeoutError, agents.ToolTimeoutError),
+    *(agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered),
+    *(agents.ToolInputGuardrailTripwireTriggered, agents.ToolOutputGuardrailTripwireTriggered),
+]
 
 
 class Options(RunOptions[Any], total=False):
@@ -209,7 +217,8 @@ class Runner(agents.Runner):
     Its methods have three more options:
 
     Args:
-        retry: For a model call, tool, handoff or guardrail whose exception would end the run. The default is `Retry()`.
+        retry: For a model call, tool, handoff or guardrail whose exception would end the run. By default a model call has
+            `Retry()`, and the others have one try.
         approvers: The only agents that can approve the run's tools.
         approval_timeout: The time after which an unanswered approval counts as rejected.
     """

@@ -11,20 +11,26 @@ from typing import Any
 
 from agents import SessionABC, SessionSettings, TResponseInputItem
 
+from .. import _codecs
 from .._client import AsyncClient
 from .._durable.scope import current_step
 from .._durable.steps import idempotency_key
-from .._frameworks import AgentRun, Change, History, Span, Turn
+from .._frameworks import AgentRun, Change, History, Span, Turn, is_about_content
 from .._sync import Client
 from .._task import current_task
-from .._values import present, random_id, substitute, to_plain
-from ..errors import Cancelled
+from .._values import present, random_id, substitute
+from ..errors import Cancelled, StepFailed
 from ._recorder import Recorder, current, resolved
 
 
 def _latest(items: list[Any], limit: int | None) -> Any:
     """A copy, because the log's entries are shared. As in the SDK's sessions, a negative limit means none."""
     return substitute(items if limit is None or limit < 0 else items[max(0, len(items) - limit) :], lambda it: it)
+
+
+def _plain(value: Any) -> Any:
+    """Like `to_plain`, but it keeps the numbers and texts that `pack` escapes."""
+    return _codecs.decode(_codecs.escape(value))
 
 
 class HyphaSession(SessionABC):
@@ -68,7 +74,7 @@ class HyphaSession(SessionABC):
         # Inside a run, the turn belongs to that.
         if needs_turn := is_write and current.get() is None and current_step() is None:
             await run.begin_turn(log)
-        result = await run.step("internal", name, body)
+        result = await run.bookkeeping(name, body)
         if needs_turn:
             await log.end_turn()
         return result
@@ -84,7 +90,7 @@ class HyphaSession(SessionABC):
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         if items:
-            await self._perform("add_items", lambda log, id: log.change({"items": to_plain(items)}, id))
+            await self._perform("add_items", lambda log, id: log.change({"items": _plain(items)}, id))
 
     async def pop_item(self) -> TResponseInputItem | None:
         async def pop(log: History, id: str | None) -> Any:
@@ -103,24 +109,15 @@ class _Turn:
     turn: Turn
 
     async def begin(self, run: AgentRun, history: History) -> _Turn:
-        self.turn, self._items = await Turn.begin(run, history, self._snapshot)
+        self.turn, self._items = await Turn.begin(run, history)
         self._inherited = self._kept = len(self._items)
-        #: By call id, provisional items. The SDK adds the real ones only after all tools of a response have ended.
-        self._calls: dict[str, list[Any]] = {}
         return self
 
     def get_items(self, limit: int | None = None) -> Any:
         return _latest(self._items, limit)
 
     def add_items(self, items: list[Any]) -> None:
-        self._items += (added := to_plain(items))
-        if outputs := [it for it in added if str(it.get("type")).endswith("_output")]:
-            for output in outputs:
-                self._calls.pop(output.get("call_id"), None)
-            self.turn.draft_soon()
-
-    def draft_call(self, call: dict[str, Any], output: str) -> None:
-        self._calls[call["call_id"]] = [call, {"type": "function_call_output", "call_id": call["call_id"], "output": output}]
+        self._items += _plain(items)
 
     def pop_item(self) -> Any:
         item = self._items.pop() if self._items else None
@@ -133,14 +130,6 @@ class _Turn:
     def change(self) -> Change:
         return present(removed=self._inherited - self._kept or None, items=self._items[self._kept :])
 
-    def _snapshot(self) -> Change:
-        change = self.change()
-        # The SDK adds a call before its approval.
-        latest = {it.get("call_id"): it.get("type") for it in change["items"]}
-        for id, (call, output) in self._calls.items():
-            change["items"] += [output] if latest.get(id) == "function_call" else [call, output]
-        return change
-
 
 @contextlib.asynccontextmanager
 async def saving_sessions(recorder: Recorder) -> AsyncIterator[None]:
@@ -148,9 +137,10 @@ async def saving_sessions(recorder: Recorder) -> AsyncIterator[None]:
         yield
         for view in recorder.sessions.values():
             await view.turn.finish(view.change())
-    except (Exception, Cancelled, asyncio.CancelledError):
+    except (Exception, Cancelled, asyncio.CancelledError) as error:
+        is_of_model = isinstance(error, StepFailed) and error.step.rpartition("/")[2].startswith("model#")
         for view in recorder.sessions.values():
-            await view.turn.interrupt()
+            await view.turn.interrupt({} if is_of_model and is_about_content(error) else view.change())
         raise
 
 
@@ -216,7 +206,7 @@ class RunSession:
             is_done = name == "add_items" and span.is_repeated and await call("get_items", limit=len(args[0])) == args[0]
             result = None if is_done else await call(name, *args, **kwargs)
             applied.add(write := random_id())
-            return {"result": to_plain(result), "id": write}
+            return {"result": _plain(result), "id": write}
 
         record = await recorder.step("internal", name, body)
         if is_volatile and record["id"] not in applied:

@@ -16,9 +16,8 @@ from agents.tool import resolve_function_tool_failure_error_function, set_functi
 from agents.tool_context import ToolContext
 
 from .._durable.spans import Outcome
-from .._frameworks import TOOL_BEGUN, TOOL_FINISHED, Span, Turn
+from .._frameworks import Span
 from .._storable import declare
-from .._values import present
 from . import _internals
 from ._guardrails import durable_guardrails
 from ._recorder import Recorder, current, recorded, recording, resolved
@@ -100,39 +99,25 @@ async def _require_enabled(tool: FunctionTool, context: Any) -> None:
         raise ModelBehaviorError(f"Tool {tool.name} is currently disabled for agent {context.agent.name}.")
 
 
-def _draft_call(recorder: Recorder, context: ToolContext[Any], output: str) -> list[Turn]:
-    """Gives a call a provisional output in the run's sessions, and returns their turns."""
-    call = present(name=context.tool_name, namespace=context.tool_namespace, arguments=context.tool_arguments)
-    for view in recorder.sessions.values():
-        view.draft_call({"type": "function_call", "call_id": context.tool_call_id} | call, output)
-    return [it.turn for it in recorder.sessions.values()]
-
-
 async def _run_function(
     recorder: Recorder, tool: FunctionTool, context: ToolContext[Any], arguments: str
 ) -> tuple[Any, dict[str, Any]]:
     async def body(span: Span) -> tuple[Any, dict[str, Any]]:
-        for turn in _draft_call(recorder, context, TOOL_BEGUN):
-            await turn.draft()
         output, notes = await _internals.invoke_tool(_reporting_errors(tool, span), context, arguments)
         if notes.get("is_error"):
             span.error = str(output)
         return output, notes
 
-    if recorder.run.has_begun(tool.qualified_name, key := recorder.key(context.tool_call_id)):
-        _draft_call(recorder, context, TOOL_BEGUN)
-    outcome = await recorder.callback(
+    return await recorder.callback(
         "tool",
         tool.qualified_name,
         body,
-        key=key,
+        tool.on_invoke_tool,
+        key=recorder.key(context.tool_call_id),
         arguments=parsed(arguments),
         # Invalid arguments stay invalid.
         is_handled=lambda error: isinstance(error, ModelBehaviorError),
     )
-    for turn in _draft_call(recorder, context, TOOL_FINISHED):
-        turn.draft_soon()
-    return outcome
 
 
 def _reporting_errors(tool: FunctionTool, span: Span) -> FunctionTool:
@@ -154,8 +139,6 @@ async def _run_agent(
     """A sub-agent is a scope and not a step, so a replay rebuilds its pending approvals, its events and its usage."""
     key, name = outer.key(context.tool_call_id), _internals.sub_agent(tool).name
     recorder = Recorder(outer.run, outer.retry, name, outer.context)
-    for turn in _draft_call(outer, context, TOOL_BEGUN):
-        turn.draft_soon()
     with outer.run.scope(tool.qualified_name, key) as scope, recording(recorder):
         # The SDK repeats the call after each approval inside it.
         outcome: Outcome = "delegated" if scope.endswith("#1") else "resumed"

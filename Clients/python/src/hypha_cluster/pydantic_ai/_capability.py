@@ -12,22 +12,25 @@ from pydantic_ai import AgentRunResult, AgentStreamEvent, DeferredToolRequests, 
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, WrapModelRequestHandler, WrapRunHandler
 from pydantic_ai.durable_exec import BaseDurabilityCapability, conversation_id_from_run_id
-from pydantic_ai.messages import ModelResponse
+from pydantic_ai.exceptions import AgentRunError
+from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelResponse
 from pydantic_ai.models import Model, ModelRequestContext
 
 from .._durable.retry import Retry
 from .._durable.scope import current_scope, current_step
 from .._durable.waits import sleep
-from .._frameworks import AgentRun, History, check_options
+from .._frameworks import AgentRun, History, Turn, check_options, framework_endings
 from .._task import current_task
 from .._values import Duration
 from ..errors import Cancelled
 from ._binding import ENGINE, AgentView, Toolset, durable_toolset
 from ._inbox import Inbox
-from ._messages import MessageTurn, prompt_text, transcript
+from ._messages import as_change, prompt_text, transcript
 from ._steps import Backend, Context, Steps, other_worker_loop, published
 
 _UNNAMED = "agent"
+
+framework_endings.append(AgentRunError)
 
 
 class HyphaDurability(BaseDurabilityCapability[Any]):
@@ -35,7 +38,8 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
 
     Args:
         name: Identifies the agent's steps. By default it is the name with which the agent was constructed.
-        retry: For a tool or a model call that raises. The default is `Retry()`, or one try if a capability handles errors.
+        retry: For a tool or a model call that raises. By default a tool has one try, and so has a model call if a
+            capability handles its errors. Other model calls have `Retry()`.
         stream: Streams the model's text to the task's output in `run` and `run_sync` too.
         event_stream_handler: Receives the model's events while they arrive. It runs in steps, so a replay skips it.
         inbox: False returns approvals and questions to the caller, as `DeferredToolRequests`.
@@ -134,21 +138,18 @@ class HyphaDurability(BaseDurabilityCapability[Any]):
         self._register(ctx.model, None if other_worker_loop() else ctx.model_id)
         if (history := self._conversation(ctx)) is None:
             return await super().wrap_run(ctx, handler=handler)
-        stored = MessageTurn(ctx.run_id)
-        ctx.messages[:] = await stored.begin(self._steps.run, history)
-        self._steps.stored = stored
+        turn, items = await Turn.begin(self._steps.run, history)
+        ctx.messages[:] = ModelMessagesTypeAdapter.validate_python(items)
         try:
             result = await super().wrap_run(ctx, handler=handler)
-            await stored.finish(result.new_messages())
+            await turn.finish(as_change(result.new_messages()))
         except (Exception, Cancelled, asyncio.CancelledError):
-            await stored.turn.interrupt()
+            # A run that raises gives its caller no messages to store.
+            await turn.interrupt({})
             raise
         return result
 
     async def before_node_run(self, ctx: Context, *, node: Any) -> Any:
-        if self._steps is not None and self._steps.stored is not None:
-            # The run appends to another list than the one that `wrap_run` receives.
-            self._steps.stored.messages = ctx.messages
         if self._steps is not None and AbstractAgent.is_model_request_node(node):
             self._steps.note_denials(node.request, ctx)
         return await super().before_node_run(ctx, node=node)

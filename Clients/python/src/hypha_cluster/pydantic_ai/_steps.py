@@ -24,7 +24,7 @@ from .._durable.retry import Retry
 from .._durable.scope import current_scope
 from .._durable.spans import Outcome
 from .._frameworks import AgentRun, Span
-from ._messages import MessageTurn, response_text, transcript
+from ._messages import response_text, transcript
 
 Context = RunContext[Any]
 Declaration = durable.DurableOperation[Any, Any, Any]
@@ -58,14 +58,11 @@ class Steps:
 
     def __init__(self, run: AgentRun, agent: str, retry: Retry | None) -> None:
         self.run, self.agent, self._retry = run, agent, retry
-        self.stored: MessageTurn | None = None
 
     async def perform(self, operation: Declaration, params: Any, ctx: Context) -> Any:
         match operation.operation_id:
             case durable.ModelRequestId(model_name=model):
                 payload = await self._request("model", model, params.messages, operation, params, ctx)
-                if self.stored is not None:
-                    self.stored.after_response()
             case durable.ModelCompactMessagesId(model_name=model):
                 payload = await self._request("compact", model, params.request_context.messages, operation, params, ctx)
             case durable.ToolsetCallToolId():
@@ -96,8 +93,6 @@ class Steps:
         self, name: str, model: str, prompt: Sequence[ai.ModelMessage], operation: Declaration, params: Any, ctx: Context
     ) -> Any:
         async def body(span: Span) -> Any:
-            if self.stored is not None:
-                await self.stored.turn.draft()
             request, loop = _execute(operation, params, span), other_worker_loop()
             result = await (asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, loop)) if loop else request)
             response = result if isinstance(result, ai.ModelResponse) else result.response
@@ -111,8 +106,6 @@ class Steps:
 
     async def _call_tool(self, operation: Declaration, params: Any, ctx: Context) -> Any:
         async def body(span: Span) -> Any:
-            if self.stored is not None:
-                await self.stored.before_tool(ctx.tool_call_id or "")
             before = copy.copy(ctx.usage)
             payload: Any = operation.result_codec.dump(await _execute(operation, params, span))
             span.error = payload.get("message") or "; ".join(it["msg"] for it in payload.get("errors", ())) or None
@@ -120,11 +113,11 @@ class Steps:
             before.tool_calls = ctx.usage.tool_calls
             return payload if ctx.usage == before else payload | {"run_usage": durable.JSON_CODEC.dump(RunUsage, ctx.usage)}
 
+        variables = self.run.variables(getattr(getattr(params, "tool", None), "call_func", None))
         options = self._options(ctx, "on_tool_execute_error")
+        options["variables"] = variables
         arguments = to_jsonable_python(params.tool_args, bytes_mode="base64", serialize_unknown=True)
-        payload = dict(await self.run.step("tool", params.name, body, arguments=arguments, state=ctx.deps, **options))
-        if self.stored is not None:
-            self.stored.after_tool(ctx.tool_call_id or "", payload.get("kind") in ("approval_required", "call_deferred"))
+        payload = dict(await self.run.step("tool", params.name, body, arguments=arguments, context=ctx.deps, **options))
         if usage := payload.pop("run_usage", None):
             _catch_up(vars(ctx.usage), vars(durable.JSON_CODEC.load(RunUsage, usage)))
         return payload
@@ -133,7 +126,11 @@ class Steps:
         async def body(span: Span) -> Any:
             return operation.result_codec.dump(await _execute(operation, params, span))
 
-        return await self.run.step("internal", _name(operation, params), body, state=ctx.deps, **self._options(ctx))
+        options = self._options(ctx)
+        if isinstance(operation.operation_id, durable.ToolsetGetToolsId):
+            # It changes nothing, and may have to connect to an MCP server.
+            options["retry"] = self._retry or Retry()
+        return await self.run.step("internal", _name(operation, params), body, context=ctx.deps, **options)
 
 
 async def _execute(operation: Declaration, params: Any, span: Span) -> Any:
