@@ -93,7 +93,7 @@ def strict_partition(desk, order):
 
 
 #: How often `notify` begins, which shows that the fault has struck.
-NOTIFY_TRIES = {no_fault: 1, killed_node: 1, killed_worker: 2, killed_node_and_worker: 2, tool_fails_once: 2, tool_fails_until_retry: 5,
+NOTIFY_TRIES = {no_fault: 1, killed_node: 1, killed_worker: 2, killed_node_and_worker: 2, tool_fails_once: 2, tool_fails_until_retry: 2,
                 large_result: 2, deployment_during_approval: 1, strict_partition: 2}
 IN_CI = {("langgraph", "gateway", killed_worker), ("pydantic_ai", "gateway", large_result), ("openai_agents", "gateway", deployment_during_approval)}
 ROWS = [pytest.param(framework, route, fault, marks=[] if (framework, route, fault) in IN_CI else [pytest.mark.soak])

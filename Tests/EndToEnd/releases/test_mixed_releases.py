@@ -1,6 +1,9 @@
 """Nodes of the previous release and of this build see each other's clients. That state is not in the log, so no fixture covers it."""
 
 import pytest
+from hypha_cluster import Client as SDKClient
+from hypha_cluster import Worker, agent, errors
+from hypha_cluster.testing import _running
 
 from support import rankings, releases
 from support.agents import places
@@ -138,3 +141,19 @@ def test_tokens_from_before_the_upgrade_was_finished_keep_all_capabilities(tmp_p
         create("dan", grants=grants).denied("PUT", "/api/agents/dan", {"capabilities": ["payments"]})
     finally:
         cluster.stop()
+
+
+def test_a_strict_agent_refuses_work_that_the_previous_release_assigns_without_that_setting(make_cluster):
+    [old] = cluster = make_cluster(1)
+    old.command[0] = releases.previous_binary()
+    cluster.start()
+    paid = []
+
+    @agent(durable=True, strict=True)
+    async def pay(amount: int) -> None:
+        paid.append(amount)
+
+    with SDKClient(old.url) as client, _running(Worker(pay, client=client)):
+        with pytest.raises(errors.ExecutionFailed, match="finish the upgrade"):
+            client.execute(pay, 10)
+    assert not paid

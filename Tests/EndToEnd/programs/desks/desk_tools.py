@@ -15,6 +15,8 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from hypha_cluster import RetryAfter
+
 INSTRUCTIONS = "You work at a support desk."
 
 
@@ -59,8 +61,10 @@ def notify(order: str) -> str:
         if not _file(order, "blocked").exists():
             break
         time.sleep(0.1)
-    if _file(order, "flaky").exists() or _file(order, "broken").exists():
-        _file(order, "flaky").unlink(missing_ok=True)
+    if _file(order, "flaky").exists():
+        _file(order, "flaky").unlink()
+        raise RetryAfter(1, "the mail server is busy")
+    if _file(order, "broken").exists():
         raise ConnectionError("the mail server is down")
     _record(order, "notify")
     return "sent"
