@@ -89,8 +89,8 @@ def test_an_agent_that_connected_before_the_upgrade_was_finished_is_missed_after
     old, new = cluster = make_cluster(2, durable=True)
     current, old.command[0] = old.command[0], releases.previous_binary()
     cluster.start()
-    for agent in "ada", "bob":
-        call(new, "PUT", f"/api/agents/{agent}?ack=2", {})
+    for name in "ada", "bob":
+        call(new, "PUT", f"/api/agents/{name}?ack=2", {})
     call(new, "POST", "/api/chats?ack=2", {"id": "lab", "participants": ["bob"]}, "ada")
     call(new, "PATCH", "/api/chats/lab/speaker", {"slot_ms": 3_600_000})
     waiting = {"agent_id": "bob", "wait_ms": 1}

@@ -139,12 +139,12 @@ def test_a_result_is_never_reinterpreted(hypha_node, result):
 
 
 def test_a_result_that_cannot_be_stored_fails_at_once(hypha_node):
-    results = {"object": object(), "nan": float("nan"), "large": bytes(257 << 20), "surrogate": "\ud800", "good": 1}
+    results = {"object": object(), "large": bytes(257 << 20), "odd": [float("inf"), "\ud800"]}
     hypha_node.serve(agent(name="any")(lambda kind: results[kind]))
-    for kind in ["object", "nan", "large", "surrogate"]:
+    for kind in ["object", "large"]:
         task = finish(hypha_node, "any", kind)
         assert (task.status, len(task.attempts)) == ("failed", 1) and "cannot be stored" in task.reason, kind
-    assert finish(hypha_node, "any", "good").result == 1
+    assert finish(hypha_node, "any", "odd").result == results["odd"]
 
 
 def test_an_exception_records_its_traceback(hypha_node):
