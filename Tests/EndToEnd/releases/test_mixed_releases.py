@@ -95,8 +95,8 @@ def test_an_agent_that_connected_before_the_upgrade_was_finished_is_missed_after
     call(new, "PATCH", "/api/chats/lab/speaker", {"slot_ms": 3_600_000})
     waiting = {"agent_id": "bob", "wait_ms": 1}
     with EventStream(new, agent="ada"):
-        for agent in "ada", "bob":
-            call(new, "POST", "/api/chats/lab/speaker/request", {}, agent)
+        for name in "ada", "bob":
+            call(new, "POST", "/api/chats/lab/speaker/request", {}, name)
         refusal = new.post("/api/chats/lab/speaker/request", waiting)
         assert refusal.status_code == 409 and "hypha upgrade finish" in refusal.text
         old.end()
