@@ -144,7 +144,7 @@ def test_a_result_that_cannot_be_stored_fails_at_once(hypha_node):
     for kind in ["object", "large"]:
         task = finish(hypha_node, "any", kind)
         assert (task.status, len(task.attempts)) == ("failed", 1) and "cannot be stored" in task.reason, kind
-    assert finish(hypha_node, "any", "odd").result == results["odd"]
+    assert hypha_node.client.result(hypha_node.client.start(remote(agent="any"), "odd").id) == results["odd"]
 
 
 def test_an_exception_records_its_traceback(hypha_node):

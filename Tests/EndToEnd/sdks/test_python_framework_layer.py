@@ -4,6 +4,7 @@ import asyncio
 import base64
 import contextlib
 import dataclasses
+import functools
 import random
 import threading
 import uuid
@@ -110,6 +111,56 @@ def test_a_replay_leaves_the_parts_of_global_objects_that_a_variable_leads_to(ex
     assert execution.value(function) == [1]
     SHARED["ledger"].append(2)
     assert execution.value(function) == [1] and SHARED["ledger"] == [1, 2]
+
+
+@functools.cache
+def cached_account():
+    return []
+
+
+class Accounts:
+    own, others = [], {"ann": []}
+
+
+@pytest.mark.parametrize("find", [lambda: Accounts.own, lambda: Accounts.others["ann"], cached_account])
+def test_a_replay_leaves_a_context_that_executions_share(execution, find):
+    async def function():
+        await tool(AgentRun.begin("a"), "withdraw", lambda: find().append(-10), context=find())
+
+    execution.value(function)
+    find().append(50)
+    execution.value(function)
+    assert find() == [-10, 50]
+
+
+@pytest.mark.parametrize("changes_total", [True, False])
+def test_a_tool_that_runs_again_does_not_repeat_a_change_that_its_sibling_has_recorded(execution, changes_total):
+    async def function():
+        run, context, has_begun, has_looked = AgentRun.begin("a"), {"total": 0, "looks": 0}, asyncio.Event(), asyncio.Event()
+
+        async def pay(span):
+            context["total"] += 10 * changes_total
+            has_begun.set()
+            if span.attempt == 1 and not span.is_repeated:
+                await has_looked.wait()
+                execution.current.evict()
+
+        async def look(_):
+            await has_begun.wait()
+            context["looks"] += 1
+
+        async def sibling():
+            await run.step("tool", "look", look, context=context)
+            has_looked.set()
+
+        await asyncio.gather(run.step("tool", "pay", pay, context=context), sibling())
+        return context
+
+    execution.run(function)
+    if changes_total:
+        assert "possibly for the second time" in execution.run(function).error["message"]
+        execution.accept()
+    assert execution.value(function) == {"total": 20 * changes_total, "looks": 1}
 
 
 @pytest.mark.parametrize("arguments", [lambda it: [it], lambda it: ["Refund me", {"user": it, "began": random.random()}]])

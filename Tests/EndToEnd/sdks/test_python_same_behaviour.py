@@ -187,6 +187,30 @@ def test_threads_have_a_limit_and_never_wait_for_themselves(monkeypatch, form):
     assert len(counts) == (36 if form == "nested" else 6) and max(counts) <= (9 if form == "nested" else 3)
 
 
+class Lock:
+    async def __aenter__(self):
+        await do("lock")
+
+    async def __aexit__(self, *_):
+        await do("unlock")
+
+
+def test_cleanup_runs_after_a_cancellation_that_arrives_between_operations():
+    async def function():
+        async with Lock():
+            try:
+                await do("work")
+                execution.cancel()
+            finally:
+                await do("release")
+        await do("more")
+
+    execution = Execution()
+    for _ in range(2):
+        assert execution.run(function).error["code"] == "cancelled"
+        assert execution.begun == ["lock#1", "work#1", "release#1", "unlock#1"]
+
+
 def test_a_step_that_waits_for_a_thread_does_not_begin_after_a_cancellation(monkeypatch):
     monkeypatch.setattr(threads, "_MAX_THREADS", 1)
 

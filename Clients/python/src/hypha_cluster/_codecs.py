@@ -173,6 +173,10 @@ def _codec_of(value: Any) -> Codec | None:
     return _ARRAY if type(value) is numpy.ndarray else _NUMBER if isinstance(value, numpy.generic) else None
 
 
+def standard_codec(kind: type) -> Codec:
+    return _by_class[kind]
+
+
 def array_checksum(value: Any) -> int | None:
     """Changes with the contents of a NumPy array. None for any other value."""
     return zlib.crc32(value.tobytes()) if _codec_of(value) is _ARRAY else None
@@ -314,8 +318,16 @@ def escape(value: Any) -> Any:
         fields = {
             name: it for name, it in fields.items() if not getattr(type(value).model_fields.get(name), "exclude", False)
         }
-    names = to_plain(dict.fromkeys(fields))
+    names = to_plain(dict.fromkeys(it.item() if _codec_of(it) is _NUMBER else it for it in fields))
     return dict(zip(names, map(escape, fields.values()), strict=True))
+
+
+def unescape(plain: Any) -> Any:
+    """Reverses `escape`. A value stays in its stored form if this process lacks one of its codecs or classes."""
+    try:
+        return decode(plain) if has_tags(plain) else plain
+    except ValueError:
+        return plain
 
 
 def has_tags(plain: Any) -> bool:

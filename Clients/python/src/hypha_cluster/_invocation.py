@@ -70,12 +70,6 @@ class Invocation:
         definition, value = self.definition, self.run.input(self.attempt.assignment["input"])
         if definition._is_workflow and "execution_id" not in self.attempt.assignment:
             raise NonRetryableError(f"{definition.name} is a workflow; start it as an execution instead of posting a task")
-        # A workflow's executions keep the setting with which they were started.
-        if definition._is_strict and not (self.attempt.is_strict or definition._is_workflow or self._has_run_before):
-            raise NonRetryableError(
-                f"{definition.name} is strict, but the cluster has assigned this task without that setting; "
-                "finish the upgrade from 0.3.0, or post the task with strict=True"
-            )
         try:
             return deterministic(definition._input, value) if definition.is_durable else definition._input(value)
         except NonRetryableError as error:

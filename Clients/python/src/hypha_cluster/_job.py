@@ -32,6 +32,8 @@ _LINGER_TIME = 2.0
 _POLL_INTERVAL = 3.0
 #: How long the cluster keeps the concurrency key of a cancelled task whose agent has not stopped, in seconds.
 _STOP_TIME = 600.0
+#: How long the manifest of an agent may take to reach all nodes, in seconds.
+_MANIFEST_TIME = 2.0
 #: How often strict or keyed work reads the clock, in seconds. Timers stand still while the machine sleeps.
 _CLOCK_INTERVAL = 1.0
 
@@ -96,12 +98,29 @@ class Job:
                 if self._invocation is not None:
                     host.cache.keep(self._invocation)
                 await self._give_back("the worker cannot start it now", counts_as_loss=False)
+            elif self._lacks_strictness:
+                await self._refuse_claim()
             elif invocation := await self._start():
                 await self._follow(invocation)
         except JournalChanged as error:
             await self._give_back(error.message, counts_as_loss=True)
         finally:
             host.isolation.set_running(self, False)
+
+    @property
+    def _lacks_strictness(self) -> bool:
+        """An execution of a workflow keeps the setting with which it was started."""
+        definition, attempt = self._definition, self.attempt
+        return definition._is_strict and not (attempt.is_strict or definition._is_workflow or attempt.cancellation)
+
+    async def _refuse_claim(self) -> None:
+        """If the claim is older than the agent's manifest, the next one is strict."""
+        reason = f"{self._definition.name} is strict, but the cluster has assigned this task without that setting"
+        if self.attempt.losses > 0:
+            await self._fail_with(NonRetryableError(f"{reason}; finish the upgrade from 0.3.0, and retry"))
+        else:
+            await asyncio.sleep(_MANIFEST_TIME)
+            await self._give_back(reason, counts_as_loss=True)
 
     # Running
 

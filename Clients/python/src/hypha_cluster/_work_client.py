@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
+from . import _codecs
 from ._base_client import BaseClient, polls
 from ._definition import Definition, Target
 from ._loading import Loader
@@ -296,8 +297,8 @@ class WorkClient(BaseClient):
         execution = await self.start(
             target, input, id=id, labels=labels, timeout=timeout, concurrency_key=concurrency_key, conversation=conversation
         )
-        output: Out = await self.result(execution.id)
-        return output if isinstance(target, str) else await convert(target._output, output)
+        output: Out = await (self.result(execution.id) if isinstance(target, str) else self.result(execution.id, target))
+        return output
 
     @overload
     async def result(self, id: str, of: Target[Any, Out], *, timeout: Duration | None = None) -> Out: ...
@@ -315,7 +316,7 @@ class WorkClient(BaseClient):
             execution = Execution.model_validate(found)
             if execution.status == "completed":
                 output = await Loader(self._transport, required=True).value(execution.output)
-                return output if of is None else await convert(of._output, output)
+                return await convert(_codecs.unescape if of is None else of._output, output)
             if execution.has_ended:
                 raise ExecutionFailed(Execution.model_validate(await Loader(self._transport).resource(found)))
             previous, reasons = reasons, "; ".join(wait.why for wait in execution.waiting)

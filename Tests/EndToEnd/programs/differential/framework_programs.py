@@ -1,6 +1,7 @@
 """Agents in the three frameworks. See `worlds`. Each named difference is in docs/reference/frameworks.md, "Differences"."""
 
 import asyncio
+import collections
 import datetime
 import functools
 import json
@@ -14,9 +15,11 @@ import numpy
 import pydantic
 import pydantic_ai
 import pytest
+from hypha_cluster.pydantic_ai import HyphaDurability
 from kits import LangGraph, OpenAIAgents, PydanticAI, Refusal, langchain_model
 from langchain.agents.middleware import ModelCallLimitMiddleware, ToolRetryMiddleware
 from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableLambda
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, interrupt
 from worlds import compare
@@ -226,6 +229,23 @@ async def a_method_changes_its_object(kit):
     basket = Basket()
     await kit.ask(calling([("add", {"item": "tea"})]), [basket.add])
     return basket
+
+
+@program(PydanticAI)
+async def the_tool_of_a_second_agent_changes_a_list(kit):
+    pages = []
+
+    def read() -> None:
+        pages.append(len(pages))
+
+    capabilities = [HyphaDurability()] if kit.world.is_durable else []
+    team = {"reader": pydantic_ai.Agent("test", name="reader", tools=[read], capabilities=capabilities)}
+
+    async def delegate() -> str:
+        return (await team["reader"].run("Read.")).output
+
+    await kit.ask(calling(["delegate"], ["delegate"]), [delegate])
+    return pages
 
 
 # Approvals
@@ -467,6 +487,35 @@ async def a_node_appends_to_its_messages_and_returns_them(kit):
         kit.world.effect("report", [it.text for it in state["messages"]])
 
     await kit.invoke(chain(reply, report, state=MessagesState), {"messages": [("user", "Hello.")]})
+
+
+@program(LangGraph)
+async def a_node_runs_a_chain_that_changes_a_list(kit):
+    seen = []
+    steps = RunnableLambda(lambda _: seen.append(1)) | RunnableLambda(lambda _: {})
+
+    def run(state):
+        kit.world.effect("run")
+        return steps.invoke(state)
+
+    await kit.invoke(chain(run), {"log": []})
+    return seen
+
+
+class Tally(TypedDict):
+    words: collections.Counter
+    recent: collections.deque
+
+
+@program(LangGraph)
+async def nodes_pass_a_counter_and_a_bounded_deque(kit):
+    def begin(_):
+        return {"words": collections.Counter("aa"), "recent": collections.deque([1, 2], maxlen=2)}
+
+    def report(state):
+        kit.world.effect(state)
+
+    await kit.invoke(chain(begin, report, state=Tally), {})
 
 
 def draft_is_not_written_again(outcome):

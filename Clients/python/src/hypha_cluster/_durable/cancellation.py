@@ -1,16 +1,23 @@
-"""Lets `except asyncio.CancelledError` catch `Cancelled`.
+"""How a cancellation reaches the handlers of a function.
 
-It cannot simply be a subclass. A task that raises one counts as cancelled, and its task group would go on as if it had
-succeeded. So the exception has that class while it is inside a task, and loses it while the end of a task is reported.
+`except asyncio.CancelledError` catches `Cancelled`. That cannot simply be a subclass. A task that raises one counts as
+cancelled, and its task group would go on as if it had succeeded. So the exception has that class while it is inside a task,
+and loses it while the end of a task is reported.
 """
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import functools
+import itertools
+import linecache
+import sys
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from ..errors import Cancelled
+from . import objects, stacks
 from .failures import release_variables
 
 T = TypeVar("T")
@@ -26,6 +33,28 @@ def enter_task(error: object) -> None:
 def is_interruption(error: BaseException | None) -> bool:
     """Whether it ends only a part of the function, as after a timeout or a lost race."""
     return isinstance(error, asyncio.CancelledError | GeneratorExit) and not isinstance(error, Cancelled)
+
+
+@functools.lru_cache(maxsize=256)
+def _finally_blocks(path: str) -> list[range]:
+    """The line numbers of each `finally` block in a file. Bytecode does not mark the copy that follows a success."""
+    try:
+        nodes = ast.walk(ast.parse("".join(linecache.getlines(path))))
+    except (SyntaxError, ValueError):
+        return []
+    blocks = filter(None, (getattr(it, "finalbody", None) for it in nodes))
+    return [range(it[0].lineno, it[-1].end_lineno + 1) for it in blocks]
+
+
+def is_called_for_cleanup() -> bool:
+    """Whether the application has called this package from a `finally` block, or from the exit of a `with` block."""
+    frames = stacks.outwards(sys._getframe())
+    first = next(itertools.dropwhile(lambda it: it.f_globals.get("__name__", "").startswith(objects.PACKAGE), frames), None)
+    return any(
+        it.f_code.co_name in ("__exit__", "__aexit__")
+        or any(it.f_lineno in lines for lines in _finally_blocks(it.f_code.co_filename))
+        for it in objects.callers(first)
+    )
 
 
 class TaskBody(Coroutine[Any, Any, T]):

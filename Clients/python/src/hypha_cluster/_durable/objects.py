@@ -312,6 +312,8 @@ def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = 
 def _unsaved_state(value: Any) -> dict[str, Any]:
     """The only state of a library's object that is watched."""
     state: dict[str, Any] = {"content": writes} if (writes := _unsaved_writes(value)) else {}
+    if type(value) is itertools.count:
+        state["content"] = repr(value)
     if is_client(value) and inspect.getattr_static(value, "headers", None) is not None:
         state["headers"] = getattr(value, "headers", None)
     return state

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ..errors import Cancelled, OperationFailed
-from .cancellation import enter_task, is_interruption
+from .cancellation import enter_task, is_called_for_cleanup, is_interruption
 from .failures import causes, origin_of
 from .pending import Pending, Request
 from .scope import Key, Reaction, Scope, current_scope, require_scope
@@ -61,6 +61,14 @@ def noting_cleanup(scope: Scope) -> Scope:
     return scope._replace(is_cleanup=True)
 
 
+def _begins_cleanup_unaware(scope: Scope, name: str) -> bool:
+    """Whether a cancellation has arrived between operations, so that a `try` block has ended without raising it."""
+    if scope.engine.cancellation is None or scope.is_shielded or scope.is_managed:
+        return False
+    record = scope.engine.history.records.get(name)
+    return (record is None or record.entry.get("shielded", False)) and is_called_for_cleanup()
+
+
 class Operation(Coroutine[Any, Any, T_co]):
     """A step, a call or a wait. Await it in an async function, or call `result()` in a plain one.
 
@@ -73,6 +81,8 @@ class Operation(Coroutine[Any, Any, T_co]):
         self._name = scope.next_name(label, key)
         self._reaction = note_reaction(scope, self._name, request.has_effect)
         self._scope = noting_cleanup(scope)
+        if _begins_cleanup_unaware(self._scope, self._name):
+            self._scope = self._scope.shielded()
         self._coroutine: Coroutine[Any, Any, T_co] | None = None
         self._has_started = False
         #: False for an argument of `gather` or `race`, after which no code of the application continues.

@@ -44,6 +44,16 @@ def is_framework(frames: Iterable[FrameType], default: bool = False) -> bool:
     return default
 
 
+@functools.lru_cache(maxsize=1024)
+def _is_framework_class(kind: type) -> bool:
+    paths = ((it.__module__, getattr(sys.modules.get(it.__module__), "__file__", None) or "") for it in kind.__mro__)
+    return any(_FRAMEWORKS.match(name) and is_installed(path) for name, path in paths)
+
+
+def is_framework_object(value: object) -> bool:
+    return _is_framework_class(value.__class__)
+
+
 def outwards(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame

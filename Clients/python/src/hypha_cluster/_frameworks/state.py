@@ -6,7 +6,7 @@ A *change* assigns or deletes a part, or replaces the end of a list. Parallel to
 advances. So the changes apply in the order of the journal, whichever tool has made them.
 
 As for other steps, global objects, clients, objects of libraries and `__transient__` attributes count as external services.
-A variable may lead to any part of the program, so there the parts of global objects count as external too.
+So do the parts of global objects, which other executions may have changed since.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import contextlib
 import copy
 import enum
 import functools
+import gc
 import inspect
 import logging
 import sys
@@ -37,6 +38,7 @@ logger = logging.getLogger("hypha_cluster")
 Change = dict[str, Any]
 #: These are compared with a copy, and refilled as a whole.
 _BAGS = (set, collections.deque, bytearray)
+_CACHED_FUNCTION = type(functools.cache(len))
 _CONTENTS = "cell_contents"
 #: The most objects that are searched for those that outlast a run.
 _MAX_SHARED = 100_000
@@ -137,8 +139,16 @@ def _shared_objects(settings: Settings) -> set[int]:
             found.add(id(value))
             # Another thread may be resizing it.
             with contextlib.suppress(RuntimeError):
-                queue += [it for it in (_parts(value, settings.package) or {}).values() if type(it) not in results.SCALARS]
+                queue += [it for it in _kept_by(value, settings.package) if type(it) not in results.SCALARS]
     return found
+
+
+def _kept_by(value: Any, package: str) -> list[Any]:
+    if isinstance(value, _CACHED_FUNCTION):
+        return gc.get_referents(value)
+    if inspect.isclass(value) and not is_of_library(value):
+        return list(vars(value).values())
+    return list((_parts(value, package) or {}).values())
 
 
 def _is_filled(value: Any) -> bool:
@@ -185,6 +195,8 @@ class State:
         self.root, self._settings, self._package = root, settings, settings.package
         self._steps: set[object] = set()
         self._baseline = _Node(root)
+        #: By the name of a step, the places whose restored change was recorded while it was running.
+        self._contested: dict[str, set[str]] = {}
 
     def watch(self, step: object) -> None:
         if not self._steps:
@@ -196,11 +208,19 @@ class State:
         if not self._steps:
             self._baseline = _Node(self.root)
 
+    @property
+    def watchers(self) -> list[object]:
+        return list(self._steps)
+
+    def may_have_changed(self, step: str, place: str) -> bool:
+        """Whether a restored change of another step may really have come from an earlier run of this one."""
+        return place in self._contested.get(step, ())
+
     def changes(self, label: str, *, advance: bool) -> list[Change]:
         """The label of a context object is empty."""
         present = _snapshot(self.root, self._package)
         differences = list(_differences(self._baseline, present))
-        if differences and label:
+        if differences:
             differences = list(_differences(self._baseline, present, _shared_objects(self._settings)))
         found = [self._encode(label, *it) | ({"root": label} if label else {}) for it in differences]
         self._baseline = present if advance else self._baseline
@@ -226,6 +246,8 @@ class State:
             self._apply(change["action"], path, value)
         except (LookupError, AttributeError, TypeError, ValueError):
             return False
+        for step in change.get("beside", ()):
+            self._contested.setdefault(step, set()).add(change["place"])
         return True
 
     def _apply(self, action: str, path: list[Any], value: Any) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -262,12 +262,20 @@ class FrameworkStep(Step):
 
     # Changes in place
 
+    def _changes(self, is_completed: bool) -> Iterator[Change]:
+        """A change may be that of a step `beside` this one, which makes it `twice` if it has to run again."""
+        for label, state in self._work.states.items():
+            beside = sorted(it._pending.name for it in state.watchers if isinstance(it, FrameworkStep) and it is not self)
+            for change in state.changes(label, advance=is_completed):
+                is_twice = state.may_have_changed(self._pending.name, change["place"])
+                yield change | present(beside=beside if is_completed and beside else None, twice=is_twice or None)
+
     def _seal(self, entry: Entry) -> None:
-        states, is_completed = self._work.states.items(), entry["status"] == "completed"
+        is_completed = entry["status"] == "completed"
         if entry["status"] == "open" or "has_state" in entry["metadata"]:
             return
         # Retry removes a failed step, so later changes must not build on its own.
-        if not (changes := [it for label, state in states for it in state.changes(label, advance=is_completed)]):
+        if not (changes := list(self._changes(is_completed))):
             return
         if is_completed:
             entry["value"], entry["metadata"]["has_state"] = {"value": entry.get("value"), "state": pack(changes)}, True
@@ -286,6 +294,14 @@ class FrameworkStep(Step):
             record = Record(record.entry | {"value": value}, record.position, record.version)
         if changes and self.span is None:
             self._restore(unpack(changes))
+        if (places := [it["place"] for it in changes if "twice" in it]) and not self._pending.is_accepted():
+            self._engine.stop(
+                f"{record.name} has run again and changed `{places[0]}`, possibly for the second time, because a step that "
+                "had run beside it has recorded a change there. Let tools return such values, or run them one at a time. "
+                "To continue with both changes, resume or retry with --accept",
+                record.name,
+                "mismatch",
+            )
         return unpack(await super()._result(record))
 
     def _restore(self, changes: list[Change]) -> None:

@@ -1,7 +1,8 @@
 """Finds the variables of a durable function that a tool or a node can change without returning them.
 
-Those are the cells of its closure, the object of a method, and the arguments of a `functools.partial`. They count only if
-the function holds them, so that a replay creates them anew. Other executions may share the rest.
+Those are the cells of its closure, the object of a method, the arguments of a `functools.partial`, and the same for the
+agents and tools that it refers to. They count only if the function holds them, so that a replay creates them anew. Other
+executions may share the rest.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from .._durable.results import SCALARS
 from .._durable.scope import Names, Scope
 from .._durable.signals import current_owner
 from .._version import is_installed, is_of_library
+
+#: The most elements of a collection that are searched for code.
+_MAX_PARTS = 100
 
 
 class _Candidate(NamedTuple):
@@ -45,7 +49,7 @@ class _Search:
         return is_program and not name.startswith(objects.PACKAGE)
 
     def candidates(self, code: Any) -> Iterator[_Candidate]:
-        if id(code) in self._seen or objects.is_opaque(code):
+        if id(code) in self._seen or (objects.is_opaque(code) and not stacks.is_framework_object(code)):
             return
         self._seen.add(id(code))
         if isinstance(code, FunctionType):
@@ -58,7 +62,8 @@ class _Search:
         elif inspect.ismethod(code):
             yield from itertools.chain(self.candidates(code.__func__), self.candidates(code.__self__))
         else:
-            if not is_of_library(type(code)) or type(code).__module__.partition(".")[0] == self._package:
+            is_own = not is_of_library(type(code)) or type(code).__module__.partition(".")[0] == self._package
+            if is_own and not objects.is_opaque(code):
                 yield _Candidate(type(code).__name__, code, code)
             yield from self._follow(getattr(code, "__dict__", {}).values())
 
@@ -69,18 +74,24 @@ class _Search:
                 yield _Candidate(name, cell, values[name], (code, name))
         yield from self._follow(values.values())
 
-    def _follow(self, values: Iterable[Any]) -> Iterator[_Candidate]:
-        for value in filter(callable, list(values)):
-            yield from self.candidates(value)
+    def _follow(self, values: Iterable[Any], depth: int = 2) -> Iterator[_Candidate]:
+        """A framework's object may be another agent or a chain, which has its tools in a list or a dictionary."""
+        for value in list(values):
+            if callable(value) or stacks.is_framework_object(value):
+                yield from self.candidates(value)
+            elif depth and type(value) in (list, tuple, dict):
+                parts = value.values() if type(value) is dict else value
+                yield from self._follow(itertools.islice(parts, _MAX_PARTS), depth - 1)
 
 
 def _stack(owner: object) -> Iterator[FrameType]:
     """The frames of a task or thread, from the innermost."""
     if isinstance(owner, asyncio.Task) and owner is not current_owner():
         return reversed(list(stacks.task_stack(owner)))
-    thread = owner.ident if isinstance(owner, threading.Thread) else threading.get_ident()
-    frames = stacks.outwards(sys._current_frames().get(thread or 0))
-    # The frames beyond an event loop are those of the worker.
+    if isinstance(owner, threading.Thread):
+        return stacks.outwards(sys._current_frames().get(owner.ident or 0))
+    # The frames beyond the event loop do not belong to the task.
+    frames = stacks.outwards(sys._getframe())
     return itertools.takewhile(lambda it: it.f_globals.get("__name__") != "asyncio.events", frames)
 
 

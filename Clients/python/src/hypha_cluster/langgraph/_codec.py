@@ -10,6 +10,7 @@ program learns of a missing declaration in its first run.
 from __future__ import annotations
 
 import base64
+import collections
 import dataclasses
 import hashlib
 import json
@@ -30,6 +31,10 @@ from ._classes import stored_class
 
 _RECORDS: dict[str, Any] = {it.__name__: it for it in (Command, Interrupt, Overwrite, entrypoint.final)}
 _CONTAINERS = dict, list
+#: LangGraph's serializer loses their class or their maximum length.
+_COLLECTIONS = {
+    it.__name__: _codecs.standard_codec(it) for it in (collections.Counter, collections.OrderedDict, collections.deque)
+}
 #: The fields of a message that are empty by default.
 _OPTIONAL = {"additional_kwargs", "response_metadata", "name", "id", "invalid_tool_calls", "usage_metadata"}
 
@@ -77,6 +82,8 @@ class Codec:
             return {"$": "dict", "value": [self.encode(list(it)) for it in value.items()]}
         if kind is tuple:
             return {"$": "tuple", "value": self.encode(list(value))}
+        if kind.__module__ == "collections" and (codec := _COLLECTIONS.get(kind.__name__)):
+            return {"$": codec.name, "value": self.encode(codec.encode(value))}
         if isinstance(value, BaseModel):
             return self._encode_model(value)
         if kind is Send:
@@ -146,7 +153,7 @@ class Codec:
                 return Send(**value)
             case "int" | "float" | "dict" | "tuple":
                 return {"int": int, "float": float, "dict": dict, "tuple": tuple}[tag](value)
-        return _RECORDS[tag](**value)
+        return _COLLECTIONS[tag].decode(value) if tag in _COLLECTIONS else _RECORDS[tag](**value)
 
     def _deserialize(self, format: str, data: bytes) -> Any:
         if format == "msgpack":
