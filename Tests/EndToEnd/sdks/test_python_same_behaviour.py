@@ -211,6 +211,19 @@ def test_cleanup_runs_after_a_cancellation_that_arrives_between_operations():
         assert execution.begun == ["lock#1", "work#1", "release#1", "unlock#1"]
 
 
+def test_a_resource_whose_step_is_cancelled_is_released():
+    async def function():
+        await step(execution.cancel, name="rent")
+        try:
+            await do("work")
+        finally:
+            await do("release")
+
+    execution = Execution()
+    for _ in range(2):
+        assert execution.run(function).error["code"] == "cancelled" and execution.begun == ["rent#1", "release#1"]
+
+
 def test_a_step_that_waits_for_a_thread_does_not_begin_after_a_cancellation(monkeypatch):
     monkeypatch.setattr(threads, "_MAX_THREADS", 1)
 

@@ -313,7 +313,7 @@ def escape(value: Any) -> Any:
         return encode(value)
     if isinstance(value, Sequence | set | frozenset):
         return list(map(escape, value))
-    fields = value if isinstance(value, dict) else _fields(value)
+    fields: dict[Any, Any] = value if isinstance(value, dict) else _fields(value)
     if isinstance(value, pydantic.BaseModel):
         fields = {
             name: it for name, it in fields.items() if not getattr(type(value).model_fields.get(name), "exclude", False)

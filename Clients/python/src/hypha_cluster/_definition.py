@@ -43,6 +43,8 @@ _CLEANUP_TIMEOUT = 300
 _NO_TIMEOUT_MS = 366 * 86_400_000
 #: The lease of a durable function until its first heartbeat.
 _LEASE_MS = 60_000
+#: A worker times an ordinary agent itself. The cluster waits this much longer, as the next attempt may wait for a hung one.
+_TIMEOUT_MARGIN_MS = 60_000
 
 
 class Options(TypedDict, total=False):
@@ -292,7 +294,8 @@ class Definition(Target[In, Out]):
         """The settings of its tasks, however they are started. A durable function needs no limit, as it has heartbeats."""
         if self.is_durable:
             return {"timeout_ms": self.timeout_ms or _NO_TIMEOUT_MS, "lease_ms": _LEASE_MS, "strict": self._is_strict}
-        return present(timeout_ms=self.timeout_ms, strict=self._is_strict or None) or None
+        timeout_ms = self.timeout_ms and min(self.timeout_ms + _TIMEOUT_MARGIN_MS, _NO_TIMEOUT_MS)
+        return present(timeout_ms=timeout_ms, strict=self._is_strict or None) or None
 
     def _stored_workflow(self) -> dict[str, Any] | None:
         """The workflow that a worker stores under this name."""

@@ -1,5 +1,7 @@
 """How a cancellation reaches the handlers of a function.
 
+It never comes between the acquisition of a resource and the block that releases it, and it does not skip that block.
+
 `except asyncio.CancelledError` catches `Cancelled`. That cannot simply be a subclass. A task that raises one counts as
 cancelled, and its task group would go on as if it had succeeded. So the exception has that class while it is inside a task,
 and loses it while the end of a task is reported.
@@ -9,12 +11,14 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import functools
 import itertools
 import linecache
 import sys
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable, Coroutine, Iterator
+from types import FrameType
+from typing import Any, NamedTuple, TypeVar
 
 from ..errors import Cancelled
 from . import objects, stacks
@@ -22,6 +26,7 @@ from .failures import release_variables
 
 T = TypeVar("T")
 
+_ENTRIES, _EXITS = ("__enter__", "__aenter__"), ("__exit__", "__aexit__")
 _InTask = type("Cancelled", (Cancelled, asyncio.CancelledError), {"__module__": Cancelled.__module__})
 
 
@@ -35,26 +40,42 @@ def is_interruption(error: BaseException | None) -> bool:
     return isinstance(error, asyncio.CancelledError | GeneratorExit) and not isinstance(error, Cancelled)
 
 
+class _Lines(NamedTuple):
+    """The line numbers of a file's `finally` blocks, and of the simple statements directly before their `try`."""
+
+    releasing: set[int]
+    acquiring: set[int]
+
+
 @functools.lru_cache(maxsize=256)
-def _finally_blocks(path: str) -> list[range]:
-    """The line numbers of each `finally` block in a file. Bytecode does not mark the copy that follows a success."""
-    try:
+def _lines(path: str) -> _Lines:
+    """It reads the source, because bytecode does not mark the copy of a `finally` block that follows a success."""
+    lines = _Lines(set(), set())
+    with contextlib.suppress(SyntaxError, ValueError):
         nodes = ast.walk(ast.parse("".join(linecache.getlines(path))))
-    except (SyntaxError, ValueError):
-        return []
-    blocks = filter(None, (getattr(it, "finalbody", None) for it in nodes))
-    return [range(it[0].lineno, it[-1].end_lineno + 1) for it in blocks]
+        for block in [it for node in nodes for _, it in ast.iter_fields(node) if isinstance(it, list)]:
+            for before, statement in itertools.pairwise([None, *block]):
+                if cleanup := getattr(statement, "finalbody", None):
+                    lines.releasing.update(range(cleanup[0].lineno, cleanup[-1].end_lineno + 1))
+                    if before is not None and not hasattr(before, "body"):
+                        lines.acquiring.update(range(before.lineno, before.end_lineno + 1))
+    return lines
 
 
-def is_called_for_cleanup() -> bool:
-    """Whether the application has called this package from a `finally` block, or from the exit of a `with` block."""
+def _callers() -> Iterator[FrameType]:
     frames = stacks.outwards(sys._getframe())
-    first = next(itertools.dropwhile(lambda it: it.f_globals.get("__name__", "").startswith(objects.PACKAGE), frames), None)
-    return any(
-        it.f_code.co_name in ("__exit__", "__aexit__")
-        or any(it.f_lineno in lines for lines in _finally_blocks(it.f_code.co_filename))
-        for it in objects.callers(first)
-    )
+    outside = itertools.dropwhile(lambda it: it.f_globals.get("__name__", "").startswith(objects.PACKAGE), frames)
+    return objects.callers(next(outside, None))
+
+
+def is_acquiring() -> bool:
+    """Whether the application is entering a `with` block, or is about to enter a `try` that has a `finally` block."""
+    return any(it.f_code.co_name in _ENTRIES or it.f_lineno in _lines(it.f_code.co_filename).acquiring for it in _callers())
+
+
+def is_releasing() -> bool:
+    """Whether the application is leaving a `with` block, or is in a `finally` block."""
+    return any(it.f_code.co_name in _EXITS or it.f_lineno in _lines(it.f_code.co_filename).releasing for it in _callers())
 
 
 class TaskBody(Coroutine[Any, Any, T]):

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ..errors import Cancelled, OperationFailed
-from .cancellation import enter_task, is_called_for_cleanup, is_interruption
+from .cancellation import enter_task, is_interruption, is_releasing
 from .failures import causes, origin_of
 from .pending import Pending, Request
 from .scope import Key, Reaction, Scope, current_scope, require_scope
@@ -66,7 +66,7 @@ def _begins_cleanup_unaware(scope: Scope, name: str) -> bool:
     if scope.engine.cancellation is None or scope.is_shielded or scope.is_managed:
         return False
     record = scope.engine.history.records.get(name)
-    return (record is None or record.entry.get("shielded", False)) and is_called_for_cleanup()
+    return (record is None or record.entry.get("shielded", False)) and is_releasing()
 
 
 class Operation(Coroutine[Any, Any, T_co]):

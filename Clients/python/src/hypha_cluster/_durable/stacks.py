@@ -51,7 +51,8 @@ def _is_framework_class(kind: type) -> bool:
 
 
 def is_framework_object(value: object) -> bool:
-    return _is_framework_class(value.__class__)
+    kind: type = type(value)
+    return _is_framework_class(kind)
 
 
 def outwards(frame: FrameType | None) -> Iterator[FrameType]:

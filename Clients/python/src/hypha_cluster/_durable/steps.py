@@ -21,7 +21,7 @@ from ..errors import NonRetryableError, RetryAfter, StepFailed
 from . import failures, functions, results
 from .activity import State
 from .arguments import Invocation, digest
-from .cancellation import is_interruption
+from .cancellation import is_acquiring, is_interruption
 from .engine import Region
 from .history import Record
 from .interface import Bug, Entry, Failed
@@ -158,8 +158,12 @@ class Step:
         """A fork copies records, but not their cancellation."""
         return digest(self._engine.settings.id)
 
+    def _has_acquired(self, entry: Entry) -> bool:
+        """Then it returns despite a cancellation, because the block that releases its resource has yet to begin."""
+        return entry["status"] == "completed" and not self._pending.request.is_managed and is_acquiring()
+
     async def _end(self, entry: Entry) -> None:
-        if self._pending.is_cancelled and entry["status"] != "open":
+        if self._pending.is_cancelled and entry["status"] != "open" and not self._has_acquired(entry):
             entry["metadata"] = entry.get("metadata", {}) | {"cancelled": self._task_digest()}
         if (hooks := self._engine.hooks) is not None:
             hooks.before_record(self._pending.name)
