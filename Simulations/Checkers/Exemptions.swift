@@ -295,6 +295,17 @@ extension Cluster {
     /// for which a scope keeps its counts.
     var mayHaveDroppedOutcomes: Bool { hadHoles || jumped.ms >= 30 * 86_400_000 }
 
+    /// The most grants whose record may have been deleted with the empty account of an agent that has retired a week ago.
+    var deletableGrants: Int {
+        guard jumped.ms >= 7 * 86_400_000 else { return 0 }
+        let requested = collaboration.firstRequestedAt.keys.map { (place: $0, act: collaboration.acts[$0].operation) }
+        let retired = Set(requested.compactMap { if case .retire(let agent) = $0.act { agent } else { nil } })
+        return requested.reduce(0) { count, request in
+            guard case .grant(let agent, _) = request.act, retired.contains(agent) else { return count }
+            return count + (collaboration.twins.contains(request.place) ? nodes.count : 1)
+        }
+    }
+
     /// Whether some wall clock was wrong by more than `--max-skew`.
     var hadWrongClocks: Bool { statistics[.clockSteps] > 0 || options.brokenClockMs != 0 }
 

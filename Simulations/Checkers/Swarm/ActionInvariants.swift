@@ -112,7 +112,8 @@ extension Cluster {
         } catch {
             return Violation("credits are conserved", "\(error.message), at node \(node.index)")
         }
-        if granted != kept {
+        let (surplus, grant) = (kept - granted, Int64(Collaboration.grant))
+        guard surplus.isMultiple(of: grant), (0...grant * Int64(deletableGrants)).contains(surplus) else {
             return Violation(
                 "credits are conserved", "\(granted) were granted, and node \(node.index) knows of \(kept)")
         }
