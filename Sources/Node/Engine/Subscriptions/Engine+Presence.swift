@@ -20,7 +20,7 @@ extension Engine {
         live.keepSenders { members.member($0) != nil || linked.contains($0) }
     }
 
-    /// Sends the peers the changes to this node's sessions, and the heartbeats that it has taken.
+    /// Sends the peers the changes to this node's sessions, and the heartbeats that they may lack.
     mutating func sendPresence(_ reaction: inout Reaction) {
         for body in presence.takeDelta() { broadcast(.presence, body, &reaction) }
         guard heartbeats.hasUnsent else { return }

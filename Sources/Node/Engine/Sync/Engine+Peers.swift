@@ -26,6 +26,7 @@ extension Engine {
     /// Handles the loss of the last link to a peer. The most recent frames may not have arrived.
     mutating func unlinked(_ peer: ReplicaID) {
         presence.unlinked(peer)
+        heartbeats.unlinked(peer)
         handover.unlinked(peer)
         live.unlinked(peer)
         pace.forget(peer)
@@ -42,7 +43,7 @@ extension Engine {
             case .presence:
                 defer { if presence.hasChanges { notifications.occurrences.append(.consumersChanged) } }
                 try presence.receiveUpdate(peer, bytes, now: reaction.now)
-            case .heartbeats: try heartbeats.receive(bytes, nowMs: nowMs(reaction))
+            case .heartbeats: try heartbeats.receive(bytes, from: peer, nowMs: nowMs(reaction))
             case .pace: try pace.receive(bytes, from: peer, now: reaction.now)
             case .topicInterests: try live.interests.receive(bytes, from: peer)
             case .liveEvent: try receive(liveEvent: bytes, from: peer, &reaction)
