@@ -43,7 +43,7 @@ extension Engine {
         for change in put.changes { compare(change, of: put.document, kind, at: stamp, context) }
     }
 
-    /// Whether one side has deleted work to which both sides have written. No node can tell what has run twice.
+    /// Whether one side has deleted work to which both sides have written. Its repeated steps are then unknown.
     private func isConcurrentWithDeletion(
         _ changes: [DocumentMap.Change], of document: String, _ context: VersionVector
     ) -> Bool {

@@ -20,7 +20,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
     static let exclusiveHeartbeatMs: UInt64 = 30_000
 
     package var timeoutMs: UInt64?
-    /// Whether `timeoutMs` only stands in for that of an agent's `TaskDefaults`. It is not stored.
+    /// Whether an agent's `TaskDefaults` may replace `timeoutMs`. It is not stored.
     package var hasDefaultTimeout = false
     var leaseMs: UInt64?
     private(set) var heartbeatMs: UInt64?
@@ -52,7 +52,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
         return heartbeatMs ?? min(initial, isExclusive ? Self.exclusiveHeartbeatMs : Self.defaultHeartbeatMs)
     }
 
-    /// Fills in what the task has not set. A posted task without any limit is stored with the default lease.
+    /// Fills in the task's missing settings. A posted task without any limit is stored with the default lease.
     func applying(_ defaults: TaskDefaults) -> AttemptSettings {
         var settings = self
         let hasDefaultLease = timeoutMs == nil && leaseMs == Self.defaultLeaseMs
