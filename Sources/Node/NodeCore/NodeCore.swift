@@ -67,12 +67,12 @@ package struct NodeCore: ~Copyable, Sendable {
     /// Opens a durable node from its data directory (`Engine.open`).
     package static func open(
         _ settings: NodeSettings, _ directory: inout some DataDirectory, _ opening: Engine.Opening,
-        wallMilliseconds: UInt64, now: @autoclosure () -> Instant, rng: SeededRandom,
+        wallMilliseconds: @autoclosure () -> UInt64, now: @autoclosure () -> Instant, rng: SeededRandom,
         progress: (_ done: UInt64, _ of: UInt64) -> Void
     ) throws(StoreError) -> NodeCore {
         NodeCore(
             try Engine.open(
-                settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds,
+                settings, Router.standard.declarations, &directory, opening, wallMilliseconds: wallMilliseconds(),
                 now: now(), rng: rng, progress: progress), .standard)
     }
 

@@ -52,6 +52,7 @@ def test_a_heal_admits_nobody_to_a_closed_chat(hosts, secured, tmp_path):
         create(eve, "board", "from eve")
         create(ada, "board", "for bob only", join="invite", participants=["bob", "cy"])
         create(ada, "lab", "ada's finding")
+        pass_skew()
         create(eve, "lab", "eve's finding")
         hosts.join(2)
         settle(list(cluster))

@@ -12,6 +12,7 @@ import pytest
 from hypha_cluster import Client, agent, errors
 from hypha_cluster.testing import eventually, serving
 
+from support.clocks import pass_skew
 from support.cluster import clean_environment
 from support.keyed_cluster import KeyedCluster
 
@@ -112,6 +113,8 @@ def test_a_request_that_both_sides_have_received_gets_one_turn(cluster):
         with ada.turn(timeout=PATIENCE_S):
             pass
         ada.take_turn(timeout=PATIENCE_S)
+        # The grant has removed her from the queue, and the later write wins.
+        pass_skew()
         cluster.nodes[2].client("ada").request("POST", "/api/chats/lab/speaker/request", {}, idempotent=True)
         cluster.heal()
         eventually(lambda: (it := ada.speaker()).current_speaker == "ada" and it.queue == ["ada"], "ada speaks and waits")

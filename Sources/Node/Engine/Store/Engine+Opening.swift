@@ -29,18 +29,18 @@ extension Engine {
     }
 
     /// Recovers a durable node from its data directory, or creates a new node if that is empty. `settings.replica` and
-    /// `epoch` come from the directory. `progress` periodically receives the bytes read and the total. `now` is
-    /// evaluated again after reading.
+    /// `epoch` come from the directory. `progress` periodically receives the bytes read and the total. Both clocks
+    /// are read together, because the node derives all later wall times from their difference. `now` is read again at the end.
     ///
     /// The node sends nothing, not even a datagram, until the first segment of this start is on the disk. The first
     /// `tick` requests that write.
     package static func open(
         _ settings: NodeSettings, _ declarations: Declarations, _ directory: inout some DataDirectory,
-        _ opening: Opening, wallMilliseconds: UInt64,
+        _ opening: Opening, wallMilliseconds: @autoclosure () -> UInt64,
         now: @autoclosure () -> Instant, rng: SeededRandom, progress: (_ done: UInt64, _ of: UInt64) -> Void
     ) throws(StoreError) -> Engine {
         var recovery = try Recovery(
-            settings, declarations, &directory, opening, wallMs: wallMilliseconds, now: now(), rng: rng)
+            settings, declarations, &directory, opening, wallMs: wallMilliseconds(), now: now(), rng: rng)
         try recovery.read(&directory, progress)
         try recovery.finish(&directory, opening, now: now())
         return recovery.takeEngine()
