@@ -61,7 +61,7 @@ func adapter(_ name: String, _ path: String? = nil, uses others: [Target.Depende
 
 let features: [Target] = [
     service("Signals", in: "Swarm"),
-    service("Agents", in: "Swarm", uses: ["Chats", "Tasks", "Mailboxes"]),
+    service("Agents", in: "Swarm", uses: ["Chats", "Work", "Mailboxes"]),
     service("Chats", in: "Swarm"),
     service("Votes", in: "Swarm", uses: ["Chats"]),
     service("Events", in: "Messaging"),
@@ -72,13 +72,13 @@ let features: [Target] = [
     service("Graph", in: "State"),
     service("Batch", in: "State", uses: ["Context", "Graph", "Events"]),
     service("Blobs", in: "State"),
-    service("Tasks", in: "Work", uses: ["Accounts", "Spending"]),
-    service("Workflows", in: "Work", uses: ["Access", "Agents", "Tasks", "Spending", "ModelAPI"]),
+    module(
+        "Work", "Services/Work", uses: kit + ["Access", "Accounts", "Spending", "ModelAPI"], excluding: ["Accounts"]),
     service("Accounts", in: "Work"),
-    service("Models", in: "Models", uses: ["ModelAPI", "Spending", "Tasks"]),
+    service("Models", in: "Models", uses: ["ModelAPI", "Spending", "Work"]),
     service("Spending", in: "Models", uses: ["ModelAPI"]),
     service("Access", in: "Operations"),
-    service("Retention", in: "Operations", uses: ["Access", "Queues", "Mailboxes", "Workflows"]),
+    service("Retention", in: "Operations", uses: ["Access", "Queues", "Mailboxes", "Work"]),
     service("Imports", in: "Operations"),
     service("Quarantine", in: "Operations"),
     service("Console", in: "Operations", embedsFiles: true),
@@ -87,13 +87,13 @@ let features: [Target] = [
     adapter("NATS"),
     adapter("CloudEvents"),
     adapter("Registry", uses: ["Agents", "Mailboxes"]),
-    adapter("Aethermind", uses: ["Agents", "Tasks", "Workflows", "Spending"]),
+    adapter("Aethermind", uses: ["Agents", "Work", "Spending"]),
     adapter("Soorma", "Soorma/Shared", uses: ["Access"]),
     adapter("SoormaIdentity", "Soorma/Identity", uses: ["Soorma", "Access"]),
     adapter("SoormaEvents", "Soorma/Events", uses: ["Soorma", "Queues"]),
     adapter("SoormaRegistry", "Soorma/Registry", uses: ["Soorma", "Agents", "Chats"]),
     adapter("SoormaMemory", "Soorma/Memory", uses: ["Soorma", "SoormaEvents", "Search", "Models"]),
-    adapter("SoormaPlans", "Soorma/Plans", uses: ["Soorma", "Workflows"]),
+    adapter("SoormaPlans", "Soorma/Plans", uses: ["Soorma", "Work"]),
     adapter("SoormaTracker", "Soorma/Tracker", uses: ["Soorma", "SoormaMemory"]),
 ]
 

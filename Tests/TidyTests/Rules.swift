@@ -100,13 +100,15 @@ enum Rules {
     /// The services and adapters that `Package.swift` declares, with the other modules that each uses.
     private static let features: [(name: String, directory: String, uses: Set<String>)] = {
         let manifest = (try? String(contentsOf: root.appending(path: "Package.swift"), encoding: .utf8)) ?? ""
+        let work = ("Work", "Sources/Node/Services/Work/", Set(["Access", "Accounts", "Spending", "ModelAPI"]))
         let line = /(service|adapter)\("(\w+)"(?:, (?:in: )?"(.*?)")?(?:, uses: \[(.*?)\])?/
-        return manifest.matches(of: line).map { found in
-            let folder =
-                found.1 == "service" ? "Services/\(found.3 ?? "")/\(found.2)" : "Adapters/\(found.3 ?? found.2)"
-            let uses = (found.4 ?? "").matches(of: /\w+/).map { String($0.0) }
-            return (String(found.2), "Sources/Node/\(folder)/", Set(uses))
-        }
+        return [work]
+            + manifest.matches(of: line).map { found in
+                let folder =
+                    found.1 == "service" ? "Services/\(found.3 ?? "")/\(found.2)" : "Adapters/\(found.3 ?? found.2)"
+                let uses = (found.4 ?? "").matches(of: /\w+/).map { String($0.0) }
+                return (String(found.2), "Sources/Node/\(folder)/", Set(uses))
+            }
     }()
 
     private static let parts = kit.union(["Search", "ModelAPI"]).union(features.map(\.name))
@@ -265,6 +267,10 @@ enum Rules {
             }
             if line.text.hasWord("struct"), line.text.hasWord("Service"), !line.text.contains("~Copyable") {
                 refuse(line.number, "declares a service that can be copied", "add `~Copyable`")
+            }
+            if isIn("Services/Work/Workflows"), line.text.hasWord("Tasks") {
+                refuse(
+                    line.number, "names Tasks, which uses Workflows", "read the `TaskBoard`, or let `Tasks` call this")
             }
             if line.text.hasWord("Schema") {
                 refuse(line.number, "writes a schema", "declare a `JSONRecord`, from which the schema follows")

@@ -5,7 +5,7 @@ import Gossip
 import JSON
 import Mailboxes
 import NodeCore
-import Tasks
+import Work
 
 /// Checks that healthy nodes make progress while other nodes are slow, full, paused or down.
 ///

@@ -12,7 +12,7 @@ import Soorma
 import SoormaMemory
 import SoormaRegistry
 import SoormaTracker
-import Tasks
+import Work
 
 /// Checks that the state of every service is a function of the log. After a service has discarded its derived state and
 /// rebuilt it, it must return the same responses as before.

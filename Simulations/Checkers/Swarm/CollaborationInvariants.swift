@@ -8,7 +8,7 @@ import JSON
 import Mailboxes
 import NodeCore
 import ServiceKit
-import Tasks
+import Work
 
 /// The final invariants of agents, chats, turns, tasks and shared context: all nodes return identical responses, no
 /// acknowledged write is lost, and no claim or turn outlives its lease.

@@ -2,7 +2,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// Two agents keep claiming and renewing one strict task at random nodes. Neither gives it up, so their leases must not
 /// overlap. This is a part of `StrictWorkload`.

@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// Requests a strict task and a strict turn at random nodes while the network is cut.
 ///

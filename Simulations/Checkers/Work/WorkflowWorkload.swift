@@ -2,7 +2,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Workflows
+import Work
 
 /// Starts executions of a random workflow, and performs their steps as an agent that uses a random node for each
 /// request.

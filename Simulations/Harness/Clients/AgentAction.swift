@@ -9,7 +9,7 @@ import Gossip
 import JSON
 import Mailboxes
 import NodeCore
-import Tasks
+import Work
 
 /// An agent's request to the services for manifests, chats, turns, tasks, accounts, mailboxes or shared context. Most
 /// written values are the action's own index, so a checker can tell which action produced a value.

@@ -4,7 +4,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// One of three durable nodes is cut off for a year. Both sides write and delete.
 struct LongAbsence: Scenario {

@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// Eleven voters are split six to five. Two nodes join the five before those suspect any peer.
 struct JoinAtTheCut: Scenario {

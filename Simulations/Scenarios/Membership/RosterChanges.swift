@@ -2,7 +2,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// Three nodes have a disk and two have none. Nodes are cut off, replaced, shut down and removed.
 struct RosterChanges: Scenario {

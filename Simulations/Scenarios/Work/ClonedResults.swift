@@ -1,7 +1,7 @@
 import Gossip
 import JSON
 import NodeCore
-import Workflows
+import Work
 
 /// An agent completes its steps at one node. Later it reports the same steps as failed to a clone of that node.
 struct ClonedResults: Scenario {

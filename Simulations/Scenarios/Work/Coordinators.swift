@@ -3,8 +3,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
-import Workflows
+import Work
 
 /// Two durable nodes restart, and each then writes more entries to its new log than to its first log, whose id is also
 /// the node's id. Requests that are forwarded to a coordinator must still get a prompt response.

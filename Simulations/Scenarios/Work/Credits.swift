@@ -4,7 +4,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// Grants and transfers are repeated, a node leaves with a share, and two nodes race for the share of a removed one.
 struct CreditShares: Scenario {

@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Workflows
+import Work
 
 /// An agent executes workflows while durable nodes are killed and partitioned. The results are compared with
 /// `SumWorkflow`.

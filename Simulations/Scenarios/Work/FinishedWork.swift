@@ -2,9 +2,9 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 import Votes
-import Workflows
+import Work
 
 private let dayMs: UInt64 = 86_400_000
 

@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 extension Cluster {
     /// Posts a task with a lease of 90 seconds at node 0.

@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import NodeCore
 import Votes
-import Workflows
+import Work
 
 /// A scenario in which node 2 has no clients and is cut off. Its timers expire, although the work is done in time at
 /// the other nodes.

@@ -2,7 +2,7 @@ import Engine
 import Gossip
 import JSON
 import NodeCore
-import Tasks
+import Work
 
 /// Agents on both sides of a partition claim the same two tasks, and one side completes the second task.
 struct TaskOnBothSides: Scenario {

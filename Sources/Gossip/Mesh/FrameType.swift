@@ -67,10 +67,8 @@ extension Frame {
         case blobCopies = 40
         /// The reservation of an id that a client has chosen (`IDReservations`).
         case idReservation = 41
-        /// A request for a peer's last entry, or its response (`ReadBarrier`).
+        /// A request for a peer's last entry, or its response (`PeerWaits`).
         case readBarrier = 42
-        /// A request to confirm an entry of a journal, or a confirmation (`PeerCopies`).
-        case journalCopies = 43
         /// The latest heartbeats of agents (`Heartbeats`).
         case heartbeats = 44
         /// The sender's clock, and how late its peers' frames reach it (`Pace`).
@@ -82,6 +80,8 @@ extension Frame {
 
         // MARK: Sent only by release 0.3.0
 
+        /// A request to confirm an entry of a journal. Later releases still respond with a confirmation (`PeerWaits`).
+        case journalCopies = 43
         /// An envelope for `presence` and `subjects` frames (`Notice`).
         case notice = 67
         case reservedPrune = 64

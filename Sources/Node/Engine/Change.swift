@@ -60,7 +60,7 @@ package enum Occurrence: Sendable {
     /// A member joined, left, was found dead, or is back.
     case membersChanged
     /// A majority has stored a field of this document that a service is waiting for
-    /// (`ClusterState.isStoredByMajority`).
+    /// (`ClusterState.isStored`).
     case stored(DocumentKind, Name)
     /// The log has a block to evict (`RetentionView.evictableBlock`).
     case evictionDue

@@ -85,6 +85,7 @@ package struct Engine: ~Copyable, Sendable {
     var joining = JoinProgress()
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
+    var peerWaits = PeerWaits()
     var handover: Handover
     /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
@@ -235,6 +236,7 @@ package struct Engine: ~Copyable, Sendable {
         // Announce membership changes immediately, so that a new node can vote without waiting for the next tick.
         if notifications.hasOccurrences || presence.seenMembers != cluster.memberChanges { announceStatus(&reaction) }
         if handover.wake != nil { advanceHandover(&reaction) }
+        if peerWaits.awaitsCopies { countAwaitedCopies() }
         if lease.lastUse != nil { advanceLease(at: reaction.now) }
         if staleness.until != nil { advanceStaleness(&reaction) }
         advancePresence(&reaction)

@@ -28,8 +28,8 @@ enum Services {
         Accounts.self,
         Votes.self,
         Spending.self,
-        ReadBarrier.self,
         Permits.self,
+        TaskBoard.self,
         Workflows.self,
         // It assigns the steps that `Workflows` has offered in the same turn.
         Tasks.self,

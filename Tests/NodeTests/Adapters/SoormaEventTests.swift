@@ -20,7 +20,7 @@ import Testing
 @testable import SoormaMemory
 @testable import SoormaRegistry
 @testable import SoormaTracker
-@testable import Tasks
+@testable import Work
 
 /// A connected cluster with clients of Soorma's event service.
 private struct EnvelopeWorld {

@@ -8,7 +8,7 @@ import Testing
 @testable import Queues
 @testable import ServiceKit
 @testable import SoormaEvents
-@testable import Tasks
+@testable import Work
 
 private typealias Event = InFlightEvents.Event
 

@@ -10,7 +10,7 @@ import Testing
 @testable import ServiceKit
 @testable import Soorma
 @testable import SoormaEvents
-@testable import Tasks
+@testable import Work
 
 @testable import Agents
 @testable import Chats

@@ -11,7 +11,7 @@ import Testing
 @testable import ServiceKit
 @testable import Soorma
 @testable import SoormaMemory
-@testable import Tasks
+@testable import Work
 
 extension NodeWorld {
     fileprivate mutating func recall(

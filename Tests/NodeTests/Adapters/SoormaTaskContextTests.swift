@@ -11,7 +11,7 @@ import Testing
 @testable import Soorma
 @testable import SoormaMemory
 @testable import SoormaRegistry
-@testable import Tasks
+@testable import Work
 
 extension NodeWorld {
     /// Posts the context of task `t`, as a worker does that has read these sub-tasks.

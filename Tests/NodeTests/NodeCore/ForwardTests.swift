@@ -7,7 +7,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 extension NodeWorld {
     /// Hands a peer's frame about a forwarded request to a node.

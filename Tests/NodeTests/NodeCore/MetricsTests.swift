@@ -12,7 +12,7 @@ import Testing
 @testable import ServiceKit
 @testable import SoormaMemory
 @testable import SoormaRegistry
-@testable import Tasks
+@testable import Work
 @testable import Transport
 
 /// A metric family, either from the documentation or from a node's output.

@@ -12,7 +12,7 @@ import Testing
 @testable import NodeCore
 @testable import ServiceKit
 @testable import SoormaEvents
-@testable import Tasks
+@testable import Work
 
 /// A node's response to a request.
 struct TestResponse {

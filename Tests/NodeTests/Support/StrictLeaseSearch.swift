@@ -2,7 +2,7 @@
 @testable import Engine
 @testable import JSON
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 /// Enumerates all runs of one strict task on three nodes, up to a number of decisions. The production `TaskDecider`
 /// makes every decision, from a `TaskRecord` that is read from the encoded fields.

@@ -3,8 +3,7 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
-import Workflows
+import Work
 
 extension Aethermind {
     private static let unknown = "There is no such agent."

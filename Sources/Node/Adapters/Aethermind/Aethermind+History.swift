@@ -2,8 +2,7 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
-import Workflows
+import Work
 
 extension Aethermind {
     static let logsClearedAt = Stored(DocumentKind(rawValue: "dashboard"), "cleared", .stamp)

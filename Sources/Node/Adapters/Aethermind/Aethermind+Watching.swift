@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Workflows
+import Work
 
 /// Pushes executions and logs to dashboards.
 extension Aethermind {

@@ -2,7 +2,7 @@ import Engine
 import JSON
 import ServiceKit
 
-import Workflows
+import Work
 
 extension Aethermind {
     static let workflowRoutes: [Route<Workflows>] = [

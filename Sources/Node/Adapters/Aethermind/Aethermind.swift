@@ -3,8 +3,7 @@ import Gossip
 import JSON
 import ServiceKit
 import Spending
-import Tasks
-import Workflows
+import Work
 
 /// The API of Aethermind, an agent platform with a dashboard (docs/compatibility/aethermind.md).
 ///

@@ -15,6 +15,7 @@ extension Engine {
             for body in heartbeats.whole() { send(.heartbeats, to: peer, &reaction) { $0 += body } }
         }
         pace.forget(peer)
+        peerWaits.noteLinkChange(to: peer)
         live.linked(peer, nonce: nonce)
         requestLease(from: peer, &reaction)
         restartCopying(linkedTo: peer)
@@ -29,6 +30,7 @@ extension Engine {
         heartbeats.unlinked(peer)
         handover.unlinked(peer)
         live.unlinked(peer)
+        peerWaits.noteLinkChange(to: peer)
         pace.forget(peer)
         history.archive?.copying.unlinked(peer)
         notifications.occurrences.append(.unlinked(peer))
@@ -48,6 +50,8 @@ extension Engine {
             case .topicInterests: try live.interests.receive(bytes, from: peer)
             case .liveEvent: try receive(liveEvent: bytes, from: peer, &reaction)
             case .lease: try receiveLease(bytes, from: peer, &reaction)
+            case .readBarrier: try receiveProbe(bytes, from: peer, &reaction)
+            case .journalCopies: try confirmCopy(bytes, to: peer, &reaction)
             case .handover: try receiveHandover(bytes, from: peer, now: reaction.now)
             case .history: try receiveHistory(bytes, from: peer, &reaction)
             case .search: try receiveSearch(bytes, from: peer, &reaction)
@@ -65,6 +69,7 @@ extension Engine {
                 case .history: "history"
                 case .handover: "handover"
                 case .search: "search"
+                case .readBarrier, .journalCopies: "name of an entry"
                 case .blobCopies: "blob frame"
                 default: "lease"
                 }

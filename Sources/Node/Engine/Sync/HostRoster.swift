@@ -63,7 +63,7 @@ extension Engine {
 
     /// Applies a change of the cluster's roster in a tenant's core.
     package mutating func follow(_ hosts: HostRoster) {
-        (settings.hosts, lease.copies.checkedReports, acks.tally) = (hosts, nil, nil)
+        (settings.hosts, peerWaits.counted, acks.tally) = (hosts, nil, nil)
         notifications.occurrences.append(.membersChanged)
     }
 

@@ -53,7 +53,6 @@ struct MajorityLease: Sendable {
     var grants: [ReplicaID: (requestedAt: Instant, reported: VersionVector)] = [:]
     /// When a grant last arrived while no majority of the grants was valid, in milliseconds since the Unix epoch.
     var heldSinceMs: UInt64 = 0
-    var copies = MajorityCopies()
     /// When a decision that requires a majority last needed the lease; nil while the lease is not being renewed.
     var lastUse: Instant?
     /// When a decision that requires a majority began to wait for the lease; nil if none is waiting.
@@ -125,7 +124,8 @@ extension Engine {
         guard let lastUse = lease.lastUse, reaction.now >= lease.nextRenewal else { return }
         let intervalMs = settings.profile.probeIntervalMs
         let isIdle = reaction.now.milliseconds(since: lastUse) > MajorityLease.idleIntervals * intervalMs
-        guard !isIdle || lease.awaitedSince != nil || !lease.copies.awaited.isEmpty else {
+        guard !isIdle || lease.awaitedSince != nil || !peerWaits[.majority].awaited.isEmpty else {
+            peerWaits[.majority].stored = [:]
             return lease = MajorityLease()
         }
         lease.nextRenewal = reaction.now.advanced(milliseconds: intervalMs)
@@ -159,12 +159,10 @@ extension Engine {
         lease.grants[peer] = (requestedAt, cluster.replication.lastRead(by: peer) ?? VersionVector())
     }
 
-    /// Resumes strict decisions that wait for the lease or for replication. Called for every input while the lease is
-    /// in use.
+    /// Resumes strict decisions that wait for the lease. Called for every input while it is in use.
     mutating func advanceLease(at now: Instant) {
         // Peers can correct the clock backwards. Every new proposal would then seem to be older than the lease.
         lease.heldSinceMs = min(lease.heldSinceMs, cluster.nowMs(now))
-        if !lease.copies.awaited.isEmpty { advanceCopies() }
         guard lease.awaitedSince != nil, grantedMajority(at: now).isHere else { return }
         lease.awaitedSince = nil
         notifications.occurrences.append(.membersChanged)

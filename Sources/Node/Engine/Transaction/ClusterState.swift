@@ -235,10 +235,31 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Since when this node has held the `MajorityLease` without a break, in milliseconds since the Unix epoch.
     package var leasedSinceMs: UInt64 { engine.lease.heldSinceMs }
 
-    /// Whether a majority has stored the current value of a field. If not, the peers are asked to report it at once,
-    /// and `Occurrence.stored` follows. Call it only with the lease (`leasedMajority`).
-    package mutating func isStoredByMajority(_ field: String, of kind: DocumentKind, _ key: Name) -> Bool {
-        engine.isStoredByMajority(field, of: kind, key, &reaction)
+    // MARK: - Waiting for peers
+
+    /// Whether another member is alive, according to the failure detector.
+    package var hasLivePeer: Bool { engine.hasLivePeer }
+
+    /// Whether a quorum has stored the current value of a field. If not, the peers are asked to report it at once.
+    ///
+    /// Ask for a majority only with the lease (`leasedMajority`); `Occurrence.stored` follows. For a peer, ask again in
+    /// a route's `confirm`.
+    package mutating func isStored(_ field: String, of kind: DocumentKind, _ key: Name, by quorum: Quorum) -> Bool {
+        engine.isStored(field, of: kind, key, by: quorum, &reaction)
+    }
+
+    /// How long a request waits for the writes of a peer, in milliseconds.
+    package static let patienceMs: UInt64 = 1_000
+
+    /// Whether a linked peer may have written something before `time` that this node has yet to apply. If so, the peers
+    /// are asked for their last entries, and `WaitKey.peers` follows. Handlers use `Response.catchUp`.
+    package mutating func awaitsPeers(before time: Instant) -> Bool {
+        linkedPeers.count { engine.awaitsWrites(of: $0, before: time, &reaction) } > 0
+    }
+
+    /// The linked peers for which `awaitsPeers` has stopped waiting.
+    package func unreadPeers(before time: Instant) -> [ReplicaID] {
+        linkedPeers.filter { peer in engine.peerWaits.readings[peer]?.readUntil.map { $0 < time } ?? true }
     }
 
     // MARK: - Stamps

@@ -76,6 +76,20 @@ package final class ServiceDirectory: @unchecked Sendable {
     package func takeTouched() -> ServiceMask { exchange(&touched.services, with: ServiceMask()) }
 }
 
+/// Lets a service call one that it uses without a mutable `Transaction`. It is set in `Service.configure`.
+package struct ServiceReference<Service: ~Copyable>: Sendable {
+    private var found: ServiceDirectory.Entry<Service>?
+
+    package init() {}
+
+    package init(_ services: ServiceDirectory) { found = services[Service.self] }
+
+    package var entry: ServiceDirectory.Entry<Service> {
+        guard let found else { preconditionFailure("a service is used before it was configured") }
+        return found
+    }
+}
+
 /// A set of services, by their positions in the list of services.
 package struct ServiceMask: Equatable, Sendable {
     static let capacity = UInt64.bitWidth

@@ -125,7 +125,7 @@ extension Table where Value: FencedDecision {
     ) throws(NodeError) -> Bool {
         let fields = tx.documents.fields(of: kind.name(id), prefix: prefix + node.description)
         guard let decision = try decisions(in: fields).first else { return false }
-        return tx.cluster.isStoredByMajority(decision.entry.field.name, of: kind, id)
+        return tx.cluster.isStored(decision.entry.field.name, of: kind, id, by: .majority)
     }
 }
 

@@ -136,6 +136,18 @@ package struct Response<Body: JSONRepresentable> {
                 Outcome.Wait(keys: keys, ms: ms, retryAt: time, isLongPoll: false, pool: .peers) { throw error }))
     }
 
+    /// A read barrier: waits until this node has applied all that its peers had written when the request arrived, as if
+    /// the client had sent their `Hypha-Clock`. Nil if the request may continue, which it does after a second at most.
+    package static func catchUp(_ tx: inout Transaction) -> Self? {
+        let (startedAt, patienceMs) = (tx.call.startedAt, ClusterState.patienceMs)
+        let waitedMs = tx.now.milliseconds(since: startedAt)
+        guard waitedMs < patienceMs, tx.cluster.awaitsPeers(before: startedAt) else { return nil }
+        // It polls for entries that follow the response, because a wake-up for each entry would slow down all writes.
+        return .retry(
+            after: [.peers], orAt: tx.now.advanced(milliseconds: min(1 + waitedMs / 2, patienceMs - waitedMs)),
+            ms: Int(patienceMs) + 1, else: .catchingUp)
+    }
+
     /// Sets the body of the 503 that this wait ends with if the node stops.
     package func ifStopped(_ body: @escaping @Sendable (_ reason: String) -> some JSONRepresentable) -> Self {
         guard case .wait(var wait) = outcome else { return self }

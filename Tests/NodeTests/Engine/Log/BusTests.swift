@@ -12,7 +12,7 @@ import Testing
 @testable import ServiceKit
 @testable import SoormaEvents
 @testable import SoormaMemory
-@testable import Tasks
+@testable import Work
 
 /// Helpers that publish and receive bus events.
 extension NodeWorld {

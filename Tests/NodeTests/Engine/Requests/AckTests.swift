@@ -12,7 +12,7 @@ import Testing
 @testable import Queues
 @testable import ServiceKit
 @testable import SoormaTracker
-@testable import Tasks
+@testable import Work
 
 @Suite("Acknowledgement levels")
 struct AckTests {

@@ -13,7 +13,7 @@ import Testing
 @testable import Queues
 @testable import ServiceKit
 @testable import SoormaTracker
-@testable import Tasks
+@testable import Work
 
 private func clock(_ text: String) -> CompactVector? {
     let bytes = Array(text.utf8)

@@ -9,7 +9,7 @@ import Testing
 @testable import NodeCore
 @testable import Replies
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 @Suite("A durable node") struct StoreTests {
     @Test("Not even a datagram leaves before the first segment of a start is on the disk")

@@ -12,7 +12,7 @@ import Testing
 @testable import ServiceKit
 @testable import SoormaMemory
 @testable import SoormaRegistry
-@testable import Tasks
+@testable import Work
 
 extension NodeWorld {
     fileprivate mutating func events(_ i: Int) -> [String] {

@@ -12,7 +12,7 @@ import Testing
 @testable import Queues
 @testable import ServiceKit
 @testable import SoormaMemory
-@testable import Tasks
+@testable import Work
 
 extension Replication.Settings {
     /// Logs of a few entries, whose ids are remembered for ten minutes.

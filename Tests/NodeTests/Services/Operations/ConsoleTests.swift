@@ -4,7 +4,7 @@ import JSON
 import Testing
 
 @testable import Console
-@testable import Workflows
+@testable import Work
 
 @Suite("The console's requests")
 struct ConsoleTests {

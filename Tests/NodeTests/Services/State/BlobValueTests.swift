@@ -1,7 +1,7 @@
 import Testing
 
 @testable import JSON
-@testable import Workflows
+@testable import Work
 
 @Suite("Values with references to blobs")
 struct BlobValueTests {

@@ -12,7 +12,7 @@ import Testing
 @testable import Queues
 @testable import ServiceKit
 @testable import SoormaEvents
-@testable import Tasks
+@testable import Work
 
 @Suite("Agents")
 struct AgentTests {

@@ -11,7 +11,7 @@ import Testing
 @testable import NodeCore
 @testable import ServiceKit
 @testable import SoormaMemory
-@testable import Tasks
+@testable import Work
 
 @Suite("Messages in chats")
 struct ChatMessageTests {

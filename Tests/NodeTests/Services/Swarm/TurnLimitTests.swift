@@ -8,7 +8,7 @@ import Testing
 @testable import NodeCore
 @testable import Quarantine
 @testable import ServiceKit
-@testable import Workflows
+@testable import Work
 
 extension NodeWorld {
     fileprivate mutating func run(_ body: String, at i: Int = 0) -> TestResponse {

@@ -6,7 +6,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 extension NodeWorld {
     /// Connects an agent that takes one task at a time, on session 1.

@@ -4,7 +4,7 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 extension TaskRecord {
     fileprivate mutating func pause(by version: String?, after cancellation: Cancellation? = nil) {

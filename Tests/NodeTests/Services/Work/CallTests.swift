@@ -4,8 +4,7 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import ServiceKit
-@testable import Tasks
-@testable import Workflows
+@testable import Work
 
 @Suite("Calls")
 struct CallTests {

@@ -2,7 +2,7 @@ import CRDT
 import JSON
 import Testing
 
-@testable import Workflows
+@testable import Work
 
 @Suite("The cache of executions")
 struct ExecutionCacheTests {

@@ -4,7 +4,7 @@ import Testing
 
 @testable import Engine
 @testable import JSON
-@testable import Workflows
+@testable import Work
 
 /// Two sides of a partition write to one execution, each according to its own state. Their writes are then merged in every
 /// order, which includes orders that causal delivery rules out.

@@ -6,7 +6,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Workflows
+@testable import Work
 
 @Suite("Finished executions")
 struct FinishedExecutionTests {

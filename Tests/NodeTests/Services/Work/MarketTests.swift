@@ -6,7 +6,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 @testable import Votes
 
 extension NodeWorld {

@@ -3,7 +3,7 @@ import Testing
 
 @testable import JSON
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 @Suite("Messages for tasks")
 struct MessageQueueTests {

@@ -5,7 +5,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Workflows
+@testable import Work
 
 @Suite("Executions whose version of the workflow is missing")
 struct MissingDefinitionTests {

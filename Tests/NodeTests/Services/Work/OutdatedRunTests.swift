@@ -5,7 +5,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Workflows
+@testable import Work
 
 @Suite("Runs of a schedule that has changed")
 struct OutdatedRunTests {

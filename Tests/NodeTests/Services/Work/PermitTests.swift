@@ -5,7 +5,7 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
-@testable import Tasks
+@testable import Work
 
 @Suite("The queue of a concurrency key or an agent")
 struct PermitQueueTests {

@@ -4,7 +4,7 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 private let ada = ReplicaID(0xa)
 private let bob = ReplicaID(0xb)

@@ -3,7 +3,7 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 private func entry(_ fields: String, named name: String = "a") throws -> JournalEntry {
     try JournalEntry(json: JSONValue(Array(#"{"name":"\#(name)",\#(fields)}"#.utf8)))

@@ -5,8 +5,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Tasks
-@testable import Workflows
+@testable import Work
 
 @Suite("Task conversations")
 struct TaskTalkTests {

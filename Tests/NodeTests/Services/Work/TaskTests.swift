@@ -7,7 +7,7 @@ import Testing
 @testable import JSON
 @testable import NodeCore
 @testable import ServiceKit
-@testable import Tasks
+@testable import Work
 
 private func claim(_ agent: String) -> String { "{\"agent_id\":\"\(agent)\"}" }
 
@@ -28,7 +28,7 @@ struct TaskTests {
         #expect(claimed.status == 200 && claimed.object["status"] as? String == "claimed")
         let token = claimed.object["token"] as? Int ?? 0
         #expect(
-            (0..<3).map { i in world.nodes[i].core[Tasks.self].claimedCount(by: "ada") } == [1, 1, 1])
+            (0..<3).map { i in world.nodes[i].core[TaskBoard.self].claimedCount(by: "ada") } == [1, 1, 1])
         let refusal = world.taskResponse(0, .post("/api/tasks/t/claim"), claim("bob"))
         let until = claimed.object["lease_expires_at"] as? String ?? "?"
         #expect(refusal.status == 409 && refusal.message.contains("claimed by ada until \(until)"))

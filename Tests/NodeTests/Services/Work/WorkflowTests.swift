@@ -9,7 +9,7 @@ import Testing
 @testable import Engine
 @testable import JSON
 @testable import NodeCore
-@testable import Workflows
+@testable import Work
 
 @Suite("Workflow expressions")
 struct ExpressionTests {

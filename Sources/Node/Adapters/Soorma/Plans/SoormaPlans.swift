@@ -2,7 +2,7 @@ import Engine
 import JSON
 import ServiceKit
 import Soorma
-import Workflows
+import Work
 
 /// Runs a `Plan` of Soorma's SDK as a workflow (docs/compatibility/soorma.md).
 package struct SoormaPlans: Service, ~Copyable {

@@ -3,7 +3,7 @@ import Gossip
 import JSON
 import ModelAPI
 import Spending
-import Tasks
+import Work
 
 /// A client's request for a model, from its arrival until its response is complete.
 ///

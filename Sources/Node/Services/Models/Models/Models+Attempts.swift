@@ -5,7 +5,7 @@ import JSON
 import ModelAPI
 import ServiceKit
 import Spending
-import Tasks
+import Work
 
 /// The provider's side of a model call: admission, the gateway's frames, and accounting.
 extension Models {

@@ -4,7 +4,7 @@ import JSON
 import ModelAPI
 import ServiceKit
 import Spending
-import Tasks
+import Work
 
 /// The client's side of a model call: its task, its routes, and its response.
 extension Models {
@@ -75,7 +75,7 @@ extension Models {
             )
             // A gateway does not pay for the prompts that it runs.
             call.payers = worker.starters + (worker.agent == agent ? call.payers : Payers([worker.agent]))
-            call.executions = tx.reading(Tasks.self) { $0.source?.ancestry(of: worker.execution) } ?? []
+            call.executions = tx.reading(Workflows.self) { $0.ancestry(of: worker.execution) }
             calls[id] = call
         } catch {
             // The call keeps waiting while the details of a finished task are read.

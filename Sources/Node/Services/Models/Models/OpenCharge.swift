@@ -4,7 +4,7 @@ import JSON
 import ModelAPI
 import ServiceKit
 import Spending
-import Tasks
+import Work
 
 /// The reservation of a running attempt, in the terms of the costs.
 ///

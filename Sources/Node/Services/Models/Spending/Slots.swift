@@ -75,7 +75,8 @@ struct Slots: Sendable {
         let proposed = try proposal.value(of: key, tx)
         let roster = proposed ?? tx.cluster.availability.roster.union([tx.cluster.me]).sorted()
         if proposed == nil { try tx.set(proposal, in: key, to: roster) }
-        guard tx.cluster.leasedMajority().isHere, tx.cluster.isStoredByMajority(proposal.name, of: .budgetSlots, key)
+        guard tx.cluster.leasedMajority().isHere,
+            tx.cluster.isStored(proposal.name, of: .budgetSlots, key, by: .majority)
         else { return false }
         try tx.set(founders, in: key, to: roster)
         return true

@@ -4,7 +4,7 @@ import JSON
 import Mailboxes
 import Queues
 import ServiceKit
-import Workflows
+import Work
 
 /// A queue group, mailbox or execution that waits for an event, which makes that event *pending*.
 struct Consumer: Hashable, Comparable, Sendable {

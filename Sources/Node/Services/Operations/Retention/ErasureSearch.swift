@@ -4,7 +4,7 @@ import Gossip
 import JSON
 import Mailboxes
 import ServiceKit
-import Workflows
+import Work
 
 /// One search for the events and messages of deleted work. It deletes them as it finds them, and takes many turns.
 ///

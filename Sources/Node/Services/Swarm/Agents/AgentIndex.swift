@@ -3,7 +3,7 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
+import Work
 
 /// The kinds of search term in the agent index.
 package enum AgentTerm: UInt8, Sendable {

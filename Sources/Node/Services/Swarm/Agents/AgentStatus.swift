@@ -1,6 +1,6 @@
 import Engine
 import JSON
-import Tasks
+import Work
 
 /// The status that clients see: the one that the agent has stored, or `busy` while it works.
 ///
@@ -15,7 +15,7 @@ package struct AgentStatus: Sendable {
     package let claimedTasks: Int
 
     package init(of agent: AgentView, _ tx: borrowing Transaction) {
-        (stored, claimedTasks) = (agent.status, tx.reading(Tasks.self) { $0.claimedCount(by: agent.id) })
+        (stored, claimedTasks) = (agent.status, tx.reading(TaskBoard.self) { $0.claimedCount(by: agent.id) })
     }
 
     package var text: String { claimedTasks > 0 && Self.available.contains(stored) ? Self.busy : stored }

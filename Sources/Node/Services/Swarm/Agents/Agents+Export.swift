@@ -3,7 +3,7 @@ import Chats
 import Engine
 import JSON
 import ServiceKit
-import Tasks
+import Work
 
 extension Agents {
     /// An exported agent has a field with its role for each of its chats, because retiring ends those memberships.

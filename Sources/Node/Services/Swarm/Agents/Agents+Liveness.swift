@@ -3,7 +3,7 @@ import Engine
 import JSON
 import Mailboxes
 import ServiceKit
-import Tasks
+import Work
 
 /// Heartbeats, and the searches that depend on them.
 extension Agents {
@@ -65,7 +65,7 @@ extension Agents {
     /// The index's numbers of the agents whose `AgentStatus` is `busy` in place of the stored one.
     private func busyWithClaims(_ tx: borrowing Transaction) -> Set<UInt32> {
         let available = AgentStatus.available.map { index.term(.status, Name($0)) }
-        let working = tx.reading(Tasks.self) { $0.workingAgents }
+        let working = tx.reading(TaskBoard.self) { $0.workingAgents }
         tx.meter.charge(steps: 2 * working.count)
         return Set(working.compactMap(index.number).filter { number in available.contains { index.has(number, $0) } })
     }
@@ -104,7 +104,7 @@ extension Agents {
     ) throws -> Response<Load<Item>> {
         index.refresh(tx.documents)
         let liveness = Liveness(index, tx)
-        let best = try tx.with(Tasks.self) { tasks, tx in
+        let best = try tx.with(TaskBoard.self) { tasks, tx in
             try tx.with(Mailboxes.self) { leastBusy(query, liveness, tasks, &$0, $1) }
         }
         guard let (id, load) = best, let view = AgentView(id, tx) else {
@@ -120,7 +120,7 @@ extension Agents {
     /// Agents that are not busy rank first, then those with the fewest claimed tasks, waiting messages and total
     /// messages. Ties are broken by `key`, in the same way at every node.
     private mutating func leastBusy(
-        _ query: LeastBusyQuery, _ liveness: Liveness, _ tasks: borrowing Tasks, _ mailboxes: inout Mailboxes,
+        _ query: LeastBusyQuery, _ liveness: Liveness, _ tasks: borrowing TaskBoard, _ mailboxes: inout Mailboxes,
         _ tx: borrowing Transaction
     ) -> (id: Name, load: Rank)? {
         let (capability, busy) = (query.capability, index.term(.status, Name(AgentStatus.busy)))

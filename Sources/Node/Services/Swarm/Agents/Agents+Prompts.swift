@@ -2,7 +2,7 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
+import Work
 
 /// Prompt agents: a model and a system prompt, which a gateway runs (docs/reference/agents.md).
 ///
@@ -79,7 +79,7 @@ extension Agents {
 
     /// Whether an agent is a prompt agent, and a gateway is connected to run it.
     static func isRunByGateway(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
-        Prompt.exists(agent, tx) && tx.reading(Tasks.self) { $0.workers.hasGateway }
+        Prompt.exists(agent, tx) && tx.reading(TaskBoard.self) { $0.workers.hasGateway }
     }
 }
 

@@ -1,6 +1,7 @@
 import Engine
 import JSON
 import ServiceKit
+import Work
 
 extension Agents {
     static let tag = Tag("Agents")
@@ -10,7 +11,18 @@ extension Agents {
     package static let full = "The limit of agents is reached."
     private static let tooLarge = "The change is too large for one write."
 
-    package static let routes = manifestRoutes + promptRoutes
+    package static let routes = manifestRoutes + promptRoutes + [activityRoute]
+
+    private static let activityRoute = Route<Self>(
+        .get, "/api/activity/agents", "List the agents' running steps and outcomes",
+        about: """
+            Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that are \
+            still kept. `steps` covers up to 1,000 running executions.
+            """, tag: Workflows.tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
+    ) { (agents: inout Self, page: Page<Name>, tx) -> Response<[AgentActivity]> in
+        let registered = agents.ids(for: page, tx)
+        return try tx.with(Workflows.self) { try $0.activity(of: registered, page, $1) }
+    }
 
     private static let manifestRoutes: [Route<Self>] = [
         Route(

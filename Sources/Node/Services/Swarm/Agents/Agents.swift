@@ -4,7 +4,7 @@ import Engine
 import JSON
 import Mailboxes
 import ServiceKit
-import Tasks
+import Work
 
 /// The agent registry (docs/reference/agents.md).
 ///
@@ -192,7 +192,7 @@ package struct Agents: Service, ~Copyable {
     // MARK: - Finding
 
     /// The ids of the first agents after a page's cursor that the caller may read, including its lookahead.
-    package mutating func ids(for page: Page<Name>, _ tx: borrowing Transaction) -> [Name] {
+    mutating func ids(for page: Page<Name>, _ tx: borrowing Transaction) -> [Name] {
         index.refresh(tx.documents)
         return find([], after: page.cursor, atMost: page.lookahead, tx)
     }

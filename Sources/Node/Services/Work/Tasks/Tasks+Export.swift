@@ -15,7 +15,7 @@ extension Tasks {
         guard !tx.documents.exists(document.name) else { return try .existingWork(document, tx) }
         let fields = document.stored
         guard let created = fields.map(\.stamp).min(), let state = try TaskState(fields, created: created),
-            state.id == document.key, !state.id.isOfferedTask
+            state.id == document.key, !state.id.isStep
         else { throw NodeError.invalid("the task has no terms, or those of another id; export it again") }
         let prefix = TaskField.reward + "/"
         let shares = fields.filter { $0.name.hasPrefix(prefix) }

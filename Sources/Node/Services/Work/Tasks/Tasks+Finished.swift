@@ -20,14 +20,12 @@ extension Tasks {
     /// Whether a posted task has ended and needs no further decision.
     func isSettled(_ decider: TaskDecider, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
         guard decider.isAtRest else { return false }
-        return try Self.reasonToKeep(decider.state.id, tx) == nil
+        return try !Self.isHeld(decider.state.id, tx)
     }
 
-    /// Why a task that has ended can neither move nor be deleted yet; nil if it can.
-    private static func reasonToKeep(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
-        if try holdsReward(task, tx) { return "its reward is not settled; retry when all members are reachable" }
-        guard Permits.exist(for: DocumentKind.task.name(task), tx) else { return nil }
-        return "it holds a concurrency key or an agent's slot; retry when its agent has stopped"
+    /// Whether a task that has ended still holds a reward or a permit, so that it can neither move nor be deleted.
+    private static func isHeld(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Bool {
+        try holdsReward(task, tx) || WorkID.task(task).hasPermit(tx)
     }
 
     /// The summary that replaces a task's details; nil if they must stay in memory.
@@ -41,11 +39,13 @@ extension Tasks {
     /// in memory, or have just been read for the sake of late writes.
     mutating func loadSummary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> Summarized? {
         // A cached task needs no summary, and the search for one would take longer with each commit of its journal.
-        guard !task.isOfferedTask, !cache.contains(task, tx), case let name = DocumentKind.task.name(task),
+        guard !task.isStep, !board.posted.contains(task, tx), case let name = DocumentKind.task.name(task),
             let moved = try MovedDetails(of: name, tx), let created = tx.documents.created(name)
         else { return nil }
         let summary = try moved.summary(TaskSummary.jsonType)
-        if !moved.isAmended || index.all[task] == nil { index.note(task, TaskIndex.Entry(summary, created: created)) }
+        if !moved.isAmended || board.index.all[task] == nil {
+            board.index.note(task, TaskIndex.Entry(summary, created: created))
+        }
         guard moved.isAmended || tx.cluster.awaitsExamination(of: name) else {
             return Summarized(id: task, summary: summary, isBlocked: false)
         }
@@ -75,11 +75,11 @@ extension Tasks {
         let dueMs = endedMs + keptMs
         guard timerMs != nil else { return dueMs }
         if let untilMs = documents.keptUntilMs(task, dueMs: dueMs, keptMs: keptMs, tx) { return untilMs }
-        guard Self.decidingNode(of: name, tx) == tx.cluster.me else { return dueMs }
+        guard tx.coordinator(of: name) == tx.cluster.me else { return dueMs }
         // Its children are deleted with it, and a detached one may have ended much later.
-        guard source?.hasChildren(task) != true else { return tx.nowMs + Self.searchAgainMs }
+        guard workflows.index.calls[WorkID.task(task).treeKey] == nil else { return tx.nowMs + Self.searchAgainMs }
         do throws(NodeError) {
-            if try Self.reasonToKeep(task, tx) == nil { try tx.cluster.forgetFinished(name) }
+            if try !Self.isHeld(task, tx) { try tx.cluster.forgetFinished(name) }
         } catch {
             tx.report(error, while: "deleting task \(task.shown)")
         }
@@ -89,50 +89,23 @@ extension Tasks {
     // MARK: - Deleting
 
     mutating func delete(_ deletion: Deletion, _ tx: inout Transaction) throws(NodeError) -> Response<DeletedWork> {
-        if let task = deletion.task { try checkIsDeletable(task, tx) }
-        let (caller, source) = (tx.caller, source)
-        func isWanted(_ task: Name, _ summary: TaskSummary, _ tx: borrowing Transaction) -> Bool {
-            deletion.matches(summary) && Self.mayDelete(task, summary, caller)
-                && source?.descendantInUse(of: task, tx) == nil
-                && (try? (Self.reasonToKeep(task, tx) == nil)) ?? false
+        if let task = deletion.task {
+            let isWanted = deletion.matches(try checkIsDeletable(task, tx))
+            return .ok(try workflows.deleteForCaller(isWanted ? [.task(task)] : [], &tx))
         }
-        let found =
-            deletion.task.map { [$0] }
-            ?? index.all.newest(DeletedWork.maximumCount + 1, before: nil) { isWanted($0, $1.summary, tx) }
-        let slice = tx.meter.slice()
-        var (count, audited) = (0, [String]())
-        defer { if !audited.isEmpty { tx.audit("task.deleted", ["ids": .texts(audited)] as JSONValue) } }
-        for (at, task) in found.enumerated() {
-            guard at < DeletedWork.maximumCount, at == 0 || !tx.meter.isOver(slice) else {
-                return .ok(DeletedWork(count: count, hasMore: true))
-            }
-            // The index can be behind the documents.
-            guard let summary = try summary(of: task, tx), isWanted(task, summary, tx) else { continue }
-            if tx.needsAudit(toDelete: DocumentKind.task.name(task)) { audited.append(task.text) }
-            try delete(task, summary, &tx)
-            index.note(task, nil)
-            count += 1
+        let found = board.index.all.newest(DeletedWork.maximumCount + 1, before: nil) { task, entry in
+            deletion.matches(entry.summary) && Self.mayDelete(task, entry.summary, tx.caller)
+                && workflows.memberInUse(of: .task(task), tx) == nil && (try? !Self.holdsReward(task, tx)) == true
         }
-        return .ok(DeletedWork(count: count, hasMore: false))
-    }
-
-    /// Deletes a task with its events and those of its descendants. The source deletes the descendants themselves.
-    private func delete(_ task: Name, _ summary: TaskSummary, _ tx: inout Transaction) throws(NodeError) {
-        let document = DocumentKind.task.name(task)
-        let owner = Owner(tx.documents.owner(of: document))
-        var erasures = source?.erasures(below: task, tx) ?? []
-        let agents = Set([summary.createdBy, summary.agent] + erasures.flatMap { $0.agents ?? [] })
-        if let own = WorkErasure(of: document, agents: agents, tx) { erasures.append(own) }
-        try tx.deleteFinished(document)
-        for erasure in erasures { try erasure.save(for: owner, &tx) }
+        return .ok(try workflows.deleteForCaller(found.map { .task($0) }, &tx))
     }
 
     /// Reads no blob, so that a task with lost details can be deleted too.
-    mutating func summary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskSummary? {
-        guard !task.isOfferedTask, let moved = try MovedDetails(of: DocumentKind.task.name(task), tx) else {
+    private mutating func summary(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskSummary? {
+        guard let moved = try MovedDetails(of: DocumentKind.task.name(task), tx) else {
             return try find(task, tx).map { TaskSummary($0) }
         }
-        if moved.isAmended, let entry = index.all[task] { return entry.summary }
+        if moved.isAmended, let entry = board.index.all[task] { return entry.summary }
         return try moved.summary(TaskSummary.jsonType)
     }
 
@@ -141,8 +114,8 @@ extension Tasks {
         return caller.isOperator || caller.participant == summary.createdBy || caller.may(.manage, .task, task)
     }
 
-    private mutating func checkIsDeletable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) {
-        guard !task.isOfferedTask else { throw .badQuery("id", "names a step; delete its execution instead") }
+    private mutating func checkIsDeletable(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskSummary {
+        guard !task.isStep else { throw .badQuery("id", "names a step; delete its execution instead") }
         try check([.start, .read], task, tx)
         guard let summary = try summary(of: task, tx) else { throw Self.unknown(task) }
         guard Self.mayDelete(task, summary, tx.caller) else {
@@ -154,13 +127,13 @@ extension Tasks {
             throw .conflict(
                 "task \(task.shown) is \(summary.status.rawValue); first cancel it with DELETE /api/tasks/{id}")
         }
-        if let child = source?.descendantInUse(of: task, tx) {
+        try workflows.checkIsUnused(.task(task), tx)
+        guard try !Self.holdsReward(task, tx) else {
             throw .conflict(
-                "task \(task.shown) has started execution \(child), which has not ended; cancel that, or retry later")
+                "task \(task.shown) cannot be deleted yet: its reward is not settled; retry when all members are reachable"
+            )
         }
-        if let reason = try Self.reasonToKeep(task, tx) {
-            throw .conflict("task \(task.shown) cannot be deleted yet: \(reason)")
-        }
+        return summary
     }
 }
 

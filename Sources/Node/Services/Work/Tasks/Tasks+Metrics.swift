@@ -9,17 +9,19 @@ extension Tasks {
 
     package func measure(into out: inout MetricsWriter) {
         out.family("tasks", .gauge, "Posted tasks, by status.")
-        for status in TaskState.Status.allCases { out.sample(["status": status.rawValue], index.all.count(of: status)) }
+        for status in TaskState.Status.allCases {
+            out.sample(["status": status.rawValue], board.index.all.count(of: status))
+        }
         out.gauge(
             "tasks_timed", "Claims, pauses and deadlines whose timeout this node coordinates.", documents.timedCount)
-        out.gauge("workers", "Connections over which agents receive tasks.", workers.count)
+        out.gauge("workers", "Connections over which agents receive tasks.", board.workers.count)
         out.gauge(
             "tasks_waiting", "Tasks and steps for which this node waits for an agent with capacity.",
-            workers.waitingCount)
+            board.workers.waitingCount)
         out.gauge(
             "steps_waiting_since_seconds",
             "The Unix time since which the oldest step has waited for an agent; 0 if none waits.",
-            Int((workers.stepWaitingSinceMs ?? 0) / 1_000))
+            Int((board.workers.stepWaitingSinceMs ?? 0) / 1_000))
         out.counter("tasks_assigned_total", "Tasks and steps that this node has assigned to agents.", counters.given)
         out.counter("tasks_lost_total", "Tasks and steps taken from agents that had disconnected.", counters.lost)
         out.counter(

@@ -32,7 +32,8 @@ extension Tasks {
             let inherited = try find(task, tx).flatMap {
                 $0.record.inherited($0.starters, of: task, created: $0.created, by: terms.createdBy, atMs: nowMs)
             }
-            if inherited == nil, !isForwarded, let wait = try Response<TaskView>.waitForClaim(&tx) { return wait }
+            // A peer may have granted the claim.
+            if inherited == nil, !isForwarded, let wait = Response<TaskView>.catchUp(&tx) { return wait }
             starters = try Starters.joining(inherited, of: task, caller)
         }
         if isNew, !isForwarded,
@@ -46,7 +47,7 @@ extension Tasks {
     /// The caller with its rights over agents. `write task ID` includes all agents that are not denied, unless that grant
     /// is for a workflow of the same name, whose workers would take the task.
     private func poster(of task: Name, _ tx: borrowing Transaction) -> Caller {
-        guard !tx.caller.isOperator, tx.may(.write, .task, task), source?.hasSubject(task, tx) != true else {
+        guard !tx.caller.isOperator, tx.may(.write, .task, task), !Workflows.exists(task, tx) else {
             return tx.caller
         }
         return tx.caller.granted([Grant(.write, .agent, .everything)])
@@ -56,7 +57,7 @@ extension Tasks {
     private mutating func place(_ terms: TaskTerms, _ starters: Starters, _ tx: inout Transaction) throws(NodeError)
         -> Spent<TaskView>
     {
-        if var known = try posted(terms.id, tx) {
+        if var known = try board.posted.state(of: terms.id, tx) {
             try tx.check(.read, .task, terms.id)
             guard known.terms == terms else {
                 throw .conflict(

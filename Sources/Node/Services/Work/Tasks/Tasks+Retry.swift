@@ -52,7 +52,7 @@ extension Tasks {
         var forced: ForcedRetry?
         if request.isForced { forced = try ForcedRetry.requested(forRound: state.record.round + 1, &tx) }
         if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
-        try source?.checkDescendants(toRetry: state, forced: forced, tx)
+        try workflows.checkDescendants(toRetry: state, forced: forced, tx)
         try decider.checkMajority()
         let (document, owner) = (state.address.document, Owner(tx.documents.owner(of: state.address.document)))
         try tx.checkCapacity(forDetailsOf: owner)

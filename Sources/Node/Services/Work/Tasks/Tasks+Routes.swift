@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import JSON
@@ -35,7 +36,7 @@ extension Tasks {
             .delete, "/api/tasks", "Delete finished tasks",
             about: "One task by its `id`, or up to 1,000 that ended before `end_at`. Callers can delete the tasks that "
                 + "they have posted or may manage. A deleted id is no longer deduplicated.",
-            tag: tag, needs: asPoster, traits: .end,
+            tag: tag, needs: asPoster, traits: Workflows.deletes,
             statuses: [
                 200: "The number of deleted tasks.", 404: "No task has this `id`.",
                 409: "The task with this `id` has not ended, or still holds a reward or a concurrency key.",
@@ -60,10 +61,9 @@ extension Tasks {
             about: "Only its poster, or a step's definer, may cancel it. It stays readable until it is deleted.",
             tag: tag, needs: asPoster, traits: .end, statuses: statuses, audit: .exempt(.work),
             coordinated: Coordination { (tasks: inout Self, cancel: Cancel, tx) in
-                let author = cancel.isForced ? tasks.source?.author(tx) : JSONValue?.none
-                return try tasks.boundCoordinator(
-                    of: cancel.target.task, needing: [.start, .read], attaching: author.map { [("author", $0)] } ?? [],
-                    tx)
+                try tasks.boundCoordinator(
+                    of: cancel.target.task, needing: [.start, .read],
+                    attaching: cancel.isForced ? [("author", Author(tx.caller, tx).json)] : [], tx)
             }
         ) { try $0.cancel($1.target.task, isForced: $1.isForced, &$2) },
         Route(

@@ -7,7 +7,7 @@ import ServiceKit
 
 /// Units of work that one agent does at a time (docs/guides/tasks.md).
 ///
-/// Clients post tasks, each as a document, and a `WorkSource` offers more inside its own documents. This service treats
+/// Clients post tasks, each as a document, and executions offer their steps as tasks (`Offer`). This service treats
 /// both alike. The document's coordinator matches a task with a worker (`Workers`) and decides about its claims
 /// (`TaskDecider`). The node to which the agent is connected sees the claim in the log, and sends the task.
 package struct Tasks: Service, ~Copyable {
@@ -25,7 +25,7 @@ package struct Tasks: Service, ~Copyable {
             ])
         ],
         reports: [
-            Report(topic, on: .task, .field), Report("hypha.tasks.*.output", on: .task, .field),
+            Report(TaskEvent.topic, on: .task, .field), Report("hypha.tasks.*.output", on: .task, .field),
             Report("hypha.tasks.*.input", on: .task, .field, isOpen: true),
         ],
         limits: [
@@ -40,25 +40,19 @@ package struct Tasks: Service, ~Copyable {
         Reconciler<Self>(
             queue: { $1(&$0.attachments) }, decide: { _, key, _, tx in try Attachments.reconcile(key, &tx) }),
     ]
-    /// The topic of `TaskEvent`s.
-    package static let topic = "hypha.tasks"
 
-    package var source: (any WorkSource)?
+    private var used = (workflows: ServiceReference<Workflows>(), board: ServiceReference<TaskBoard>())
     /// It also has the ids of offered tasks, which have no document of their own.
     var documents = ReconcileQueue(.task, maximumHeld: TaskIndex.maximum / 2)
     var permitChecks = ReconcileQueue(.permit)
     private var attachments = ReconcileQueue(Attachments.kind)
-    var index = TaskIndex()
     private var mover = DetailMover(.task)
-    var cache = TaskCache()
-    /// The unfinished tasks that are offered in each document of the source, and the document of each.
+    /// The unfinished tasks that are offered in each execution, and the execution of each.
     private(set) var offered: [Name: Set<Name>] = [:]
     private(set) var owners: [Name: Name] = [:]
-    private(set) var claimedSteps = ClaimedSteps()
     /// The offered tasks whose claims wait for a majority.
     private(set) var proposals: Set<Name> = []
 
-    package internal(set) var workers = Workers()
     /// The latest event loop iteration in which `assignWaiting` had work, and the steps that it used in it.
     var assigning = (turn: Instant(microseconds: 0), steps: 0)
     /// The tasks whose agents have disconnected, with the time until which they may return.
@@ -83,7 +77,6 @@ package struct Tasks: Service, ~Copyable {
     var followedUntil: Instant?
     /// How many events of each type this node has published.
     private(set) var published: [String: Int] = [:]
-    var copies = PeerCopies()
     /// When to report the abandoned lines of a task, in milliseconds since the Unix epoch.
     var dueReports: [Name: UInt64] = [:]
     var journalCounters = (commits: 0, entries: 0, changed: 0)
@@ -92,19 +85,25 @@ package struct Tasks: Service, ~Copyable {
 
     package init() {}
 
-    /// The number of posted tasks and of steps that an agent has claimed.
-    package func claimedCount(by agent: Name) -> Int { index.claimed(by: agent).count + claimedSteps.count(of: agent) }
+    package static func configure(_ services: ServiceDirectory) {
+        services[Self.self].service.used = (ServiceReference(services), ServiceReference(services))
+        services.wake(Self.self, after: Workflows.self)
+    }
 
-    /// The agents that have claimed a task or a step. One may be listed twice.
-    package var workingAgents: [Name] { Array(index.claimants) + claimedSteps.agents }
+    var workflows: Workflows {
+        _read { yield used.workflows.entry.service }
+        nonmutating _modify { yield &used.workflows.entry.service }
+    }
 
-    /// The number and the total duration of an agent's completed attempts at the posted tasks that are still kept.
-    package func completedWork(of agent: Name) -> (count: Int, ms: UInt64) { index.completed[agent] ?? (0, 0) }
+    var board: TaskBoard {
+        _read { yield used.board.entry.unobserved }
+        _modify { yield &used.board.entry.unobserved }
+    }
 
     // MARK: - Reading
 
     func list(_ query: Query, _ tx: borrowing Transaction) throws(NodeError) -> Response<[TaskView]> {
-        let (reader, all) = (tx.caller, index.all)
+        let (reader, all) = (tx.caller, board.index.all)
         // Reading and rendering a small task takes about 50 µs, several times the steps that its JSON is charged.
         var page = query.page
         page.limit = min(page.limit, 2_500)
@@ -119,7 +118,7 @@ package struct Tasks: Service, ~Copyable {
             do throws(NodeError) {
                 guard var state = try TaskCache.read(task, tx) else { return nil }
                 state.applyDefaults(tx)
-                return TaskView(state, tx).withTotals(source, tx)
+                return TaskView(state, tx).withTotals(workflows.index, tx)
             } catch {
                 guard error.code == .unavailable, error != .blobIsSlow, let entry = all[task] else { throw error }
                 return TaskView(task, entry, withoutDetails: error, tx)
@@ -135,7 +134,7 @@ package struct Tasks: Service, ~Copyable {
 
     /// Nil for an unknown task. Throws like `MovedDetails.fields`.
     mutating func find(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
-        guard var state = try task.isOfferedTask ? source?.state(of: task, tx) : cache.state(of: task, tx) else {
+        guard var state = try task.isStep ? workflows.state(ofStep: task, tx) : board.posted.state(of: task, tx) else {
             return nil
         }
         state.applyDefaults(tx)
@@ -143,15 +142,8 @@ package struct Tasks: Service, ~Copyable {
         return state
     }
 
-    /// Like `find` for a posted task, but without a call to the source, which may therefore use it. Its terms are those
-    /// that were posted, without an agent's defaults.
-    package mutating func posted(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
-        try cache.state(of: task, tx)
-    }
-
     func input(of state: TaskState, _ tx: borrowing Transaction) throws(NodeError) -> TaskInput {
-        guard let source, state.offer != nil else { return state.terms.input }
-        return try source.input(of: state.id, tx)
+        try state.id.isStep ? workflows.input(ofStep: state.id, tx) : state.terms.input
     }
 
     mutating func view(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskView {
@@ -161,7 +153,7 @@ package struct Tasks: Service, ~Copyable {
 
     func view(of state: TaskState, _ tx: borrowing Transaction) -> TaskView {
         var view = TaskView(state, input: try? input(of: state, tx), tx)
-        view.waitingFor = view.waitingFor ?? state.reasonToWaitForGateway(workers, tx)
+        view.waitingFor = view.waitingFor ?? state.reasonToWaitForGateway(board.workers, tx)
         return view
     }
 
@@ -170,16 +162,16 @@ package struct Tasks: Service, ~Copyable {
     /// - Throws: 403, and 404 if there is no such document.
     @discardableResult
     func check(_ verbs: [Grant.Verb], _ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> String {
-        let owner = task.isOfferedTask ? try source?.owner(of: task, tx) : nil
-        for verb in verbs { try tx.check(verb, .task, owner?.subject ?? task) }
-        let document = owner?.document ?? DocumentKind.task.name(task)
+        let execution = try task.isStep ? workflows.execution(ofStep: task, tx)?.0 : nil
+        for verb in verbs { try tx.check(verb, .task, execution?.terms.workflow ?? task) }
+        let document = (execution.map { WorkID.execution($0.id) } ?? .task(task)).document
         guard tx.documents.exists(document) else { throw Self.unknown(task) }
         return document
     }
 
     static func unknown(_ task: Name) -> NodeError {
         let hint =
-            task.isOfferedTask
+            task.isStep
             ? "its execution was deleted, or has not reached an agent step with this name"
             : "post it with POST /api/tasks"
         return .notFound(
@@ -193,15 +185,7 @@ package struct Tasks: Service, ~Copyable {
     func coordinator(of task: Name, needing verbs: [Grant.Verb], _ tx: borrowing Transaction) throws(NodeError)
         -> Coordinator
     {
-        Coordinator(Self.decidingNode(of: try check(verbs, task, tx), tx), of: "task \(task.shown)")
-    }
-
-    static func decidingNode(of address: TaskAddress, _ tx: borrowing Transaction) -> ReplicaID {
-        decidingNode(of: address.document, tx)
-    }
-
-    static func decidingNode(of document: String, _ tx: borrowing Transaction) -> ReplicaID {
-        tx.cluster.coordinator(of: document, preferred: tx.documents.created(document)?.replica)
+        Coordinator(tx.coordinator(of: try check(verbs, task, tx)), of: "task \(task.shown)")
     }
 
     static func decider(of state: TaskState, decides: Bool, _ tx: inout Transaction) -> TaskDecider {
@@ -265,7 +249,7 @@ package struct Tasks: Service, ~Copyable {
         let state = try state(of: task, tx)
         if state.offer == nil || tx.caller.isOperator {
             try Self.checkIsPoster(tx.caller.participant, of: state.terms, to: "cancel")
-        } else if try source?.callersRole(in: task, tx) != .definer, !tx.may(.manage, .task, state.subject) {
+        } else if try workflows.callersRole(in: task, tx) != .definer, !tx.may(.manage, .task, state.subject) {
             // A starter could otherwise skip a check or an undo.
             throw .forbidden(
                 "only the definer of workflow \(state.subject.shown) may cancel a single step; cancel its execution, "
@@ -327,7 +311,7 @@ package struct Tasks: Service, ~Copyable {
         return stamp
     }
 
-    /// `refusal` is the error with which the source has failed to dispatch the task.
+    /// `refusal` is the error with which a step could not be dispatched.
     private mutating func write(
         _ effects: [TaskDecider.Effect], _ state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> (stamp: HybridTimestamp?, refusal: NodeError?) {
@@ -349,8 +333,8 @@ package struct Tasks: Service, ~Copyable {
                 event.by = by
                 try publish(event.kind.rawValue, about: state, source: by, Decided(state, event), &tx)
                 countAttempt(endedBy: event, of: state, tx)
-                guard state.offer != nil else { break }
-                do throws(NodeError) { try source?.announce(event, of: state.id, &tx) } catch { refusal = error }
+                guard state.id.isStep else { break }
+                do throws(NodeError) { try workflows.announce(event, of: state.id, &tx) } catch { refusal = error }
             case .set: break
             }
         }
@@ -367,7 +351,7 @@ package struct Tasks: Service, ~Copyable {
             nowMs: tx.nowMs)
     }
 
-    /// Writes a field of a task. With `isLimited`, the value comes from a client, and the task's source may refuse it.
+    /// Writes a field of a task. With `isLimited`, the value comes from a client, and an execution may refuse it.
     @discardableResult
     func put(
         _ change: DocumentMap.Change, in state: TaskState, isLimited: Bool = true, _ tx: inout Transaction
@@ -376,7 +360,7 @@ package struct Tasks: Service, ~Copyable {
     private func put(
         _ changes: [DocumentMap.Change], in state: TaskState, isLimited: Bool, _ tx: inout Transaction
     ) throws(NodeError) -> HybridTimestamp {
-        if isLimited, state.offer != nil { try source?.reserve(changes.map(state.address.prefixed), for: state.id, tx) }
+        if isLimited, state.id.isStep { try workflows.reserve(changes.map(state.address.prefixed), for: state.id, tx) }
         return try Self.write(changes, in: state, &tx)
     }
 
@@ -398,7 +382,7 @@ package struct Tasks: Service, ~Copyable {
         _ tx: inout Transaction
     ) throws(NodeError) {
         try tx.publish(
-            topic: Self.topic, type, source: source, correlation: state.id, subject: state.subject, data)
+            topic: TaskEvent.topic, type, source: source, correlation: state.id, subject: state.subject, data)
         published[type, default: 0] += 1
     }
 
@@ -408,9 +392,7 @@ package struct Tasks: Service, ~Copyable {
 
     package static let interests = Interests(
         documents: [.agent, .capability, .reputation, .task, .permit, .prompt] + Attachments.workKinds,
-        occurrences: [.sessions, .requests, .history, .blobs], frames: [.journalCopies])
-
-    package var followsEverything: Bool { copies.awaitsEntries }
+        occurrences: [.sessions, .requests, .history, .blobs])
 
     package mutating func apply(_ change: Change, _ tx: borrowing Transaction) {
         if let key = Attachments.key(affectedBy: change, tx) { attachments.recheck(key) }
@@ -418,24 +400,26 @@ package struct Tasks: Service, ~Copyable {
         case .document(.agent, let agent):
             // Only a retirement and a limit concern the tasks that an agent has.
             let hasLimit = tx.agents.clusterConcurrency(of: agent) != nil
-            if hasLimit || !tx.agents.exists(agent) { for task in index.claimed(by: agent) { documents.recheck(task) } }
-            if hasLimit { for task in workers.tasks(of: agent) { documents.recheck(task) } }
-            workers.noteChange(of: agent, tx)
-        case .document(.capability, _): for agent in workers.agents { workers.noteChange(of: agent, tx) }
-        case .document(.reputation, let agent): workers.noteReputation(of: agent, tx)
-        case .document(.task, let key): if !tx.exists(.task, key) { cache.remove(key) }
+            if hasLimit || !tx.agents.exists(agent) {
+                for task in board.claims.tasks(of: agent) { documents.recheck(task) }
+            }
+            if hasLimit { for task in board.workers.tasks(of: agent) { documents.recheck(task) } }
+            board.workers.noteChange(of: agent, tx)
+        case .document(.capability, _): for agent in board.workers.agents { board.workers.noteChange(of: agent, tx) }
+        case .document(.reputation, let agent): board.workers.noteReputation(of: agent, tx)
+        case .document(.task, let key): if !tx.exists(.task, key) { board.posted.remove(key) }
         case .document(.permit, let id):
             if case .task(let task) = Permit.Work(permit: id) { documents.recheck(task) }
-            workers.noteSlotsChanged()
+            board.workers.noteSlotsChanged()
         case .document(.prompt, _): documents.recheckLive()
         case .everything:
-            (index, cache) = (TaskIndex(), TaskCache())
-            for agent in workers.agents { workers.noteChange(of: agent, tx) }
+            board.forgetPostedTasks()
+            for agent in board.workers.agents { board.workers.noteChange(of: agent, tx) }
         case .event(let event):
             let topic = tx.events.read(at: event.position, for: .node) { json in
                 let address = json.extracting(event.view.address)
                 let isAboutTask =
-                    address.byteCount > Self.topic.utf8.count
+                    address.byteCount > Self.topicBytes.count
                     && address.extracting(0..<Self.topicBytes.count).isEqual(to: Self.topicBytes)
                 return isAboutTask ? JSONText.text(canonical: address) : nil
             }
@@ -447,17 +431,16 @@ package struct Tasks: Service, ~Copyable {
         }
     }
 
-    private static let topicBytes = Array(topic.utf8)
+    private static let topicBytes = Array(TaskEvent.topic.utf8)
 
     package mutating func notice(_ occurrence: Occurrence, _ tx: inout Transaction) {
         mover.note(occurrence)
-        copies.notice(occurrence, &tx)
         switch occurrence {
         // A link may show that a peer has restarted, and has lost its agents.
-        case .opened, .closed, .consumersChanged, .linked: workers.notePresenceChanged()
+        case .opened, .closed, .consumersChanged, .linked: board.workers.notePresenceChanged()
         case .membersChanged:
-            workers.notePresenceChanged()
-            unaffirmed = tx.cluster.mayBePartitioned ? Set(workers.heldTasks) : []
+            board.workers.notePresenceChanged()
+            unaffirmed = tx.cluster.mayBePartitioned ? Set(board.workers.heldTasks) : []
         case .stored(_, let key): for task in proposals where owners[task] == key { documents.recheck(task) }
         case .archiveSearched(let page, let ticket):
             if let task = inputSearches.removeValue(forKey: ticket) { searchedInputs.append((ticket, task, page)) }
@@ -468,27 +451,27 @@ package struct Tasks: Service, ~Copyable {
     }
 
     package static let background: [BackgroundWork<Self>] = [
-        .index(wake: { $0.workers.refreshDue }) { $0.queueChanges($1) },
+        .index(wake: { $0.board.workers.refreshDue }) { $0.queueChanges($1) },
         .serve(wake: { $0.hasInputs ? Instant(microseconds: 0) : nil }) { $0.serveWorkers(&$1) },
-        .decide(wake: { $0.workers.assignmentDue }) { $0.assignWaiting(&$1) },
+        .decide(wake: { $0.board.workers.assignmentDue }) { $0.assignWaiting(&$1) },
         .record(wake: { $0.outputs.values.map(\.due).min() }) { if !$0.outputs.isEmpty { $0.flushOutputs(&$1) } },
         DetailMover.work(mover: { $1(&$0.mover) }) { try $0.summaryToMove($1, &$2) },
     ]
 
-    /// Queues the tasks that are affected by their source or by their agents.
+    /// Queues the tasks that are affected by their executions or by their agents.
     private mutating func queueChanges(_ tx: borrowing Transaction) {
         if let until = followedUntil, until < tx.now { followedUntil = nil }
         refreshWorkers(tx)
-        guard let changes = source?.takeChanges() else { return }
+        // This gives `Workflows` no work. Waking it would wake this service again, in every round.
+        let changes = exchange(&used.workflows.entry.unobserved.changedSteps, with: ChangedSteps())
         for task in changes.tasks { documents.recheck(task) }
-        for key in changes.documents {
+        for key in changes.executions {
             for task in offered[key] ?? [] { documents.recheck(task) }
             recheckPermits(of: .execution(key), tx)
         }
     }
 
     private mutating func serveWorkers(_ tx: inout Transaction) {
-        copies.confirmArrivals(&tx)
         Self.reconcilers[0].run(&self, &tx)
         Self.permitReconciler.run(&self, &tx)
         if !undelivered.isEmpty {
@@ -502,7 +485,7 @@ package struct Tasks: Service, ~Copyable {
 
     /// Rechecks the tasks of agents that have connected or disconnected. Call it before every decision.
     private mutating func refreshWorkers(_ tx: borrowing Transaction) {
-        for task in workers.refresh(tx) { documents.recheck(task) }
+        for task in board.workers.refresh(tx) { documents.recheck(task) }
     }
 
     private enum Loaded {
@@ -557,7 +540,7 @@ package struct Tasks: Service, ~Copyable {
     private mutating func decide(_ task: Name, _ state: TaskState, _ timerMs: UInt64?, _ tx: inout Transaction)
         throws(NodeError) -> NextCheck
     {
-        let decides = Self.decidingNode(of: state.address, tx) == tx.cluster.me
+        let decides = tx.coordinator(of: state.address.document) == tx.cluster.me
         var decider = Self.decider(of: state, decides: decides, &tx)
         var superviseMs: UInt64?
         do throws(NodeError) {
@@ -580,7 +563,7 @@ package struct Tasks: Service, ~Copyable {
         // The timer is set again when the majority is back.
         let due = timerMs != nil && decider.lacksMajority ? nil : new.dueMs
         let owedMs = status.isFinal ? try settle(new, &tx) : nil
-        workers.note(task, heldBy: new.active?.worker)
+        board.workers.note(task, heldBy: new.active?.worker)
         queue(task, new, isHere: decides && mayStart(new, tx) && !decider.lacksMajority, tx)
         undelivered.remove(task)
         deliver(task, new, &tx)
@@ -604,15 +587,15 @@ package struct Tasks: Service, ~Copyable {
         throws(NodeError)
     {
         let (state, address, claim) = (decider.state, decider.state.address, decider.state.claimed)
-        // A source reports the conflicts of its tasks.
+        // An execution reports the conflicts of its steps.
         if state.offer == nil, let since = tx.cluster.partitionedSinceMs {
             let abandoned = state.record.journalConflicts(in: state.id, sinceMs: since, reported: state.record.reported)
             for conflict in decider.conflicts(sinceMs: since) + abandoned { tx.cluster.noteConflict(conflict) }
             if tx.cluster.endExamination(of: address.document, wasRead: true) { documents.recheck(state.id) }
         }
         if let claim, claim.isProposal, decider.cluster.majority.isHere,
-            tx.cluster.isStoredByMajority(
-                address.prefix + TaskField.claims.prefix + claim.writer, of: address.kind, address.key)
+            tx.cluster.isStored(
+                address.prefix + TaskField.claims.prefix + claim.writer, of: address.kind, address.key, by: .majority)
         {
             try apply(.confirm, to: &decider, &tx)
         }
@@ -625,7 +608,7 @@ package struct Tasks: Service, ~Copyable {
 
     /// Updates the indexes. `state` is nil for a task that no longer exists.
     private mutating func note(_ task: Name, _ state: TaskState?, _ tx: borrowing Transaction) {
-        if task.isOfferedTask {
+        if task.isStep {
             let owner = state.flatMap { !$0.status.isFinal || $0.isClaimed ? $0.address.key : nil }
             if let old = owners[task], owner == nil {
                 offered[old]?.remove(task)
@@ -633,14 +616,13 @@ package struct Tasks: Service, ~Copyable {
             }
             if let owner { offered[owner, default: []].insert(task) }
             owners[task] = owner
-            claimedSteps.note(task, claimedBy: state?.active?.agent)
             if state?.claimed?.isProposal == true { proposals.insert(task) } else { proposals.remove(task) }
         } else {
             if let state {
-                index.note(task, TaskSummary(state), created: state.created)
+                board.index.note(task, TaskSummary(state), created: state.created)
             } else {
                 dueReports[task] = nil
-                index.note(task, nil)
+                board.index.note(task, nil)
             }
             if state?.endedMs == nil { mover.note(task, isMovable: false, tx) }
         }
@@ -653,16 +635,17 @@ package struct Tasks: Service, ~Copyable {
             absent[task] = nil
             unaffirmed.remove(task)
         }
-        workers.note(task, heldBy: state?.active?.worker)
-        index.asking[task] = state.flatMap { AskingTask($0, at: tx.nowMs) }
+        board.workers.note(task, heldBy: state?.active?.worker)
+        board.claims.note(task, claimedBy: state?.active?.agent)
+        board.asking[task] = state.flatMap { AskingTask($0, at: tx.nowMs) }
         if state?.needsAttention(at: tx.nowMs) ?? true { tx.wake(Self.attention(task)) }
     }
 
     /// Records where an available task waits for an agent: in this node's queue, or in that of another coordinator.
     private mutating func queue(_ task: Name, _ state: TaskState?, isHere: Bool, _ tx: borrowing Transaction) {
-        if !isHere { workers.dequeue(task) }
+        if !isHere { board.workers.dequeue(task) }
         let rival = state.flatMap { !isHere && mayStart($0, tx) && $0.offer?.isDispatched != true ? $0 : nil }
-        workers.note(
+        board.workers.note(
             task, waitingElsewhere: rival.map { .init(priority: $0.terms.settings.priority, need: $0.need(tx)) })
     }
 }

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 extension JSONField {
     static func execution(_ path: Path<Name>) -> Self { required("id", path, .anyName, "The execution's id.") }

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 extension Workflows {
     package static let exports: [ExportRule] = [

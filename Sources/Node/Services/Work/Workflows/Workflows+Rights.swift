@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The rights with which the steps of an execution run.
 ///

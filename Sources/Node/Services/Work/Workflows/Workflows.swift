@@ -5,13 +5,12 @@ import Gossip
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 /// Workflows and their executions (docs/guides/workflows.md).
 ///
 /// An execution is a document, and its state is a function of the fields (`Execution`). Its coordinator starts
 /// children, times waits and ends it (`ExecutionDecider`). The steps that agents do are offered to `Tasks`
-/// (`StepSource`). After its end, its fields move to a blob, and only an `ExecutionSummary` stays in memory.
+/// (`Offer`). After its end, its fields move to a blob, and only an `ExecutionSummary` stays in memory.
 package struct Workflows: Service, ~Copyable {
     package static let reconcilers = [
         reconciler(ofOwned: .workflow, queue: { $1(&$0.definitions) }) { (service, name, _, tx) in
@@ -63,11 +62,10 @@ package struct Workflows: Service, ~Copyable {
     private var definitions = ReconcileQueue(.workflow)
     /// Its keys are the ids of tasks that have made calls.
     var callers = ReconcileQueue(DocumentKind(rawValue: "caller"))
-    /// By `ExecutionIndex.parentKey(ofCaller:)` and task.
+    /// By `WorkID.treeKey` and task.
     var callerReviews: [Name: [Name: CallerReview]] = [:]
     var heldEvents = HeldEvents()
-    /// It is weak, because `Tasks.source` refers to this service.
-    private(set) weak var tasks: ServiceDirectory.Entry<Tasks>?
+    private var board = ServiceReference<TaskBoard>()
     var index = ExecutionIndex()
     var mover = DetailMover(.execution)
     /// The moved executions whose details have to be checked, because the ending of a child has changed.
@@ -93,8 +91,7 @@ package struct Workflows: Service, ~Copyable {
     var unreported: Set<Name> = []
     /// When to report the overruled endings of executions, in milliseconds since the Unix epoch.
     var dueReports: [Name: UInt64] = [:]
-    /// The changes that `Tasks` has not taken yet.
-    var taskChanges = SourceChanges()
+    var changedSteps = ChangedSteps()
     var listeners = Listeners()
     /// The executions with an open step that sends a request event.
     var requesters: Set<Name> = []
@@ -107,9 +104,7 @@ package struct Workflows: Service, ~Copyable {
 
     package static func configure(_ services: ServiceDirectory) {
         let workflows = services[Self.self]
-        workflows.service.tasks = services[Tasks.self]
-        services[Tasks.self].service.source = StepSource(workflows: workflows)
-        services.wake(Tasks.self, after: Self.self)
+        workflows.service.board = ServiceReference(services)
         services[Access.self].service.tokensInUse.append { workflows.service.tokensInUse }
     }
 
@@ -117,6 +112,11 @@ package struct Workflows: Service, ~Copyable {
     private var tokensInUse: Set<Name>? {
         guard documents.isIdle, definitions.isIdle, schedules.isIdle else { return nil }
         return Set(index.byToken.keys).union(ownerTokens.values.joined())
+    }
+
+    /// A posted task, which may have called executions; nil for an unknown one. Throws like `MovedDetails.fields`.
+    func posted(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> TaskState? {
+        try board.entry.unobserved.posted.state(of: task, tx)
     }
 
     // MARK: - Definitions
@@ -141,6 +141,11 @@ package struct Workflows: Service, ~Copyable {
 
     static func currentVersion(of name: Name, _ tx: borrowing Transaction) throws(NodeError) -> String? {
         try Ownership(of: .workflow, name, tx)?[current].value(of: name, tx)
+    }
+
+    /// Whether the grants for a name apply to the steps of a workflow, even a deleted one.
+    static func exists(_ name: Name, _ tx: borrowing Transaction) -> Bool {
+        name == unnamed || tx.documents.exists(DocumentKind.workflow.name(name))
     }
 
     /// The caller who defined the current version of a workflow.
@@ -281,7 +286,7 @@ package struct Workflows: Service, ~Copyable {
         let versions = tx.documents.fields(of: document, prefix: Self.versions.prefix)
         let isUsed = versions.contains { used.contains(Self.version(storedIn: $0)) }
         // After a restart, the index is incomplete until the executions have been read.
-        if !isUsed, documents.isIdle, Self.coordinates(document, tx) {
+        if !isUsed, documents.isIdle, tx.coordinates(document) {
             if try NameReservation.callers(of: name, tx).isEmpty {
                 _ = try? tx.cluster.forgetFinished(document)
             } else if !versions.isEmpty {
@@ -412,7 +417,7 @@ package struct Workflows: Service, ~Copyable {
         if let incarnation { fields.append(incarnation.eventField) }
         do throws(NodeError) {
             try tx.publish(
-                topic: "\(Self.executionTopic)\(terms.listedWorkflow).\(Tasks.segment(of: caller ?? id))", type,
+                topic: "\(Self.executionTopic)\(terms.listedWorkflow).\((caller ?? id).topicSegment)", type,
                 source: Name(tx.settings.name),
                 correlation: id, subject: terms.isForPostedTask ? terms.workflow : nil, JSONValue.object(fields))
         } catch {
@@ -585,11 +590,6 @@ package struct Workflows: Service, ~Copyable {
         }
     }
 
-    /// Whether this node is the coordinator of a document that exists.
-    static func coordinates(_ name: String, _ tx: borrowing Transaction) -> Bool {
-        tx.documents.created(name).map { tx.cluster.coordinator(of: name, preferred: $0.replica) } == tx.cluster.me
-    }
-
     // MARK: - Following the log
 
     package var followedEvents: EventKinds {
@@ -628,7 +628,7 @@ package struct Workflows: Service, ~Copyable {
             if topic == Self.answerTopic, let (id, rest) = name(at: event.view.correlation)?.executionAndPart,
                 requesters.contains(id)
             {
-                taskChanges.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
+                changedSteps.tasks.append("\(id):\(rest.prefix { $0 != ":" })")
             }
         case .document(.workflow, let name):
             if !tx.documents.exists(DocumentKind.workflow.name(name)) { parsed.remove(name) }

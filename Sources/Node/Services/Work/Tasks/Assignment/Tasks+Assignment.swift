@@ -32,17 +32,17 @@ extension TaskState {
 extension Tasks {
     /// Assigns waiting tasks, in the order of their priority, while agents have capacity.
     mutating func assignWaiting(_ tx: inout Transaction) {
-        guard workers.hasAssignments(at: tx.now) else { return }
+        guard board.workers.hasAssignments(at: tx.now) else { return }
         // This runs several times in a turn. Each call must advance, but in a busy turn all calls share one budget.
         if assigning.turn != tx.now { assigning = (tx.now, 0) }
         let (before, used) = (tx.meter.total, tx.meter.isExhausted ? assigning.steps : 0)
         defer { assigning.steps += tx.meter.total - before }
         let slice = tx.meter.slice(steps: max(1, Meter.backgroundStepsPerTurn / 2 - used))
-        while !tx.meter.isOver(slice), let task = workers.next(tx) {
+        while !tx.meter.isOver(slice), let task = board.workers.next(tx) {
             tx.meter.beginUnit()
             do throws(NodeError) {
                 guard let state = try find(task, tx), mayStart(state, tx), state.offer?.refusal == nil,
-                    Self.decidingNode(of: state.address, tx) == tx.cluster.me,
+                    tx.coordinator(of: state.address.document) == tx.cluster.me,
                     let (connection, agent) = choose(for: state, tx)
                 else {
                     documents.retry(task, tx)
@@ -50,7 +50,7 @@ extension Tasks {
                 }
                 var decider = Self.decider(of: state, decides: true, &tx)
                 try grant(to: agent, at: connection, &decider, &tx)
-                workers.note(task, heldBy: decider.state.worker)
+                board.workers.note(task, heldBy: decider.state.worker)
                 // While it waits for a slot of this agent, another one may take it.
                 if decider.state.isAvailable { documents.retry(task, tx) }
             } catch {
@@ -83,7 +83,7 @@ extension Tasks {
         return true
     }
 
-    /// Makes the coordinator's decisions that depend on workers or on the task's source, and queues an open task.
+    /// Makes the coordinator's decisions that depend on workers or on the task's execution, and queues an open task.
     ///
     /// - Parameter timerMs: The deadline whose timer has fired, if any.
     /// - Returns: The time of the next check, in milliseconds since the Unix epoch.
@@ -106,12 +106,12 @@ extension Tasks {
         } else if let claim = state.claimed, let worker = claim.worker, !claim.isProposal,
             !worker.connection.session.isPoll
         {
-            if workers.isConnected(worker) {
+            if board.workers.isConnected(worker) {
                 if unaffirmed.remove(state.id) != nil { try apply(.reaffirm, to: &decider, &tx) }
                 return nil
             }
-            let same = workers.reconnection(of: worker, for: state, tx)
-            let other = workers.connection(of: worker.agent, for: state, tx)
+            let same = board.workers.reconnection(of: worker, for: state, tx)
+            let other = board.workers.connection(of: worker.agent, for: state, tx)
             // A process that seems gone may still work on a strict task, which therefore stays with it until the lease
             // ends. Unless the instance shows that another connection belongs to the same process, the task moves there
             // only if the first connection has closed.
@@ -147,7 +147,7 @@ extension Tasks {
         guard state.results.isEmpty, let attempt = state.record.attempts.last else { return false }
         if state.offer?.isAmbiguous(attempt) == true { return false }
         let isRunning = state.claimed?.firstToken == attempt.token
-        switch source?.response(to: state.id, attempt: attempt, tx) {
+        switch workflows.response(to: state.id, attempt: attempt, tx) {
         case .result(let value):
             do throws(NodeError) {
                 return try apply(.complete(attempt.agent, attempt.token, TaskOutput(value: value)), to: &decider, &tx)
@@ -182,7 +182,7 @@ extension Tasks {
         let ticket = state.ticket
         // An error must not wait for an agent that may never come. The later elements of a list are checked in their
         // turn.
-        if workers.enqueue(ticket, for: state.need(tx), nowMs: tx.nowMs) || ticket.index == 0 {
+        if board.workers.enqueue(ticket, for: state.need(tx), nowMs: tx.nowMs) || ticket.index == 0 {
             _ = try hasValidInput(&decider, &tx)
         }
     }
@@ -192,22 +192,23 @@ extension Tasks {
     private func choose(
         for state: TaskState, _ tx: borrowing Transaction
     ) -> (connection: Workers.Worker?, agent: Name)? {
-        let (terms, last, need) = (state.terms, state.last, workers.narrow(state.need(tx), to: state.subject))
+        let (terms, last, need) = (state.terms, state.last, board.workers.narrow(state.need(tx), to: state.subject))
         if let instance = state.ticket.suspendedBy, let ofLast = last.flatMap({ need.restricted(to: [$0]) }),
-            let same = workers.free(ofLast, for: state.ticket, tx).first, same.worker.instance == instance
+            let same = board.workers.free(ofLast, for: state.ticket, tx).first, same.worker.instance == instance
         {
             return (same.worker, same.agent)
         }
         // A choice by signals draws a success rate for every agent.
-        let all = workers.free(need, for: state.ticket, atMost: terms.choice == .signals ? .max : Workers.shortlist, tx)
+        let all = board.workers.free(
+            need, for: state.ticket, atMost: terms.choice == .signals ? .max : Workers.shortlist, tx)
         let others = all.filter { $0.agent != last }
         let free = others.isEmpty ? all : others
         for bid in state.bids where bid.agent != last && need.fits(bid.agent, tx) {
             let connection = need.restricted(to: [bid.agent]).flatMap {
-                workers.free($0, for: state.ticket, tx).first?.worker
+                board.workers.free($0, for: state.ticket, tx).first?.worker
             }
             // A bidder that is not connected has to claim the task.
-            if connection != nil || !workers.isConnected(bid.agent) { return (connection, bid.agent) }
+            if connection != nil || !board.workers.isConnected(bid.agent) { return (connection, bid.agent) }
         }
         guard free.count > 1 else { return free.first.map { ($0.worker, $0.agent) } }
         guard terms.choice == .signals else {

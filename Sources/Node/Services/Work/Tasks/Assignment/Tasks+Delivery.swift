@@ -167,7 +167,7 @@ extension Tasks {
         if let scope { tx.clients.presence.restrictWork(of: session, to: scope) }
         // With 0, the session stays in the group, so that it keeps the tasks that it has.
         tx.clients.presence.join(session, instance?.group ?? Workers.group, limit: capacity.most)
-        workers.notePresenceChanged()
+        board.workers.notePresenceChanged()
         return .noContent()
     }
 
@@ -189,7 +189,7 @@ extension Tasks {
         if let scope { tx.clients.presence.restrictWork(of: session, to: scope) }
         if let version = claim.code.version(at: nowMs) { tx.clients.presence.join(session, version.group, limit: 0) }
         tx.clients.presence.join(session, Workers.group, limit: claim.most)
-        workers.notePresenceChanged()
+        board.workers.notePresenceChanged()
         return respond(toPoll: session, &tx)
     }
 
@@ -214,7 +214,7 @@ extension Tasks {
         if pollsByRequest[poll.request]?.isEmpty == true { pollsByRequest[poll.request] = nil }
         let now = tx.now
         tx.clients.presence.close(session, now: now)
-        workers.notePresenceChanged()
+        board.workers.notePresenceChanged()
         return poll.tasks
     }
 
@@ -282,7 +282,7 @@ extension Tasks {
         let skills = claim.gateway == nil ? state.terms.skills : []
         if scope.includes(state.subject), tx.agents.covers(skills, scope) { return true }
         if scope.encoded.count <= WorkScope.maximumBytes { tx.clients.presence.restrictWork(of: session, to: scope) }
-        workers.notePresenceChanged()
+        board.workers.notePresenceChanged()
         return false
     }
 

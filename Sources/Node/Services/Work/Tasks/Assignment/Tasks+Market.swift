@@ -122,7 +122,7 @@ extension Tasks {
             "task_id": .name(task), "incarnation": state.incarnation?.json, "agent_id": .name(agent),
             "price": .number(price),
         ])
-        try tx.publish(topic: Self.topic, "TaskBid", source: agent, correlation: task, data)
+        try tx.publish(topic: TaskEvent.topic, "TaskBid", source: agent, correlation: task, data)
         return .ok(try view(of: task, tx), stamp: stamp)
     }
 

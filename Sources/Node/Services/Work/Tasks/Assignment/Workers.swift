@@ -124,7 +124,7 @@ package struct Workers: Sendable {
     /// When the longest-waiting step was queued. Posted tasks do not count, because agents may claim them by their ids.
     /// Nor do paused steps.
     var stepWaitingSinceMs: UInt64? {
-        queues.waiting.values.lazy.filter { $0.ticket.task.isOfferedTask && $0.need.excludedVersions.names.isEmpty }
+        queues.waiting.values.lazy.filter { $0.ticket.task.isStep && $0.need.excludedVersions.names.isEmpty }
             .map(\.sinceMs).min()
     }
     var heldTasks: some Collection<Name> { holders.keys }

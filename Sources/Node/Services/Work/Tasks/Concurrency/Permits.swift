@@ -184,7 +184,7 @@ package struct Permits: Service, ~Copyable {
         case .grant(let id): if let permit = all[id] { try write(permit, as: .granted, &tx) }
         case .propose(let id): if let permit = all[id] { try write(permit, as: .proposed, &tx) }
         case .confirm(let id):
-            if tx.cluster.isStoredByMajority(Permit.stored.name, of: .permit, id) { try carryOut(.grant(id), &tx) }
+            if tx.cluster.isStored(Permit.stored.name, of: .permit, id, by: .majority) { try carryOut(.grant(id), &tx) }
         }
     }
 

@@ -10,7 +10,8 @@ extension Response {
     {
         guard id != nil || concurrencyKey != nil, !tx.cluster.isOnlyMember else { return nil }
         try tx.checkMemory()
-        if concurrencyKey != nil, let wait: Self = try ReadBarrier.wait(&tx) { return wait }
+        // Its `Permit` must follow those of all work that was accepted before, at any node and whatever the clocks say.
+        if concurrencyKey != nil, let wait = catchUp(&tx) { return wait }
         guard let id else { return nil }
         return try IDReservations.wait(toCreate: id, of: kind, &tx)
     }

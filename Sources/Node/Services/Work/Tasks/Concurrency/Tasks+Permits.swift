@@ -63,7 +63,7 @@ extension Tasks {
         let agents = Self.permits(of: .task(state.id), tx).filter { $0.resource == .agent && $0.state == .granted }
             .map(\.name)
         guard !agents.isEmpty, let need = state.need(tx).restricted(to: agents) else { return nil }
-        return workers.free(workers.narrow(need, to: state.subject), for: state.ticket, tx).first.map {
+        return board.workers.free(board.workers.narrow(need, to: state.subject), for: state.ticket, tx).first.map {
             ($0.agent, $0.worker)
         }
     }
@@ -136,8 +136,8 @@ extension Tasks {
     /// The key under which a task runs: its own, or that of the first execution of its tree.
     func concurrencyKey(of state: TaskState, _ tx: borrowing Transaction) -> Name? {
         guard let offer = state.offer else { return state.terms.concurrencyKey }
-        guard let source, tx.reading(Permits.self, { !$0.all.isEmpty }) else { return nil }
-        return Permits.key(of: .execution(source.root(of: offer.owner)), tx)
+        guard tx.reading(Permits.self, { !$0.all.isEmpty }) else { return nil }
+        return Permits.key(of: .execution(workflows.index.root(of: offer.owner)), tx)
     }
 
     /// Records that the agent of an attempt has stopped. Its last report shows that, even if it is refused. Returns
@@ -178,7 +178,7 @@ extension Tasks {
     private mutating func review(_ id: Name, timerMs: UInt64?, _ tx: inout Transaction) -> NextCheck {
         guard let permit = tx.reading(Permits.self, { $0.all[id] }) else { return .onChange }
         let (later, nowMs) = (NextCheck(atMs: nil, isLive: true), max(tx.nowMs, timerMs ?? 0))
-        guard Self.decidingNode(of: permit.document, tx) == tx.cluster.me else { return later }
+        guard tx.coordinator(of: permit.document) == tx.cluster.me else { return later }
         do throws(NodeError) {
             switch try need(for: permit, tx) {
             case .ongoing: return later
@@ -207,9 +207,8 @@ extension Tasks {
         case .task(let id):
             guard !tx.cluster.isQuarantined(.task, id) else { return .ongoing }
             let own = try find(id, tx)?.need(for: permit, nowMs: tx.nowMs) ?? .over
-            guard own == .over, permit.resource != .agent, let source else { return own }
-            return try source.keyNeed(ofCallsOf: id, tx)
-        case .execution(let id): return try source?.keyNeed(of: id, tx) ?? .over
+            return try own == .over && permit.resource == .key ? workflows.keyNeed(ofTree: .task(id), tx) : own
+        case .execution(let id): return try workflows.keyNeed(of: id, tx)
         }
     }
 }

@@ -26,7 +26,7 @@ package struct Cancellation: Equatable, JSONRecord {
 /// until then a merge may overrule it.
 package struct StoredCancellation: Equatable, JSONRecord {
     package internal(set) var notice = Cancellation()
-    /// The client that has cancelled the task itself; nil for a deadline, or if it comes from the task's source.
+    /// The client that has cancelled the task itself; nil for a deadline, or if it comes from the task's execution.
     package internal(set) var by: Name?
     /// The `TaskRecord.round` to which it applies.
     var round = 0
@@ -101,7 +101,7 @@ extension TaskRecord {
     ///
     /// - Parameters:
     ///   - current: The cancellation for which it has yet to finish its cleanup.
-    ///   - isWithdrawn: Whether its source has stopped waiting for it.
+    ///   - isWithdrawn: Whether its execution has stopped waiting for it.
     package func cleanup(under current: Cancellation?, isWithdrawn: Bool) -> Cleanup? {
         if let current { return Cleanup(current.expiresMs == nil ? .pending : .running) }
         if let ended = failure?.cleanup { return ended }
@@ -122,7 +122,7 @@ extension TaskState {
     /// Whether the task has to be woken, because no living agent knows of its cancellation.
     package var isCancellationUnseen: Bool { cancellation.map { $0.expiresMs == nil } ?? false }
 
-    var cleanup: Cleanup? { record.cleanup(under: cancellation, isWithdrawn: isCancelledBySource) }
+    var cleanup: Cleanup? { record.cleanup(under: cancellation, isWithdrawn: isCancelledByExecution) }
 
     /// In milliseconds since the Unix epoch. The time limit of cleanup replaces the deadline in the terms.
     var deadlineMs: UInt64? {

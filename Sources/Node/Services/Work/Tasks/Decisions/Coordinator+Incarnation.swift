@@ -36,6 +36,7 @@ extension Tasks {
 
     /// A step has that of its execution, even before it is reached.
     mutating func incarnation(of task: Name, _ tx: borrowing Transaction) throws(NodeError) -> WorkIncarnation? {
-        try task.isOfferedTask ? source?.owner(of: task, tx)?.incarnation : posted(task, tx)?.incarnation
+        try task.isStep
+            ? workflows.execution(ofStep: task, tx)?.0.incarnation : board.posted.state(of: task, tx)?.incarnation
     }
 }

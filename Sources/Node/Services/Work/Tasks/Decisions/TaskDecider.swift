@@ -265,9 +265,9 @@ struct TaskDecider: Sendable {
         case repeated
         case afterAnotherResult
         case afterFailure
-        /// The task has failed, but its source must learn of the result in order to undo its effect.
+        /// The task has failed, but its execution must learn of the result in order to undo its effect.
         case lateButRecorded
-        /// The task's source has no use for a result any more.
+        /// The task's execution has no use for a result any more.
         case unwanted
     }
 
@@ -484,7 +484,7 @@ struct TaskDecider: Sendable {
                 kind: .expired, agent: claimed?.agent, attempt: claim.attempt, reason: claim.reason, isFinal: true)
             effects.append(.publish(expired))
         } else if let claimed {
-            if state.isCancelledBySource {
+            if state.isCancelledByExecution {
                 end(claimed, Self.executionWasCancelled, into: &effects)
             } else if state.isAmbiguous {
                 reopenAmbiguous(into: &effects)

@@ -142,7 +142,7 @@ extension TaskState {
     /// Whether its execution was retried, and the coordinator has yet to begin the task's new round.
     var awaitsRetry: Bool {
         guard let offer, offer.round > 0, offer.round > record.round else { return false }
-        return record.decisionState != nil && !record.isCompleted && !isCancelledBySource && !isDraining
+        return record.decisionState != nil && !record.isCompleted && !isCancelledByExecution && !isDraining
     }
 
     /// The number of an attempt within its round, which counts toward `max_attempts`.

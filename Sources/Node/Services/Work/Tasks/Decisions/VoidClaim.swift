@@ -11,7 +11,7 @@ import ServiceKit
 /// - A report that fits a void attempt never counts, even if it also fits an attempt at the current work.
 /// - Such a current attempt is *ambiguous*. The coordinator ends it without counting it, and the next attempt has a
 ///   token and a correlation id that no known void attempt has.
-/// - The refused result is stored as a late one if the source may have to undo it.
+/// - The refused result is stored as a late one if the execution may have to undo it.
 package struct VoidClaim: Sendable {
     /// The records that may keep the claim's result for an undo, in the order in which they are used. There are several
     /// if several attempts fit, because each of them may report a result.
@@ -44,7 +44,7 @@ extension Tasks {
     func checkIsNotVoid(
         _ statement: Statement, about task: Name, by agent: Name, _ token: FencingToken, _ tx: inout Transaction
     ) throws(NodeError) {
-        guard task.isOfferedTask, let claim = try source?.voidClaim(of: task, agent, token, tx) else { return }
+        guard task.isStep, let claim = try workflows.voidClaim(of: task, agent, token, tx) else { return }
         if case .complete(let completion) = statement {
             let output = TaskOutput(
                 value: completion.result ?? .null, parts: completion.parts, metadata: completion.metadata)
@@ -57,7 +57,7 @@ extension Tasks {
                 result.isLate = true
                 let field = cluster.decisionField(place.address.prefix + TaskField.results.prefix, of: cluster.me)
                 let changes: [DocumentMap.Change] = [.set(field: field, value: result.encoded())]
-                try source?.reserve(changes, for: task, tx)
+                try workflows.reserve(changes, for: task, tx)
                 _ = try tx.put(place.address.document, changes)
             }
         }

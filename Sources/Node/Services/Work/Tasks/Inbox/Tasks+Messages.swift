@@ -69,7 +69,7 @@ package struct NewMessage: JSONRecord {
     /// Messages go to the coordinator of the recipient's document, so that they have one order wherever they arrive.
     /// Another node may take over only if a second copy would be recognized.
     package func coordinator(of document: String, _ tx: borrowing Transaction) -> Coordinator {
-        var coordinator = Coordinator(Tasks.decidingNode(of: document, tx), of: "the messages of \(recipient.shown)")
+        var coordinator = Coordinator(tx.coordinator(of: document), of: "the messages of \(recipient.shown)")
         (coordinator.failsOver, coordinator.fallsBack) = (id != nil, id != nil)
         return coordinator
     }
@@ -130,7 +130,9 @@ extension Tasks {
     ) { try $0.accept(message: $1, &$2) }.example(#"{"data":"stop"}"#).idempotent(.byID)
 
     private mutating func accept(message: NewMessage, _ tx: inout Transaction) throws -> Response<NewMessage.Receipt> {
-        if message.recipient.isOfferedTask, let source { return try source.accept(message, &tx) }
+        if let (id, part) = message.recipient.executionAndPart {
+            return try workflows.accept(message, forStep: part, of: id, &tx)
+        }
         let state = try state(of: message.recipient, tx)
         try checkMaySendInput(to: state, isAnswer: false, tx)
         return try message.store(in: state.inbox, &tx) { _, _, _ in

@@ -6,13 +6,6 @@ import ServiceKit
 
 /// The questions of agents, and the answers and other input that clients send them.
 extension Tasks {
-    /// In no fixed order.
-    package var askingTasks: [AskingTask] { Array(index.asking.values) }
-
-    package mutating func pendingQuestions(ofPosted task: Name, _ tx: borrowing Transaction) throws(NodeError)
-        -> [JournalLine.Operation]
-    { try posted(task, tx)?.pendingQuestions(at: tx.nowMs) ?? [] }
-
     // MARK: - Asking
 
     /// Publishes the event `question`, after the output that came before it.
@@ -35,7 +28,7 @@ extension Tasks {
         var entry = JournalEntry(reporting: question, in: state.record.line, token: claim.firstToken)
         entry.author = claim.agent
         try JournalDraft.checkRoom(for: entry, after: state.record.line)
-        try source?.reserve([.set(field: TaskField.journal.prefix, value: entry.encoded())], for: state.id, tx)
+        try workflows.reserve([.set(field: TaskField.journal.prefix, value: entry.encoded())], for: state.id, tx)
         try Self.append([Self.endOfReportedQuestion(in: state), entry].compactMap { $0 }, to: state, &tx)
         try announce(question: entry, of: state, by: claim.agent, &tx)
     }
@@ -68,7 +61,7 @@ extension Tasks {
     /// Publishes input for a task's agent, and stores it as the answer to a pending question.
     mutating func tell(_ input: Input, _ tx: inout Transaction) throws(NodeError) -> Response<TaskView> {
         // The sender may have seen the question, or answered the one before it, at another node.
-        if let wait: Response<TaskView> = try ReadBarrier.wait(&tx) { return wait }
+        if let wait = Response<TaskView>.catchUp(&tx) { return wait }
         let task = input.action.task
         try check([.start, .read], task, tx)
         let state = try state(of: task, tx)
@@ -104,7 +97,7 @@ extension Tasks {
     private static func checkHasNoUnseenQuestion(_ state: TaskState, _ tx: borrowing Transaction) throws(NodeError) {
         guard state.record.line.attempt != nil else { return }
         // A member that is cut off counts as alive until the failure detector has noticed.
-        let unread = ReadBarrier.unreadPeers(tx)
+        let unread = tx.cluster.unreadPeers(before: tx.call.startedAt)
         guard tx.cluster.mayBePartitioned || tx.cluster.isMemberMissing || !unread.isEmpty else { return }
         if let node = state.active?.node, !unread.contains(node) {
             if node == tx.cluster.me || tx.cluster.member(node)?.state == .alive { return }
@@ -169,7 +162,7 @@ extension Tasks {
     func checkMaySendInput(to state: TaskState, isAnswer: Bool, _ tx: borrowing Transaction) throws(NodeError) {
         let isStep = state.offer != nil
         let isOwn =
-            isStep ? try source?.callersRole(in: state.id, tx) != nil : tx.may(.act, .agent, state.terms.createdBy)
+            isStep ? try workflows.callersRole(in: state.id, tx) != nil : tx.may(.act, .agent, state.terms.createdBy)
         guard isOwn || tx.may(.manage, .task, state.subject) else {
             throw .forbidden(
                 "task \(state.id.shown) belongs to \(state.terms.createdBy.shown); to send it input, ask an operator for "

@@ -58,7 +58,7 @@ extension TaskRecord {
 }
 
 extension TaskState {
-    /// Empty for a step, whose source reports them.
+    /// Empty for a step, whose execution reports them.
     var unreportedLines: [AbandonedLine] { offer == nil ? record.abandonedLines(except: record.reported) : [] }
 }
 

@@ -51,7 +51,7 @@ struct JournalSteps {
 
     var count: Int { names.count + superseded.count }
 
-    func item(at index: Int, _ source: (any WorkSource)?, _ tx: borrowing Transaction) throws(NodeError) -> Item? {
+    func item(at index: Int, _ executions: ExecutionIndex, _ tx: borrowing Transaction) throws(NodeError) -> Item? {
         let isSuperseded = index >= names.count
         guard let operation = isSuperseded ? superseded[index - names.count] : line.operations[names[index]] else {
             return nil
@@ -65,7 +65,8 @@ struct JournalSteps {
         guard !isSuperseded else { return item }
         item.isReplayed = operation.run < latestRun && (entry.status == .completed || entry.status == .failed)
         (item.tries, item.warning) = (line.history.tries(of: entry), warnings[entry.name]?.first)
-        if !isCopy, let child = entry.child, let totals = source?.totals(ofChild: child, tx) {
+        if !isCopy, let child = entry.child {
+            let totals = executions.totals(of: executions.family(of: child), tx.meter)
             (item.usage, item.warning) = (totals.usage, totals.warnings.first)
         }
         return item

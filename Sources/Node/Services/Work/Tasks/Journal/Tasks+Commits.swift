@@ -22,16 +22,13 @@ extension Tasks {
     /// The proposal for a strict task whose claim or commit a majority has yet to store.
     static let awaitsMajority: JSONValue = "majority"
 
-    /// The proposal for any other task: the response, and the log entry that a second node must have.
+    /// The proposal for any other task: the response, the coordinator, and the field that a second node must have.
     struct UncopiedCommit: JSONRecord {
         var page = JournalPage()
-        var node = ReplicaID(0), log = ReplicaID(0), sequence: UInt64 = 0
-
-        var entry: EntryName { EntryName(log: log, sequence: sequence) }
+        var node = ReplicaID(0), field = ""
 
         static let fields: [JSONField<Self>] = [
-            .inline(\.page), .field("node", \.node, .replica), .field("log", \.log, .replica),
-            .field("sequence", \.sequence, .count),
+            .inline(\.page), .field("node", \.node, .replica), .field("field", \.field, .text),
         ]
     }
 
@@ -60,14 +57,11 @@ extension Tasks {
         page.hasMore = request.body.collects && hasOutcome(state, tx)
         let field = address.prefix + last.field
         guard !state.terms.strict else {
-            let isStored = tx.cluster.isStoredByMajority(field, of: address.kind, address.key)
+            let isStored = tx.cluster.isStored(field, of: address.kind, address.key, by: .majority)
             return isStored ? .ok(page) : .proposed(Self.awaitsMajority)
         }
-        guard !PeerCopies.isAlone(tx), let log = tx.documents.field(field, of: address.document)?.stamp.replica else {
-            return .ok(page)
-        }
-        let sequence = log == tx.cluster.myLog ? tx.events.vector[log] : tx.events.vectorWithEndedLogs[log]
-        return .proposed(UncopiedCommit(page: page, node: tx.cluster.me, log: log, sequence: sequence).json)
+        guard tx.cluster.hasLivePeer, tx.documents.field(field, of: address.document) != nil else { return .ok(page) }
+        return .proposed(UncopiedCommit(page: page, node: tx.cluster.me, field: field).json)
     }
 
     /// The request's claim, once this node has granted or renewed it, so that its commits outrank those of earlier
@@ -117,7 +111,7 @@ extension Tasks {
             throw .journalChanged(state)
         }
         var draft = try JournalDraft(request.body.entries.map(\.entry), by: claim.agent, after: line) {
-            source?.endedChildren(among: [$0], tx).isEmpty ?? false
+            workflows.endedChildren(among: [$0], tx).isEmpty
         }
         if draft.isRestart {
             draft.retain(state.inbox.messagesToRetain(after: line, &tx))
@@ -168,7 +162,7 @@ extension Tasks {
     {
         guard draft.firstWork != nil || draft.byteCount > 32 << 10 else { return }
         guard state.offer == nil else {
-            do throws(NodeError) { try source?.reserve(commitOf: draft.byteCount, for: state.id, tx) } catch {
+            do throws(NodeError) { try workflows.reserve(commitOf: draft.byteCount, for: state.id, tx) } catch {
                 guard error.code == .tooLarge else { throw error }
                 // Outcomes are not refused, because their waits would never end.
                 if let at = draft.firstWork { throw error.located(at: "entries[\(at)]") }
@@ -202,7 +196,7 @@ extension Tasks {
         else { return true }
         let head = last.token < claim.token ? try append([], to: state, &tx) : last.id
         let headField = address.prefix + TaskField.journal.prefix + head.text
-        guard tx.cluster.isStoredByMajority(headField, of: address.kind, address.key) else { return false }
+        guard tx.cluster.isStored(headField, of: address.kind, address.key, by: .majority) else { return false }
         // It takes the place of the proposal, so that a repetition of the request finds it.
         let (_, field, value) = JournalCommit.appending(
             [root], to: JournalLine(commits[..<at]), token: claim.token, isStrict: true, request: commits[at].request,

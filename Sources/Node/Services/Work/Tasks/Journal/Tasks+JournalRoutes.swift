@@ -1,3 +1,4 @@
+import Access
 import CRDT
 import Engine
 import Gossip
@@ -52,7 +53,7 @@ extension Tasks {
         var coordinator = try coordinator(of: request.task, needing: [.work], tx)
         coordinator.isStrict = try find(request.task, tx)?.terms.strict ?? false
         let hasCalls = request.body.entries.contains { $0.entry.kind == .call }
-        coordinator.attachment = .members(["author": hasCalls ? source?.author(tx) : nil])
+        coordinator.attachment = .members(["author": hasCalls ? Author(tx.caller, tx).json : nil])
         return coordinator
     }
 
@@ -69,7 +70,7 @@ extension Tasks {
         guard request.waitMs > 0 || !tx.cluster.linkedPeers.isEmpty else { return nil }
         let found = try find(request.task, tx)
         let isFirstOfClaim = found?.record.line.commits.last?.token ?? .lowest < request.body.token
-        if isFirstOfClaim, let wait: Response<JournalPage> = try ReadBarrier.wait(&tx) { return wait }
+        if isFirstOfClaim, let wait = Response<JournalPage>.catchUp(&tx) { return wait }
         guard let state = found, tx.now.milliseconds(since: tx.call.startedAt) < request.waitMs,
             tx.may(.work, .task, state.subject), state.record.line.head == request.body.after,
             state.active?.covers(try tx.agent(or: request.body.agent), request.body.token) == true,
@@ -87,8 +88,9 @@ extension Tasks {
         guard proposal == Self.awaitsMajority else {
             let pending = try UncopiedCommit(json: proposal)
             // Two nodes have a forwarded commit by now.
-            let isCopied = pending.node != tx.cluster.me || copies.isCopied(pending.entry, &tx)
-            return isCopied ? .ok(pending.page) : nil
+            guard pending.node == tx.cluster.me else { return .ok(pending.page) }
+            let work = WorkID(holding: request.task)
+            return tx.cluster.isStored(pending.field, of: work.kind, work.key, by: .peer) ? .ok(pending.page) : nil
         }
         // Only the coordinator can acknowledge a strict commit, as the response to a repetition.
         if try coordinator(of: request.task, needing: [.work], tx).node == tx.cluster.me,
@@ -132,7 +134,7 @@ extension Tasks {
     }
 
     private mutating func journal(_ query: JournalQuery, _ tx: inout Transaction) throws -> Response<JournalPage> {
-        if let wait: Response<JournalPage> = try ReadBarrier.wait(&tx) { return wait }
+        if let wait = Response<JournalPage>.catchUp(&tx) { return wait }
         let state = try readable(query.target.task, tx)
         let (line, slice) = (state.record.line, tx.meter.slice())
         guard let last = query.after.map(line.index(of:)) ?? -1 else { throw NodeError.journalChanged(state) }
@@ -149,7 +151,9 @@ extension Tasks {
 
     private mutating func steps(_ query: StepQuery, _ tx: borrowing Transaction) throws -> Response<[JournalSteps.Item]>
     {
-        let (steps, source) = (JournalSteps(of: try readable(query.target.task, tx), tx.meter), source)
-        return try query.page.response(ranking: Array(0..<steps.count), tx.meter) { try steps.item(at: $0, source, tx) }
+        let steps = JournalSteps(of: try readable(query.target.task, tx), tx.meter)
+        return try query.page.response(ranking: Array(0..<steps.count), tx.meter) {
+            try steps.item(at: $0, workflows.index, tx)
+        }
     }
 }

@@ -30,12 +30,11 @@ extension Tasks {
         let begun = draft.beginnings.filter { state.cancellation == nil || draft.entries[$0].isShielded }
         let calls = begun.filter { draft.entries[$0].kind == .call }
         let author = (tx.call.attachment as? JSONValue)?["author"] ?? .null
-        func forEntry(_ at: Int, _ work: (any WorkSource, JournalEntry, CallRequest) throws -> Void) throws(NodeError) {
+        func forEntry(_ at: Int, _ work: (JournalEntry, CallRequest) throws -> Void) throws(NodeError) {
             do {
-                guard let source else { throw NodeError.invalid("this node has no workflows, and so no calls") }
                 var call = request.body.entries[at].call
                 call.author = author
-                try work(source, request.body.entries[at].entry, call)
+                try work(request.body.entries[at].entry, call)
             } catch {
                 let error = NodeError(error)
                 throw error.category == .notReady || error.code == .paused ? error : error.located(at: "entries[\(at)]")
@@ -43,12 +42,12 @@ extension Tasks {
         }
         // A refused entry must not leave the effects of those before it. A single one is checked as it begins.
         for (earlier, at) in calls.enumerated() where begun.count > 1 {
-            try forEntry(at) { try $0.checkCall($1, $2, after: earlier, of: state, tx) }
+            try forEntry(at) { try workflows.checkCall($0, $1, after: earlier, of: state, tx) }
         }
         for at in begun where draft.entries[at].kind == .question {
             try announce(question: draft.entries[at], of: state, by: agent, &tx)
         }
-        for at in calls { try forEntry(at) { draft.setChild(try $0.beginCall($1, $2, of: state, &tx), at: at) } }
+        for at in calls { try forEntry(at) { draft.setChild(try workflows.beginCall($0, $1, of: state, &tx), at: at) } }
     }
 
     /// Adds the outcomes that are ready, in the order in which their waits began.
@@ -70,14 +69,14 @@ extension Tasks {
         of wait: JournalLine.Operation, taken: Set<Name>, in state: TaskState, _ tx: borrowing Transaction
     ) throws(NodeError) -> JournalEntry? {
         guard wait.entry.child != nil else { return state.outcome(of: wait, taken: taken, nowMs: tx.nowMs) }
-        return try source?.outcome(ofCall: wait.entry, of: state, tx)
+        return try workflows.outcome(ofCall: wait.entry, of: state, tx)
     }
 
     /// The waits that may have an outcome. A cancellation can end any sleep.
     private func waitsToCheck(of state: TaskState, _ tx: borrowing Transaction) -> some Sequence<JournalLine.Operation>
     {
         let line = state.record.line
-        let ended = source?.endedChildren(among: line.awaitedChildren, tx) ?? []
+        let ended = workflows.endedChildren(among: line.awaitedChildren, tx)
         return line.waitsToCheck(endedChildren: ended, atMs: state.cancellation == nil ? tx.nowMs : .max)
     }
 
@@ -91,9 +90,9 @@ extension Tasks {
 
     /// See `TaskState.awaitsAbsentCallee`.
     func awaitsAbsentCallee(_ state: TaskState, _ tx: borrowing Transaction) -> Bool {
-        guard state.cancellation != nil, let source else { return false }
+        guard state.cancellation != nil else { return false }
         let calls = state.record.line.openWaits.map(\.entry).filter { !$0.isDetached }
-        return source.awaitsAgent(below: calls.compactMap(\.child), tx)
+        return workflows.awaitsAgent(below: calls.compactMap(\.child), tx)
     }
 
     /// Notifies the worker of a task that it can collect an outcome, if it is connected to this node.

@@ -96,7 +96,7 @@ extension Tasks {
             let (topic, type) = (event["topic"]?.string, event["type"]?.string)
             if topic == Self.topic(of: task, .input) {
                 inputs.append(event)
-            } else if found.stamp < time, topic != Self.topic || type == TaskEvent.Kind.claimed.rawValue {
+            } else if found.stamp < time, topic != TaskEvent.topic || type == TaskEvent.Kind.claimed.rawValue {
                 return (inputs.reversed(), found.stamp)
             }
         }

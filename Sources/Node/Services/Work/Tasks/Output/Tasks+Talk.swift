@@ -10,15 +10,8 @@ extension Tasks {
 
     package enum Direction: String, Sendable { case output, input }
 
-    /// A task's id as a segment of a topic: cut to fit, and with `_` for characters that a segment cannot have. Events
-    /// have the exact id as their `correlation_id`.
-    package static func segment(of task: Name) -> String {
-        let bytes = task.bytes.map { (0x21...0x7e).contains($0) && !".*>".utf8.contains($0) ? $0 : UInt8(ascii: "_") }
-        return String(decoding: bytes.prefix(1_000), as: UTF8.self)
-    }
-
     package static func topic(of task: Name, _ direction: Direction) -> String {
-        "\(topic).\(segment(of: task)).\(direction.rawValue)"
+        "\(TaskEvent.topic).\(task.topicSegment).\(direction.rawValue)"
     }
 
     // MARK: - Waiting
@@ -27,7 +20,7 @@ extension Tasks {
     mutating func show(_ query: Read, _ tx: borrowing Transaction) throws(NodeError) -> Response<TaskView> {
         try check([.read], query.task, tx)
         let state = try state(of: query.task, tx)
-        let view = view(of: state, tx).withTotals(source, tx)
+        let view = view(of: state, tx).withTotals(workflows.index, tx)
         guard query.waitMs > 0, !state.needsAttention(at: tx.nowMs) else { return .ok(view) }
         return .wait(for: Self.attention(query.task), ms: query.waitMs, else: .ok(view))
     }
@@ -69,7 +62,7 @@ extension Tasks {
 
     /// The grant for a task includes its topics, unless the reader is denied them.
     private static func reader(_ caller: Caller) -> Caller {
-        let patterns = [topic, topic + ".*.*"].compactMap { AddressPattern(Array($0.utf8)) }
+        let patterns = [TaskEvent.topic, TaskEvent.topic + ".*.*"].compactMap { AddressPattern(Array($0.utf8)) }
         return caller.granted(patterns.map { Grant(.read, .topic, $0) })
     }
 
@@ -83,7 +76,7 @@ extension Tasks {
             guard let view = EventView(json), view.kind == .bus else { return nil }
             let topic = JSONText.text(canonical: json.extracting(view.address))
             let isInput = topic == Self.topic(of: task, .input)
-            guard isInput || topic == Self.topic || topic == Self.topic(of: task, .output),
+            guard isInput || topic == TaskEvent.topic || topic == Self.topic(of: task, .output),
                 view.correlation.isEmpty
                     ? isInput : json.extracting(view.correlation).isEqual(to: task.canonical)
             else { return nil }
@@ -95,7 +88,7 @@ extension Tasks {
 
     /// Whether an event about a task belongs to an incarnation; nil for a client's event, which names none.
     static func isEvent(_ event: JSONValue, of incarnation: WorkIncarnation?) -> Bool? {
-        guard event["subject"]?.string != nil || event["topic"]?.string == topic else { return nil }
+        guard event["subject"]?.string != nil || event["topic"]?.string == TaskEvent.topic else { return nil }
         return event["data"]?["incarnation"]?.string == incarnation?.text
     }
 

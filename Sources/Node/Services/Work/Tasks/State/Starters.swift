@@ -123,11 +123,6 @@ extension Tasks {
     }
 }
 
-extension Response {
-    /// Waits until this node has the claim that `for_task` refers to, if a peer has granted it. Nil if the wait is over.
-    package static func waitForClaim(_ tx: inout Transaction) throws(NodeError) -> Self? { try ReadBarrier.wait(&tx) }
-}
-
 extension JSONField {
     package static func forTask(_ path: Path<Name?>) -> Self {
         ifSet("for_task", path, .anyName, "A task that the caller has claimed. Its starters also pay for this work.")

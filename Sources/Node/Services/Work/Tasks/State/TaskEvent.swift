@@ -9,6 +9,8 @@ package struct TaskEvent: Equatable, JSONView {
         case paused = "TaskPaused"
     }
 
+    static let topic = "hypha.tasks"
+
     package let kind: Kind
     package internal(set) var agent: Name?
     /// The client that caused it; nil for the node.

@@ -123,7 +123,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     package internal(set) var cleanup: Cleanup?
     /// The `WorkSource.author` who has cancelled the task with `force`.
     package internal(set) var forcedBy: JSONValue?
-    /// Whether the source has dispatched this attempt under a correlation id that differs from those of void work.
+    /// Whether the execution has dispatched this attempt under a correlation id that differs from those of void work.
     package internal(set) var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
     package internal(set) var isReported = false

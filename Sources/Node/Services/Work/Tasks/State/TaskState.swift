@@ -133,7 +133,7 @@ package struct TaskState: Equatable, Sendable {
     var isClaimed: Bool { record.isClaimed && demand != .withdrawn }
     /// The claim whose agent should be working.
     var active: TaskClaim? { isActive ? record.decision : nil }
-    var isActive: Bool { record.isClaimed && !isCancelledBySource && !awaitsRetry }
+    var isActive: Bool { record.isClaimed && !isCancelledByExecution && !awaitsRetry }
 
     /// Whether the claim's lease or the task's deadline has passed, so that another node may have ended the claim.
     func hasLapsed(_ claim: TaskClaim, at nowMs: UInt64) -> Bool {
@@ -147,8 +147,8 @@ package struct TaskState: Equatable, Sendable {
         return hasLapsed(highest, at: nowMs)
     }
 
-    var isCancelledBySource: Bool { if case .cancelled = demand { true } else { demand == .withdrawn } }
-    /// Whether the source only waits for the end of the running attempt.
+    var isCancelledByExecution: Bool { if case .cancelled = demand { true } else { demand == .withdrawn } }
+    /// Whether the execution only waits for the end of the running attempt.
     var isDraining: Bool { if case .cancelled = demand { true } else { demand == .draining } }
 
     /// The end of bidding, in milliseconds since the Unix epoch; nil unless the task takes bids now.
@@ -191,7 +191,7 @@ package struct TaskState: Equatable, Sendable {
         case .failed: return .failed
         case .expired: return .expired
         case .cancelled: return .cancelled
-        case _ where isCancelledBySource: return .cancelled
+        case _ where isCancelledByExecution: return .cancelled
         case nil, .open, .superseded: return .open
         case .claimed: return .claimed
         case .waiting: return .waiting

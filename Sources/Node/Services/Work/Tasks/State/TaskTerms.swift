@@ -86,7 +86,7 @@ package struct TaskTerms: Equatable, JSONRecord {
     private(set) var bidMs: UInt64?
     /// Nil for a step, which runs under the key of its execution.
     private(set) var concurrencyKey: Name?
-    /// Empty for a step, whose source computes it when it is needed.
+    /// Empty for a step, whose execution computes it when it is needed.
     var input = TaskInput()
 
     /// Only in a request. It is stored apart from the terms, because a repeated request has another one.
@@ -158,7 +158,7 @@ package struct TaskTerms: Equatable, JSONRecord {
     }
 
     package mutating func validate() throws(NodeError) {
-        guard !id.isOfferedTask else {
+        guard !id.isStep else {
             throw .invalid(
                 field: "id", "ids with a colon are reserved for the steps of executions; choose an id without a colon")
         }
@@ -199,9 +199,4 @@ struct NewTask: JSONRecord {
         .inline(\.terms), .forTask(\.forTask), .field("status", \.status, .choice).echoed,
         .readOnly(TaskView.fieldNames),
     ]
-}
-
-extension Name {
-    /// Whether this is the id of a task that a `WorkSource` offers.
-    var isOfferedTask: Bool { text.utf8.contains(UInt8(ascii: ":")) }
 }

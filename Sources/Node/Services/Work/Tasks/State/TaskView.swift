@@ -100,10 +100,10 @@ package struct TaskView: JSONView {
     ]
 
     /// Only reads have totals, because a worker's reports would get slower with each of its calls.
-    func withTotals(_ source: (any WorkSource)?, _ tx: borrowing Transaction) -> TaskView {
+    func withTotals(_ executions: ExecutionIndex, _ tx: borrowing Transaction) -> TaskView {
         var view = self
         view.totals = WorkTotals(usage: state.record.modelCalls.total, warnings: state.warnings)
-        if let source { view.totals.add(source.totals(ofCallsOf: state.id, tx)) }
+        view.totals.add(executions.totals(of: executions.family(ofCallsOf: state.id), tx.meter))
         return view
     }
 
@@ -130,7 +130,7 @@ package struct TaskView: JSONView {
         question = state.pendingQuestions(at: tx.nowMs).first.map {
             ($0.entry.name, $0.entry.input, $0.entry.questionDigest)
         }
-        decidedBy = tx.cluster.name(of: Tasks.decidingNode(of: state.address, tx))
+        decidedBy = tx.cluster.name(of: tx.coordinator(of: state.address.document))
         waitingFor =
             status == .open && state.isSuspended
             ? state.record.waitsDescription : Tasks.reason(toWaitForPermit: state, tx)
@@ -172,7 +172,7 @@ extension Tasks {
         ]
     }
 
-    /// The first fields in the `data` of an event on `Tasks.topic`.
+    /// The first fields in the `data` of an event on `TaskEvent.topic`.
     private struct EventSubject: JSONView {
         let task: Name, incarnation: WorkIncarnation?, createdBy: Name
 

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The operation of a journal for which a child execution was started.
 struct CallLink: Equatable, JSONRecord {

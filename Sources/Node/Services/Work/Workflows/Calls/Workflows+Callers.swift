@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The reconciler of the tasks that have made calls. It passes their changes on to their children.
 extension Workflows {
@@ -17,11 +16,10 @@ extension Workflows {
         queue: { $1(&$0.callers) }, index: { try $0.review(caller: $1, $2) },
         decide: { try $0.delete(obsolete: $1, &$3) })
 
-    /// Nil for a task that was deleted or cannot be read. For a posted task it uses `Tasks`, so `StepSource` must not
-    /// call it.
+    /// Nil for a task that was deleted or cannot be read.
     mutating func callingTask(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallingTask? {
         guard let (id, part) = task.executionAndPart else {
-            do throws(NodeError) { return try tasks?.service.posted(task, tx).map { CallingTask(posted: $0) } } catch {
+            do throws(NodeError) { return try posted(task, tx).map { CallingTask(posted: $0) } } catch {
                 switch error.category {
                 case .absent, .other: return nil
                 case .notReady: throw error
@@ -33,16 +31,7 @@ extension Workflows {
 
     /// Like `callingTask`, but nil for one whose details have moved, which has ended.
     mutating func callingTaskUnlessMoved(_ task: Name, _ tx: borrowing Transaction) throws(NodeError) -> CallingTask? {
-        Self.isMoved(caller: task, tx) ? nil : try callingTask(task, tx)
-    }
-
-    private static func isMoved(caller task: Name, _ tx: borrowing Transaction) -> Bool {
-        let name = document(ofCaller: task)
-        return tx.documents.fieldCount(of: name) == 1 && (try? MovedDetails(of: name, tx)) != nil
-    }
-
-    static func document(ofCaller task: Name) -> String {
-        task.executionAndPart.map { DocumentKind.execution.name($0.execution) } ?? DocumentKind.task.name(task)
+        WorkID(holding: task).isMoved(tx) ? nil : try callingTask(task, tx)
     }
 
     /// Whether a caller no longer needs a child. A remembered answer may be stale, so it never changes `isOrphan`.
@@ -52,7 +41,7 @@ extension Workflows {
         if index.isUnneeded[child] == isOrphan { return isOrphan }
         let isUnneeded: Bool
         if !call.isDetached,
-            !tx.documents.exists(Self.document(ofCaller: task)) || Self.isMoved(caller: task, tx)
+            !tx.documents.exists(WorkID(holding: task).document) || WorkID(holding: task).isMoved(tx)
         {
             isUnneeded = true
         } else {
@@ -72,7 +61,7 @@ extension Workflows {
         -> Reconciler<Self>.Finding<[Name]>
     {
         let caller = try callingTaskUnlessMoved(task, tx)
-        let key = ExecutionIndex.parentKey(ofCaller: task)
+        let key = WorkID(holding: task).treeKey
         let last = forgetReview(of: task)
         if let caller, let head = caller.line.head, caller.stage == .running || caller.stage == .cleaningUp {
             callerReviews[key, default: [:]][task] = CallerReview(head: head, stage: caller.stage)
@@ -116,10 +105,10 @@ extension Workflows {
     ) -> Reconciler<Self>.Finding<[Name]> {
         let obsolete = obsoleteChildren(among: children, of: task, caller, tx)
         guard !obsolete.isEmpty else { return .settled(.onChange) }
-        callerReviews[ExecutionIndex.parentKey(ofCaller: task)]?[task]?.obsolete = obsolete
+        callerReviews[WorkID(holding: task).treeKey]?[task]?.obsolete = obsolete
         var due: [Name] = []
-        for child in obsolete where Self.coordinates(DocumentKind.execution.name(child), tx) {
-            if memberInUse(ofTree: child, tx) == nil { due.append(child) }
+        for child in obsolete where tx.coordinates(DocumentKind.execution.name(child)) {
+            if memberInUse(of: .execution(child), tx) == nil { due.append(child) }
         }
         return due.isEmpty ? .settled(NextCheck(atMs: tx.nowMs + Self.finishedRetryMs, isLive: true)) : .undecided(due)
     }
@@ -129,9 +118,9 @@ extension Workflows {
     private func obsoleteChildren(
         among children: some Collection<Name>, of task: Name, _ caller: CallingTask?, _ tx: borrowing Transaction
     ) -> [Name] {
-        let (isPosted, restarts) = (task.executionAndPart == nil, caller?.line.restarts ?? 0)
+        let (isPosted, restarts) = (!task.isStep, caller?.line.restarts ?? 0)
         guard isPosted || restarts > 0, !children.isEmpty else { return [] }
-        let isDeleted = !tx.documents.exists(Self.document(ofCaller: task))
+        let isDeleted = !tx.documents.exists(WorkID(holding: task).document)
         tx.meter.charge(steps: children.count)
         return children.filter { child in
             guard let link = index.all[child]?.parent, let call = link.call else { return false }
@@ -145,7 +134,7 @@ extension Workflows {
         let spenders = members.filter {
             index.all[$0.id]?.usage != nil && tx.documents.exists(DocumentKind.execution.name($0.id))
         }
-        _ = try delete(trees: obsolete, &tx)
+        _ = try delete(trees: obsolete.map { .execution($0) }, &tx)
         try passOnUsage(ofDeleted: spenders.filter { !tx.documents.exists(DocumentKind.execution.name($0.id)) }, &tx)
         // The next review finds those that remain.
         return NextCheck(atMs: tx.nowMs + 1_000, isLive: true)
@@ -166,7 +155,7 @@ extension Workflows {
     }
 
     private mutating func forgetReview(of task: Name) -> CallerReview? {
-        let key = ExecutionIndex.parentKey(ofCaller: task)
+        let key = WorkID(holding: task).treeKey
         defer { if callerReviews[key]?.isEmpty == true { callerReviews[key] = nil } }
         return callerReviews[key]?.removeValue(forKey: task)
     }
@@ -185,7 +174,7 @@ extension Workflows {
 
     /// Queues a posted task that has changed, if it has made calls.
     mutating func reviewCaller(posted task: Name) {
-        let key = ExecutionIndex.parentKey(ofCaller: task)
+        let key = WorkID(holding: task).treeKey
         if index.calls[key] != nil || callerReviews[key] != nil { callers.recheck(task) }
     }
 }

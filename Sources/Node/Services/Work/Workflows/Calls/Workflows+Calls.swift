@@ -5,11 +5,8 @@ import Gossip
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 /// Starts the child executions of calls, and reads their outcomes (docs/reference/journal.md, "Calls").
-///
-/// `Tasks` calls these methods while it appends to a journal, so they must not use that service.
 extension Workflows {
     /// The id of the step that `CallRequest.delayMs` adds.
     private static let delayStep = "_delay"
@@ -122,7 +119,7 @@ extension Workflows {
         guard let (id, name) = state.id.executionAndPart else {
             return ExecutionTerms(
                 workflow: state.id, by: state.poster, author: agent, definers: [agent], trace: state.record.trace,
-                parent: ExecutionIndex.parentKey(ofCaller: state.id).text, depth: 1,
+                parent: WorkID(holding: state.id).treeKey.text, depth: 1,
                 isForPostedTask: true, basis: CallingTask(posted: state).basis,
                 storedAccount: ExecutionAccount(
                     starter: Owner(tx.documents.owner(of: DocumentKind.task.name(state.id)))))
@@ -187,6 +184,18 @@ extension Workflows {
             return entry.status.isFinal && !(entry.isOrphan && entry.status != .completed && isUnneeded[child] == false)
         }
         return Set(ended)
+    }
+
+    /// Whether a step of these children or of their descendants waits for an agent. It may read only some of many.
+    mutating func awaitsAgent(below children: [Name], _ tx: borrowing Transaction) -> Bool {
+        let slice = tx.meter.slice(steps: Meter.stepsPerPage)
+        let family = children.flatMap { index.family(of: $0) { $0.call?.isDetached != true } }
+        for id in family.sorted() where index.all[id]?.status.isFinal == false && !tx.meter.isOver(slice) {
+            guard let execution = try? find(id, for: .node, tx) else { continue }
+            let parts = execution.openParts.values.filter { execution.work($0).isTask }
+            if parts.contains(where: { execution.task($0.name)?.awaitsAgent ?? true }) { return true }
+        }
+        return false
     }
 
     /// The entry that ends a call; nil while its child runs.

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The agents that can be run by name: registered agents, connected workers and prompts.
 extension Workflows {
@@ -12,7 +11,7 @@ extension Workflows {
         try tx.meter.require(steps: 20 * count, for: "looking through all \(count) agents")
         let known = tx.keys(of: .agent) + tx.keys(of: .prompt)
         try tx.meter.require(for: "looking through all \(count) agents")
-        return Set(known + tx.reading(Tasks.self) { Array($0.workers.agents) }).sorted()
+        return Set(known + tx.reading(TaskBoard.self) { Array($0.workers.agents) }).sorted()
     }
 
     /// A UUID derived from a name, the same at every node.
@@ -30,11 +29,11 @@ extension Workflows {
 
     package func canRun(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
         tx.agents.exists(agent) || Prompt.exists(agent, tx)
-            || tx.reading(Tasks.self) { $0.workers.isConnected(agent) }
+            || tx.reading(TaskBoard.self) { $0.workers.isConnected(agent) }
     }
 
     package func isBusy(_ agent: Name, _ tx: borrowing Transaction) -> Bool {
-        tx.reading(Tasks.self) { $0.claimedCount(by: agent) > 0 }
+        tx.reading(TaskBoard.self) { $0.claimedCount(by: agent) > 0 }
     }
 
     /// Starts an execution with one step for an agent, whose task has the `metadata`.

@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// In a retry or a fork, replaces a definer whose access was revoked with the same subject's valid credential.
 struct DefinerReplacement: JSONRecord {

@@ -1,6 +1,5 @@
 import JSON
 import ServiceKit
-import Tasks
 
 /// The place from which a fork runs again: a step, or an operation in the journal of one of its parts.
 struct ForkPoint {

@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// Cancels executions. A forced cancellation skips their cleanup, and each coordinator passes it on to the next level.
 extension Workflows {

@@ -2,12 +2,11 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// Deletes finished executions before their retention ends. It needs only the index, so lost details do not prevent it.
 extension Workflows {
     /// Like a list, a deletion waits until the index has all earlier writes. It would miss descendants otherwise.
-    private static let deletes = RequestTraits(.write, isList: true, frees: true)
+    static let deletes = RequestTraits(.write, isList: true, frees: true)
 
     static let deletionRoutes: [Route<Self>] = [
         Route(
@@ -52,13 +51,10 @@ extension Workflows {
                     + "`manage task \(entry.workflow.shown)`")
         }
         if let parent = Self.existingParent(of: entry, tx) {
-            throw .conflict("execution \(id.shown) is a part of \(parent); delete that one")
+            throw .conflict("execution \(id.shown) is a part of \(parent.shown); delete that one")
         }
-        if let member = isReopened(id, tx) ? id : memberInUse(ofTree: id, tx) {
-            throw .conflict(
-                "execution \(member.shown) has not ended, or an agent still works on it; cancel it, or retry later")
-        }
-        return try deleteForCaller([id], &tx)
+        try checkIsUnused(.execution(id), tx)
+        return try deleteForCaller([.execution(id)], &tx)
     }
 
     private mutating func delete(matching selection: Selection, _ tx: inout Transaction) throws(NodeError)
@@ -67,73 +63,103 @@ extension Workflows {
         let roots = index.all.newest(DeletedWork.maximumCount + 1, before: nil) { id, entry in
             !entry.isInUse && entry.endMs < selection.beforeMs && selection.query.matches(id, entry, tx)
                 && Self.existingParent(of: entry, tx) == nil && Self.mayDelete(entry, tx)
-                && memberInUse(ofTree: id, tx) == nil
+                && memberInUse(of: .execution(id), tx) == nil
         }
-        return try deleteForCaller(roots, &tx)
+        return try deleteForCaller(roots.map { .execution($0) }, &tx)
     }
 
-    private mutating func deleteForCaller(_ roots: [Name], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
-        var audited: [String] = []
-        defer { if !audited.isEmpty { tx.audit("execution.deleted", ["ids": .texts(audited)] as JSONValue) } }
-        return try delete(trees: roots, &tx) { service, id, tx in
-            let document = DocumentKind.execution.name(id)
-            let (erasure, owner) = (service.erasure(of: id, tx), Owner(tx.documents.owner(of: document)))
-            if tx.needsAudit(toDelete: document) { audited.append(id.text) }
-            try tx.deleteFinished(document)
-            try erasure?.save(for: owner, &tx)
+    /// The execution or posted task that has started an execution; nil if it was deleted.
+    private static func existingParent(of entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> WorkID? {
+        entry.parent.flatMap { tx.documents.exists($0.work.document) ? $0.work : nil }
+    }
+
+    private static func mayDelete(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
+        let isStarter = entry.owner == tx.caller.owner && entry.author == Name(tx.caller.rights.subject)
+        return tx.may(.start, .task, entry.workflow) && (isStarter || tx.may(.manage, .task, entry.workflow))
+    }
+}
+
+/// Deletes trees of work, whose roots may be posted tasks too.
+extension Workflows {
+    /// A member of a tree that has not ended or holds a permit. It does not look at the status of a posted task.
+    func memberInUse(of root: WorkID, _ tx: borrowing Transaction) -> WorkID? {
+        let members = index.family(of: root.treeKey).sorted().map { $0 == root.treeKey ? root : .execution($0) }
+        return members.first { index.all[$0.treeKey]?.isInUse == true || $0.hasPermit(tx) }
+    }
+
+    mutating func checkIsUnused(_ root: WorkID, _ tx: borrowing Transaction) throws(NodeError) {
+        guard let member = isReopened(root, tx) ? root : memberInUse(of: root, tx) else { return }
+        let relation = member == root ? "it" : "its descendant, \(member.shown),"
+        throw .conflict(
+            "\(root.shown) cannot be deleted yet: \(relation) has not ended, or an agent still works on it; cancel that, "
+                + "or retry later")
+    }
+
+    /// Deletes trees with their events, for a client. All roots are of one kind.
+    mutating func deleteForCaller(_ roots: [WorkID], _ tx: inout Transaction) throws(NodeError) -> DeletedWork {
+        var audited: [WorkID] = []
+        defer {
+            if let kind = audited.first?.kind {
+                tx.audit("\(kind.rawValue).deleted", ["ids": .texts(audited.map(\.key.text))] as JSONValue)
+            }
+        }
+        return try delete(trees: roots, &tx) { service, work, tx in
+            let (erasures, owner) = (service.erasures(of: work, tx), Owner(tx.documents.owner(of: work.document)))
+            if tx.needsAudit(toDelete: work.document) { audited.append(work) }
+            try tx.deleteFinished(work.document)
+            for erasure in erasures { try erasure.save(for: owner, &tx) }
         }
     }
 
-    /// The record that deletes an execution's events. The agents of its calls send messages under its id too.
-    func erasure(of id: Name, _ tx: borrowing Transaction) -> WorkErasure? {
-        guard let entry = index.all[id] else { return nil }
-        let members = index.family(of: id)
-        tx.meter.charge(steps: members.count)
-        let workers = members.flatMap { index.all[$0]?.outcomes.map(\.key) ?? [] }
-        return WorkErasure(of: DocumentKind.execution.name(id), agents: Set(workers + [entry.author]), tx)
-    }
-
-    /// Deletes children before their parents, so that a repeated request finds the rest of a large tree.
+    /// Deletes children before their parents, so that a repeated request finds the rest of a large tree. A posted task is
+    /// deleted at once, and its calls follow as `obsoleteChildren`.
     mutating func delete(
-        trees roots: [Name], _ tx: inout Transaction,
-        deleteOne: (borrowing Self, Name, inout Transaction) throws -> Void = {
-            try $2.deleteFinished(DocumentKind.execution.name($1))
-        }
+        trees roots: [WorkID], _ tx: inout Transaction,
+        deleteOne: (borrowing Self, WorkID, inout Transaction) throws -> Void = { try $2.deleteFinished($1.document) }
     ) throws(NodeError) -> DeletedWork {
         let slice = tx.meter.slice(steps: Meter.stepsPerPage)
         var count = 0
         for root in roots {
-            let members = index.family(of: root).map { (depth: index.all[$0]?.depth ?? 0, id: $0) }
-            for (_, id) in members.sorted(by: >) {
+            for member in root.kind == .task ? [root] : executions(in: root) {
                 let isFull = count == DeletedWork.maximumCount || count > 0 && tx.meter.isOver(slice)
-                guard !isFull, !isReopened(id, tx) else { return DeletedWork(count: count, hasMore: true) }
-                do { try deleteOne(self, id, &tx) } catch { throw NodeError(error) }
+                guard !isFull, !isReopened(member, tx) else { return DeletedWork(count: count, hasMore: true) }
+                do { try deleteOne(self, member, &tx) } catch { throw NodeError(error) }
                 count += 1
             }
         }
         return DeletedWork(count: count, hasMore: false)
     }
 
+    /// The deepest first.
+    private func executions(in root: WorkID) -> [WorkID] {
+        index.family(of: root.treeKey).compactMap { id in index.all[id].map { (depth: $0.depth, id: id) } }.sorted(
+            by: >
+        )
+        .map { .execution($0.id) }
+    }
+
+    /// The records that delete the events of a document. The agents of its calls send messages under its id too.
+    private func erasures(of work: WorkID, _ tx: borrowing Transaction) -> [WorkErasure] {
+        let members = executions(in: work)
+        tx.meter.charge(steps: members.count)
+        let workers = members.flatMap { index.all[$0.key]?.outcomes.map(\.key) ?? [] }
+        guard work.kind == .task else {
+            guard let author = index.all[work.key]?.author else { return [] }
+            return WorkErasure(of: work.document, agents: Set(workers + [author]), tx).map { [$0] } ?? []
+        }
+        let own = tx.reading(TaskBoard.self) {
+            $0.index.all[work.key].map { [$0.summary.createdBy, $0.summary.agent] }
+        }
+        let ofCalls = members.flatMap { erasures(of: $0, tx) }
+        let agents = Set((own ?? []) + ofCalls.flatMap { $0.agents ?? [] })
+        return ofCalls + (WorkErasure(of: work.document, agents: agents, tx).map { [$0] } ?? [])
+    }
+
     /// Whether a late write, which the index does not show yet, may have made a finished execution run again.
-    private mutating func isReopened(_ id: Name, _ tx: borrowing Transaction) -> Bool {
-        do throws(NodeError) { return try findUnlessMoved(id, tx).map { $0.end == nil } ?? false } catch {
+    private mutating func isReopened(_ work: WorkID, _ tx: borrowing Transaction) -> Bool {
+        guard work.kind == .execution else { return false }
+        do throws(NodeError) { return try findUnlessMoved(work.key, tx).map { $0.end == nil } ?? false } catch {
             return error == .blobIsSlow
         }
-    }
-
-    func memberInUse(ofTree root: Name, _ tx: borrowing Transaction) -> Name? {
-        index.family(of: root).filter { index.all[$0]?.isInUse == true || Self.hasPermit($0, tx) }.min()
-    }
-
-    /// The execution or posted task that has started an execution, for a message; nil if it was deleted.
-    private static func existingParent(of entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> String? {
-        guard let link = entry.parent else { return nil }
-        let (kind, id) = link.execution.map { (DocumentKind.execution, $0) } ?? (DocumentKind.task, link.task)
-        return tx.documents.exists(kind.name(id)) ? "\(kind.rawValue) \(id.shown)" : nil
-    }
-
-    private static func mayDelete(_ entry: ExecutionIndex.Entry, _ tx: borrowing Transaction) -> Bool {
-        let isStarter = entry.owner == tx.caller.owner && entry.author == Name(tx.caller.rights.subject)
-        return tx.may(.start, .task, entry.workflow) && (isStarter || tx.may(.manage, .task, entry.workflow))
     }
 }

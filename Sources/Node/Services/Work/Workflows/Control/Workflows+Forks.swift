@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// A fork is a new execution that reuses the results of another, to continue after an undo or to try an alternative.
 extension Workflows {

@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// Ends pauses: that of a client, and those on a bug (`BugPause`).
 extension Workflows {

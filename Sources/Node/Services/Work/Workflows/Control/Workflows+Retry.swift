@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// Continues failed executions (`ExecutionRetry`).
 extension Workflows {

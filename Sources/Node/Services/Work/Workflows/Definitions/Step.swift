@@ -1,5 +1,4 @@
 import JSON
-import Tasks
 
 struct Step: Sendable {
     enum Work: Sendable {

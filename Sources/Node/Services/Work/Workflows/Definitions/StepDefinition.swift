@@ -1,5 +1,4 @@
 import JSON
-import Tasks
 
 /// A step as clients write it (docs/reference/workflows.md, "Steps").
 struct StepDefinition: JSONRecord {

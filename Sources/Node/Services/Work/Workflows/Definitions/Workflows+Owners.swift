@@ -20,7 +20,7 @@ extension Workflows {
             let (name, owners) = found
             let document = kind.name(name)
             for (key, conflict) in conflicts(among: owners, of: document) where !tx.isReported(key, in: document) {
-                guard coordinates(document, tx) else { return NextCheck(atMs: nil, isLive: true) }
+                guard tx.coordinates(document) else { return NextCheck(atMs: nil, isLive: true) }
                 // A failed report must not stop a schedule. It is retried with the next decision.
                 try? tx.report(conflict, in: document, as: key)
             }

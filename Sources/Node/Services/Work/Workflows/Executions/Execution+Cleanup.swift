@@ -1,6 +1,5 @@
 import JSON
 import ServiceKit
-import Tasks
 
 /// The cleanup of the steps whose journals have asked for it, in an execution that will not complete.
 ///

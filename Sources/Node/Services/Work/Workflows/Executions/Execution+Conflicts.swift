@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 extension Execution {
     /// A start, a journal or a part of an ending, that a client may have seen, and that a merge has changed.

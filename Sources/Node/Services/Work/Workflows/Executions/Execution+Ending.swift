@@ -1,7 +1,6 @@
 import CRDT
 import JSON
 import ServiceKit
-import Tasks
 
 /// Decides how an execution ends.
 ///

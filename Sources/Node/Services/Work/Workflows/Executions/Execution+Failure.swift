@@ -1,6 +1,5 @@
 import JSON
 import ServiceKit
-import Tasks
 
 /// The failures of an execution in the form that programs read.
 extension Execution {

@@ -1,7 +1,6 @@
 import CRDT
 import JSON
 import ServiceKit
-import Tasks
 
 /// Derives the state of the steps from the fields.
 extension Execution {

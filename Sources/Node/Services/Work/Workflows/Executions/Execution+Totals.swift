@@ -2,7 +2,6 @@ import Engine
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 extension Execution {
     /// The sum of its own model calls; nil if there are none.

@@ -1,6 +1,5 @@
 import JSON
 import ServiceKit
-import Tasks
 
 /// Compensation after a failure, a cancellation or a deadline (Garcia-Molina and Salem, "Sagas", SIGMOD 1987).
 ///

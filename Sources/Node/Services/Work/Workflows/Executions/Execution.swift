@@ -4,7 +4,6 @@ import Engine
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 /// The state of an execution: which steps are over, their inputs and outputs, and the parts that are to be done now.
 ///

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The coordinator's decisions about one execution: its children, approvals and waits, its deadline and its end. It
 /// takes the execution and facts from outside its document, and returns the writes that follow.

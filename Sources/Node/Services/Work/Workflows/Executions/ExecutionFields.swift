@@ -5,7 +5,6 @@ import Gossip
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 extension DocumentKind {
     /// One run of a workflow.

@@ -8,7 +8,7 @@ import Spending
 struct ExecutionIndex: Sendable {
     /// The part of another execution, or the posted task, for which a child was started.
     struct ParentLink: Equatable, JSONRecord {
-        /// See `parentKey(ofCaller:)`.
+        /// See `WorkID.treeKey`.
         private(set) var id: Name = ""
         private(set) var part = ""
         private(set) var basis = Basis.start
@@ -16,6 +16,7 @@ struct ExecutionIndex: Sendable {
         private(set) var call: CallLink?
 
         var execution: Name? { call?.postedTask == nil ? id : nil }
+        var work: WorkID { call?.postedTask.map { .task($0) } ?? .execution(id) }
         var task: Name { call?.postedTask ?? "\(id):\(part)" }
         /// Whether the child runs under the key of a parent execution, and ends before it.
         var isNested: Bool { call.map { !$0.isDetached && !$0.hasKey && $0.postedTask == nil } ?? true }
@@ -35,9 +36,6 @@ struct ExecutionIndex: Sendable {
             (id, part) = (Name(bytes: names[0]), String(decoding: names[1], as: UTF8.self))
         }
     }
-
-    /// The id of a step's execution, or for a posted task `task/ID`, which no execution can have.
-    static func parentKey(ofCaller task: Name) -> Name { task.executionAndPart?.execution ?? "task/\(task)" }
 
     /// The state of an execution that is in use.
     struct Activity: Sendable {
@@ -173,6 +171,11 @@ struct ExecutionIndex: Sendable {
             open += links.filter { isFollowed($0.value) && found.insert($0.key).inserted }.map(\.key)
         }
         return Array(found)
+    }
+
+    /// The executions that a task has called, and their descendants.
+    func family(ofCallsOf task: Name) -> [Name] {
+        (calls[WorkID(holding: task).treeKey] ?? [:]).filter { $0.value.task == task }.keys.flatMap { family(of: $0) }
     }
 
     /// The first execution of the tree in which an execution is nested (`ParentLink.isNested`).

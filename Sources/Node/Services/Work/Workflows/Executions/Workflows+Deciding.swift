@@ -4,7 +4,6 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
 
 /// The reconciler of executions.
 extension Workflows {
@@ -46,7 +45,7 @@ extension Workflows {
         mover.note(key, isMovable: summary == nil && execution.isAtRest && index.all[key]?.isAwaited != true, tx)
         let keptUntilMs = execution.end.flatMap { self.keptUntilMs(key, endMs: $0.atMs, tx) }
         let isPartitioned = tx.cluster.partitionedSinceMs != nil
-        guard isPartitioned || Self.coordinates(name, tx) else {
+        guard isPartitioned || tx.coordinates(name) else {
             unreported.remove(key)
             return .settled(try nextCheck(elsewhere: execution, keptUntilMs, tx))
         }
@@ -96,7 +95,7 @@ extension Workflows {
         listeners.remove(key)
         requesters.remove(key)
         mover.note(key, isMovable: false, tx)
-        taskChanges.documents.append(key)
+        changedSteps.executions.append(key)
     }
 
     /// For an execution that another node coordinates. One that has ended is removed by its coordinator at that time.
@@ -132,7 +131,7 @@ extension Workflows {
             }
             if tx.cluster.endExamination(of: name, wasRead: true) { documents.recheck(key) }
         }
-        guard Self.coordinates(name, tx) else { return try nextCheck(elsewhere: execution, keptUntilMs, tx) }
+        guard tx.coordinates(name) else { return try nextCheck(elsewhere: execution, keptUntilMs, tx) }
         let reportMs = reportTimeMs(of: execution, tx)
         if let reportMs, reportMs <= max(timerMs ?? 0, tx.nowMs) {
             do throws(NodeError) { try execution.reportOverruled(&tx) } catch {
@@ -251,12 +250,12 @@ extension Workflows {
             listeners.remove(key)
             requesters.remove(key)
             if execution.awaitsLateAnswers { requesters.insert(key) }
-            taskChanges.documents.append(key)
+            changedSteps.executions.append(key)
         }
         for name in changes.isWide ? changes.parts.union(execution.openParts.keys) : changes.parts {
             let part = execution.openParts[name]
             if part.map({ execution.work($0).isTask }) ?? (execution.tasks[name] != nil) {
-                if changes.isWide || changes.concernsTasks { taskChanges.tasks.append("\(key):\(name)") }
+                if changes.isWide || changes.concernsTasks { changedSteps.tasks.append("\(key):\(name)") }
                 if index.calls[key] != nil { callers.recheck("\(key):\(name)") }
             }
             switch part.map(execution.work) {
@@ -310,7 +309,7 @@ extension Workflows {
             guard hasNewEnding, parent.call == nil else { return }
             underReview.insert(parent.id)
         }
-        guard parent.call == nil else { return taskChanges.tasks.append(parent.task) }
+        guard parent.call == nil else { return changedSteps.tasks.append(parent.task) }
         agendas[parent.id]?.noteChild(of: parent.part)
         documents.recheck(parent.id)
     }

@@ -4,7 +4,6 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
 
 /// Carries out the decisions about an execution.
 extension Workflows {

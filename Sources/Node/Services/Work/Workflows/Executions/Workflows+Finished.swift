@@ -3,7 +3,6 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
 
 /// Finished executions, whose details move to a blob (`DetailMover`).
 ///
@@ -96,8 +95,9 @@ extension Workflows {
         let mayLackEvents = !execution.expiredWaits.isEmpty && !tx.cluster.hasAllWrites(through: end.stamp)
         let isUnneeded = try isUnneeded(key, execution, tx)
         guard !mayLackEvents, isUnneeded == execution.isOrphan, try !isAwaitedByParent(key, execution.parent, tx),
-            !Self.hasPermit(key, tx),
-            !Self.hasPermit(index.root(of: key), tx) || end.status == .completed && !execution.hasUnreportedAttempt
+            !WorkID.execution(key).hasPermit(tx),
+            !WorkID.execution(index.root(of: key)).hasPermit(tx)
+                || end.status == .completed && !execution.hasUnreportedAttempt
         else {
             // None of these ends with a write to this document. The next check offers it to the mover again.
             documents.retry(key, tx)
@@ -106,10 +106,6 @@ extension Workflows {
         var summary = ExecutionSummary(execution)
         summary.progress = progress(of: execution, tx)
         return summary
-    }
-
-    static func hasPermit(_ id: Name, _ tx: borrowing Transaction) -> Bool {
-        Permits.exist(for: DocumentKind.execution.name(id), tx)
     }
 
     // MARK: - Reconciling
@@ -161,7 +157,7 @@ extension Workflows {
             return .settled(NextCheck(atMs: retryMs, isLive: false))
         }
         let untilMs = keptUntilMs(key, endMs: summary.endMs, tx)
-        if untilMs == nil, Self.coordinates(DocumentKind.execution.name(key), tx) { return .undecided(.expire(key)) }
+        if untilMs == nil, tx.coordinates(DocumentKind.execution.name(key)) { return .undecided(.expire(key)) }
         return .settled(NextCheck(atMs: retryMs ?? untilMs ?? summary.endMs, isLive: false))
     }
 
@@ -191,7 +187,7 @@ extension Workflows {
     mutating func expire(_ key: Name, _ tx: inout Transaction) throws(NodeError) -> NextCheck {
         // New work with its id would find a detached child that has outlived it.
         let hasDetached = index.calls[key]?.values.contains { $0.call?.isDetached == true } == true
-        if !hasDetached, try !isAwaitedByParent(key, index.all[key]?.parent, tx), !Self.hasPermit(key, tx) {
+        if !hasDetached, try !isAwaitedByParent(key, index.all[key]?.parent, tx), !WorkID.execution(key).hasPermit(tx) {
             _ = try? tx.cluster.forgetFinished(DocumentKind.execution.name(key))
         }
         return NextCheck(atMs: tx.nowMs + Self.finishedRetryMs, isLive: true)

@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The concurrency keys of executions (`Permits`).
 ///
@@ -40,7 +39,7 @@ extension Workflows {
     mutating func followPermit(_ permit: Name) {
         guard case .execution(let id) = Permit.Work(permit: permit) else { return }
         agendas[id]?.isStale = true
-        taskChanges.documents.append(id)
+        changedSteps.executions.append(id)
         documents.recheck(id)
     }
 
@@ -49,13 +48,13 @@ extension Workflows {
         guard !tx.cluster.isQuarantined(.execution, root), try execution(root, for: .node, tx).end != nil else {
             return .ongoing
         }
-        return try keyNeed(ofTree: root, tx)
+        return try keyNeed(ofTree: .execution(root), tx)
     }
 
-    /// The need of the executions under a key. `root` may be the `ExecutionIndex.parentKey` of a posted task.
-    mutating func keyNeed(ofTree root: Name, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
+    /// The need of the executions under a key.
+    mutating func keyNeed(ofTree root: WorkID, _ tx: borrowing Transaction) throws(NodeError) -> PermitNeed {
         var need = PermitNeed.over
-        for id in index.family(of: root, following: { $0.call?.isDetached != true }).sorted() {
+        for id in index.family(of: root.treeKey, following: { $0.call?.isDetached != true }).sorted() {
             guard !tx.cluster.isQuarantined(.execution, id), let member = try findUnlessMoved(id, tx) else { continue }
             guard let end = member.end else { return .stopping(untilMs: .max) }
             tx.meter.charge(steps: member.tasks.count)

@@ -3,7 +3,6 @@ import Engine
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 extension Author {
     var payers: Payers { Payers(subject: subject, isAuthenticated: isAuthenticated, agent: agent) }
@@ -31,12 +30,13 @@ extension Workflows {
                 $0.task(part)?.inherited($0.terms.starters, of: task, created: $0.created, by: agent, atMs: nowMs)
             }
         } else {
-            let state = try tx.with(Tasks.self) { try $0.posted(task, $1) }
+            let state = try posted(task, tx)
             inherited = state.flatMap {
                 $0.record.inherited($0.starters, of: task, created: $0.created, by: agent, atMs: nowMs)
             }
         }
-        if inherited == nil, let wait = try Response<ExecutionView>.waitForClaim(&tx) { return wait }
+        // A peer may have granted the claim.
+        if inherited == nil, let wait = Response<ExecutionView>.catchUp(&tx) { return wait }
         terms.starters = try Starters.joining(inherited, of: task, terms.author.payers)
         return nil
     }

@@ -309,7 +309,7 @@ extension Workflows {
         guard schedule.stopped == nil, !schedule.isPaused else {
             return .onChange
         }
-        guard Self.coordinates(document, tx) else { return NextCheck(atMs: nil, isLive: true) }
+        guard tx.coordinates(document) else { return NextCheck(atMs: nil, isLive: true) }
         do throws(NodeError) {
             try check(schedule.author, mayRun: schedule.workflow, tx)
             if schedule.zone == nil { throw Self.unknownZone(schedule.zoneName) }
@@ -342,7 +342,7 @@ extension Workflows {
         let isHeld = (try? ScheduleHold.workflow(of: name, tx)) != nil
         let dueMs = (deletedMs ?? tx.wallMs(of: created)) + (isHeld ? ScheduleHold.keptMs : pauseMs)
         let untilMs = schedules.keptUntilMs(name, dueMs: dueMs, keptMs: pauseMs, tx)
-        if untilMs == nil, Self.coordinates(document, tx) { _ = try? tx.cluster.forgetFinished(document) }
+        if untilMs == nil, tx.coordinates(document) { _ = try? tx.cluster.forgetFinished(document) }
         return NextCheck(atMs: untilMs ?? tx.nowMs + pauseMs, isLive: false)
     }
 

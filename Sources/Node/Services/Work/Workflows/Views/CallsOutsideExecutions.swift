@@ -3,7 +3,6 @@ import Engine
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 /// One page of the model calls that belong to no execution, the newest first.
 ///

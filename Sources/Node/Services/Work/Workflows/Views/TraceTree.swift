@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import Spending
-import Tasks
 
 /// One event of a trace, or a part of an execution.
 struct TracedEvent: Sendable {

@@ -1,9 +1,7 @@
-import Agents
 import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// Counts of executions and of agents' work, which a client could otherwise get only by reading every execution.
 extension Workflows {
@@ -12,14 +10,7 @@ extension Workflows {
             .get, "/api/activity", "Count executions by status and by time",
             about: "It covers the executions that are still kept. Calls are counted only in `totals`.", tag: tag,
             needs: [.all(.read, .task, ">")]
-        ) { (service: inout Self, query: ActivityQuery, tx) in .ok(service.activity(query, tx)) },
-        Route(
-            .get, "/api/activity/agents", "List the agents' running steps and outcomes",
-            about: """
-                Ordered by id. The outcomes are those of posted tasks, and of the attempts in finished executions that \
-                are still kept. `steps` covers up to 1,000 running executions.
-                """, tag: tag, needs: [.all(.read, .task, ">"), .all(.read, .agent, ">")]
-        ) { (service: inout Self, page: Page<Name>, tx) in try service.agentActivity(page, &tx) },
+        ) { (service: inout Self, query: ActivityQuery, tx) in .ok(service.activity(query, tx)) }
     ]
 
     private static let searchedRunning = 1_000, maximumShownSteps = 20
@@ -36,9 +27,10 @@ extension Workflows {
         return activity
     }
 
-    private mutating func agentActivity(_ page: Page<Name>, _ tx: inout Transaction) throws(NodeError) -> Response<
-        [AgentActivity]
-    > {
+    /// A page of the agents that have worked, or are among the `registered` ones of that page.
+    package mutating func activity(of registered: [Name], _ page: Page<Name>, _ tx: borrowing Transaction)
+        throws(NodeError) -> Response<[AgentActivity]>
+    {
         var steps: [Name: [AgentActivity.RunningStep]] = [:]
         let slice = tx.meter.slice()
         for id in index.idleSinceMs.keys.prefix(Self.searchedRunning).sorted() where !tx.meter.isOver(slice) {
@@ -52,12 +44,11 @@ extension Workflows {
                     .init(execution: id, workflow: execution.terms.workflow, title: execution.title, step: part))
             }
         }
-        let registered = try tx.with(Agents.self) { $0.ids(for: page, $1) }
         let others = Set(index.outcomes.keys).union(steps.keys).subtracting(registered)
         return try page.response(sorting: registered + others, tx.meter) { agent in
             tx.meter.charge(steps: 60)
             let (posted, ofSteps) = (Reputation(of: agent, tx), index.outcomes[agent] ?? Outcomes())
-            let ofTasks = tx.reading(Tasks.self) { $0.completedWork(of: agent) }
+            let ofTasks = tx.reading(TaskBoard.self) { $0.index.completed[agent] ?? (count: 0, ms: 0) }
             let (timed, totalMs) = (ofTasks.count + ofSteps.completed, ofTasks.ms + UInt64(ofSteps.completedMs))
             return AgentActivity(
                 agent: agent, steps: steps[agent] ?? [], completed: posted[.completed] + UInt64(ofSteps.completed),
@@ -136,7 +127,7 @@ private struct Activity: JSONView {
     ]
 }
 
-private struct AgentActivity: JSONView {
+package struct AgentActivity: JSONView {
     struct RunningStep: JSONView {
         let execution: Name, workflow: Name, title: Name, step: String
 
@@ -148,8 +139,8 @@ private struct AgentActivity: JSONView {
 
     let agent: Name, steps: [RunningStep], completed: UInt64, failed: UInt64, meanMs: UInt64?
 
-    static let schemaName: String? = "AgentActivity"
-    static let fields: [JSONField<Self>] = [
+    package static let schemaName: String? = "AgentActivity"
+    package static let fields: [JSONField<Self>] = [
         .computed("agent_id", \.agent, .anyName),
         .computed("steps", \.steps, .record, "At most 20 of the agent's running steps."),
         .computed("completed", \.completed, .count), .computed("failed", \.failed, .count),

@@ -4,7 +4,6 @@ import JSON
 import ModelAPI
 import ServiceKit
 import Spending
-import Tasks
 
 /// The model calls of executions, and their costs.
 extension Workflows {
@@ -74,7 +73,7 @@ extension Workflows {
     private static let searchedExecutions = 1_000
 
     /// See `WorkSource.ancestry`.
-    func ancestry(of execution: Name?) -> [ExecutionReference] {
+    package func ancestry(of execution: Name?) -> [ExecutionReference] {
         var (found, next) = ([ExecutionReference](), execution)
         while let id = next, let entry = index.all[id], found.count < 1_000 {
             // A poster may choose a workflow's name as the id of its task. No budget has the empty name.

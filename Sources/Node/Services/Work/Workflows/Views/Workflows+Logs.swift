@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The logs of agents: events on one topic for each workflow.
 extension Workflows {

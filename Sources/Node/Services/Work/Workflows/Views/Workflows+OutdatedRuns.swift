@@ -3,7 +3,6 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
 
 /// How far agents have got with an execution and its children.
 enum RunProgress: String, CaseIterable, Comparable {
@@ -153,7 +152,7 @@ extension Workflows {
         }
         let dueMs = (changes.map(\.wallMs).max() ?? 0) + ScheduleHistory.keptMs
         let untilMs = histories.keptUntilMs(name, dueMs: dueMs, keptMs: ScheduleHistory.keptMs, tx)
-        guard untilMs == nil, Self.coordinates(document, tx) else {
+        guard untilMs == nil, tx.coordinates(document) else {
             return NextCheck(atMs: untilMs ?? dueMs, isLive: false)
         }
         try tx.cluster.forgetFinished(document)

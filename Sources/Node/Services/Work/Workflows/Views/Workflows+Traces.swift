@@ -4,7 +4,6 @@ import Gossip
 import JSON
 import ServiceKit
 import Spending
-import Tasks
 
 /// A trace is a tree of the parts of an execution, or of the events with one `trace_id` and the bus events with
 /// that `correlation_id`.

@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// An execution as clients see it.
 package struct ExecutionView: JSONView {
@@ -283,7 +282,7 @@ extension Workflows {
         let (record, work) = (execution.task(part.name), execution.work(part))
         if let claim = record?.claimed {
             if case .request(let type, _) = work { return "a reply to the event \(type)" }
-            let isGone = tx.reading(Tasks.self) { $0.workers.hasDisconnected(claim) }
+            let isGone = tx.reading(TaskBoard.self) { $0.workers.hasDisconnected(claim) }
             return isGone ? "\(claim.agent) has disconnected, and may reconnect" : "\(claim.agent) is working on it"
         }
         if let pause = execution.bugPause(of: part.name) {
@@ -304,7 +303,7 @@ extension Workflows {
         }
         if case .request = work { return "the coordinating node is about to start it" }
         let skills: [Name] = if case .capability(let skill) = work { [skill] } else { [] }
-        let shortage = tx.reading(Tasks.self) {
+        let shortage = tx.reading(TaskBoard.self) {
             $0.workers.shortage(
                 of: Workers.Need(step: part.target, skills: skills, tx), in: execution.terms.workflow, tx)
         }

@@ -3,7 +3,6 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
 
 /// Searches the archive for the events that executions wait for.
 ///
@@ -149,6 +148,6 @@ extension Workflows {
     mutating func recheckWaits(of key: Name) {
         agendas[key]?.isStale = true
         documents.recheck(key)
-        if requesters.contains(key) { taskChanges.documents.append(key) }
+        if requesters.contains(key) { changedSteps.executions.append(key) }
     }
 }

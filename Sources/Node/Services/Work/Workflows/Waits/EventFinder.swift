@@ -3,7 +3,6 @@ import Engine
 import Gossip
 import JSON
 import ServiceKit
-import Tasks
 
 /// Finds the events that the parts of one execution wait for, in memory and in the archive, among those that its
 /// authors may read.

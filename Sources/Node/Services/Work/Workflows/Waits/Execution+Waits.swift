@@ -1,6 +1,5 @@
 import Engine
 import JSON
-import Tasks
 
 extension Execution {
     /// The events that can still end a wait. An event counts even if it arrives before its step begins, so this

@@ -2,7 +2,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// The events that have ended the waits of calls, and are not in their callers' journals yet.
 ///

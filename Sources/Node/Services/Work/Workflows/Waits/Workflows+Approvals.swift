@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 /// An approval or an agent's question that waits for a person.
 struct PendingApproval: JSONView {
@@ -76,7 +75,7 @@ extension Workflows {
             let (slice, most) = (meter.slice(), PendingApproval.maximumCount)
             switch found.asker {
             case .task(let task):
-                let questions = try tx.with(Tasks.self) { try $0.pendingQuestions(ofPosted: task.id, $1) }
+                let questions = try posted(task.id, tx)?.pendingQuestions(at: tx.nowMs) ?? []
                 let pending = questions.prefix(most).map { PendingApproval($0, of: task, slice, meter) }
                 return pending.isEmpty ? nil : Approvals(execution: nil, name: nil, pending: pending)
             case .execution(let id, let steps):
@@ -99,14 +98,14 @@ extension Workflows {
         guard let link = execution.parent, link.call != nil, execution.workflow.soleAgent == nil else { return nil }
         if let parent = link.execution { return try findUnlessMoved(parent, tx)?.title }
         guard tx.may(.read, .task, link.task) else { return nil }
-        return try tasks?.service.posted(link.task, tx)?.record.decision?.agent
+        return try posted(link.task, tx)?.record.decision?.agent
     }
 
     /// The executions and tasks of a page, the newest first.
     private func askers(_ query: ExecutionQuery, _ tx: borrowing Transaction) -> [(
         created: HybridTimestamp, asker: Asker
     )] {
-        let tasks = Dictionary(grouping: tx.reading(Tasks.self) { $0.askingTasks }, by: \.execution)
+        let tasks = Dictionary(grouping: tx.reading(TaskBoard.self) { $0.asking.values }, by: \.execution)
         var found: [(created: HybridTimestamp, asker: Asker)] = []
         for id in index.asking.union(tasks.keys.compactMap { $0 }) {
             guard let entry = index.all[id], tx.may(.read, .task, entry.workflow) else { continue }

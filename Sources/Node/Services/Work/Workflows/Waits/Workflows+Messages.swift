@@ -3,7 +3,6 @@ import CRDT
 import Engine
 import JSON
 import ServiceKit
-import Tasks
 
 extension Execution {
     /// The prefix of the fields of its `MessageQueue`. Messages for a lost start or an earlier incarnation have another.
@@ -99,6 +98,7 @@ extension Workflows {
     /// The work of passing one message to a child, in steps of the `Meter`, besides encoding it.
     private static let stepsPerMessage = 300
 
+    /// Stores a message for a step, which need not be offered yet.
     mutating func accept(_ message: NewMessage, forStep part: String, of id: Name, _ tx: inout Transaction) throws
         -> Response<NewMessage.Receipt>
     {

@@ -1,0 +1,170 @@
+import CRDT
+import Gossip
+import JSON
+
+/// The nodes that must have stored a write.
+package enum Quorum: CaseIterable, Sendable {
+    /// Any peer, as for the acknowledgement level `peer`. If this node sees no live one, its own copy has to do.
+    case peer
+    /// A majority of the roster. Strict decisions wait for this (`FencedDecision`).
+    case majority
+}
+
+/// The waits of services for their peers: until those have a write of this node, and until this node has theirs.
+struct PeerWaits: Sendable {
+    /// The writes that wait for one `Quorum`.
+    ///
+    /// A field identifies its write by a stamp, while peers report sequence numbers. Both increase within a log, so a
+    /// write is stored once enough peers have reported the sequence number at which its log ended when the wait began.
+    struct Copies: Sendable {
+        /// For each log: the time of the latest stamp that is known to be stored.
+        var stored: [ReplicaID: UInt64] = [:]
+        /// It cannot grow without limit in a partition: only a coordinator with the lease waits for a majority, and a
+        /// node that is alone waits for no peer.
+        var awaited: [HybridTimestamp: (kind: DocumentKind, key: Name, entries: VersionVector)] = [:]
+    }
+
+    /// How far this node has read a peer's log. One probe at a time serves all waiting requests.
+    ///
+    /// A probe is an empty frame. The response has the peer's log and its last sequence number, as varints.
+    struct Reading: Sendable {
+        /// This node has applied all that the peer had written at this time.
+        var readUntil: Instant?
+        var probe: (sentAt: Instant, response: EntryName?)?
+    }
+
+    private var copies = (peer: Copies(), majority: Copies())
+    var readings: [ReplicaID: Reading] = [:]
+    /// The number of reports and changes of members when the copies were last counted.
+    var counted: UInt64?
+
+    subscript(quorum: Quorum) -> Copies {
+        _read { if quorum == .peer { yield copies.peer } else { yield copies.majority } }
+        _modify { if quorum == .peer { yield &copies.peer } else { yield &copies.majority } }
+    }
+
+    var awaitsCopies: Bool { !copies.peer.awaited.isEmpty || !copies.majority.awaited.isEmpty }
+
+    /// A probe may be lost with a link, and the only other copy of a write with its peer.
+    mutating func noteLinkChange(to peer: ReplicaID) {
+        readings[peer] = nil
+        copies.peer.stored = [:]
+    }
+}
+
+// MARK: - Copies at peers
+
+extension Engine {
+    var hasLivePeer: Bool { cluster.membership.members.contains { $0.state == .alive && $0.replica != replica } }
+
+    /// See `ClusterState.isStored`.
+    mutating func isStored(
+        _ field: String, of kind: DocumentKind, _ key: Name, by quorum: Quorum, _ reaction: inout Reaction
+    ) -> Bool {
+        guard let stamp = documents.field(field, of: kind.name(key))?.stamp else { return false }
+        if let time = peerWaits[quorum].stored[stamp.replica], time >= stamp.time { return true }
+        guard peerWaits[quorum].awaited[stamp] == nil else { return false }
+        var entries = VersionVector()
+        entries.advance(stamp.replica, to: cluster.log.head(of: stamp.replica))
+        if isStored(entries, by: quorum) { return true }
+        peerWaits[quorum].awaited[stamp] = (kind, key, entries)
+        cluster.requestConfirmation(
+            for: entries, durableOnly: false, now: reaction.now, into: &clusterEffects, &reaction.bytes)
+        flushCluster(RawSpan(), &reaction)
+        return false
+    }
+
+    private func isStored(_ entries: VersionVector, by quorum: Quorum) -> Bool {
+        let readers = cluster.replication.readers(of: entries).map(\.peer)
+        switch quorum {
+        case .peer: return !readers.isEmpty || !hasLivePeer
+        case .majority: return majority { $0.replica == replica || readers.contains($0.replica) }.isHere
+        }
+    }
+
+    /// Ends the waits whose writes have enough copies by now.
+    mutating func countAwaitedCopies() {
+        let changes = cluster.replication.reportCount &+ UInt64(cluster.memberChanges)
+        guard exchange(&peerWaits.counted, with: changes) != changes else { return }
+        for quorum in Quorum.allCases {
+            var lagging: Set<ReplicaID> = []
+            for (stamp, wait) in peerWaits[quorum].awaited.sorted(by: { $0.key < $1.key })
+            where !lagging.contains(stamp.replica) {
+                guard isStored(wait.entries, by: quorum) else {
+                    lagging.insert(stamp.replica)
+                    continue
+                }
+                peerWaits[quorum].stored[stamp.replica] = max(stamp.time, peerWaits[quorum].stored[stamp.replica] ?? 0)
+                peerWaits[quorum].awaited[stamp] = nil
+                if quorum == .majority { notifications.occurrences.append(.stored(wait.kind, wait.key)) }
+            }
+        }
+        stopRequestingIfIdle()
+    }
+
+    /// Ends the requests for immediate reports once no write waits for them.
+    mutating func stopRequestingIfIdle() {
+        if acks.isEmpty, !peerWaits.awaitsCopies { cluster.cancelConfirmations() }
+    }
+
+    /// Confirms an entry to a node of release 0.3.0, which repeats its request once a second.
+    ///
+    /// A frame is a byte, 0 for the request and 1 for the confirmation, and the entry's log and sequence number as varints.
+    mutating func confirmCopy(_ bytes: RawSpan, to peer: ReplicaID, _ reaction: inout Reaction) throws(DecodeError) {
+        var cursor = ByteCursor(bytes)
+        let (isRequest, entry) = (try cursor.u8(bytes) == 0, try cursor.entryName(bytes))
+        guard isRequest, cluster.log.hasRead(entry.log, entry.sequence) else { return }
+        send(.journalCopies, to: peer, &reaction) {
+            $0.append(1)
+            $0.append(entry)
+        }
+    }
+}
+
+// MARK: - The writes of peers
+
+extension Engine {
+    /// See `ClusterState.awaitsPeers`.
+    mutating func awaitsWrites(of peer: ReplicaID, before time: Instant, _ reaction: inout Reaction) -> Bool {
+        var reading = peerWaits.readings[peer] ?? PeerWaits.Reading()
+        defer { peerWaits.readings[peer] = reading }
+        if let (sentAt, response) = reading.probe, let response, cluster.log.hasRead(response.log, response.sequence) {
+            reading = PeerWaits.Reading(readUntil: sentAt)
+        }
+        if let readUntil = reading.readUntil, readUntil >= time { return false }
+        // No request waits for a slow peer until its probe is complete.
+        if let probe = reading.probe { return reaction.now.milliseconds(since: probe.sentAt) < ClusterState.patienceMs }
+        guard send(.readBarrier, to: peer, &reaction, { _ in }) else { return false }
+        reading.probe = (reaction.now, nil)
+        return true
+    }
+
+    mutating func receiveProbe(_ bytes: RawSpan, from peer: ReplicaID, _ reaction: inout Reaction) throws(DecodeError) {
+        guard !bytes.isEmpty else {
+            let last = EntryName(log: cluster.log.me, sequence: cluster.log.head(of: cluster.log.me))
+            send(.readBarrier, to: peer, &reaction) { $0.append(last) }
+            return
+        }
+        var cursor = ByteCursor(bytes)
+        peerWaits.readings[peer]?.probe?.response = try cursor.entryName(bytes)
+        notifications.wakeups.append(.peers)
+    }
+}
+
+extension WaitKey {
+    /// A peer has responded to a probe (`ClusterState.awaitsPeers`).
+    package static var peers: WaitKey { .condition("peers", "") }
+}
+
+extension ByteCursor {
+    fileprivate mutating func entryName(_ bytes: RawSpan) throws(DecodeError) -> EntryName {
+        EntryName(log: ReplicaID(try varint(bytes)), sequence: try varint(bytes))
+    }
+}
+
+extension [UInt8] {
+    fileprivate mutating func append(_ entry: EntryName) {
+        append(varint: entry.log.rawValue)
+        append(varint: entry.sequence)
+    }
+}
