@@ -21,7 +21,7 @@ package struct Workers: Sendable {
     }
 
     /// The agents that can do a task.
-    package struct Need: Hashable, Sendable {
+    struct Need: Hashable, Sendable {
         /// One of these; any if there are none.
         var agents: [Name] = []
         var skills: [Name] = []
@@ -133,10 +133,10 @@ package struct Workers: Sendable {
     package var hasGateway: Bool { !gateways.isEmpty }
 
     func tasks(of agent: Name) -> Set<Name> { tasksByAgent[agent] ?? [] }
-    package func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
+    func isConnected(_ agent: Name) -> Bool { limits[agent] != nil }
     func isConnected(_ worker: Worker) -> Bool { limits[worker.agent]?[worker] != nil }
     /// Whether the WebSocket over which an agent received a claim has closed.
-    package func hasDisconnected(_ claim: TaskClaim) -> Bool {
+    func hasDisconnected(_ claim: TaskClaim) -> Bool {
         claim.worker.map { !$0.connection.session.isPoll && !isConnected($0) } ?? false
     }
 
@@ -361,7 +361,7 @@ package struct Workers: Sendable {
     }
 
     /// A human-readable reason why an open task has no agent.
-    package func shortage(of need: Need, in workflow: Name, _ tx: borrowing Transaction) -> String {
+    func shortage(of need: Need, in workflow: Name, _ tx: borrowing Transaction) -> String {
         let nodes = tx.cluster.presentNodes.count
         let need = narrow(need, to: workflow)
         let agents = connectedAgents(for: need, atMost: Self.shortlist, includingFull: true, tx) { $0 }
@@ -460,7 +460,7 @@ package struct Workers: Sendable {
 
 extension Workers.Need {
     /// The need of a step, which names one agent or none.
-    package init(step agent: Name?, skills: [Name], _ tx: borrowing Transaction) {
+    init(step agent: Name?, skills: [Name], _ tx: borrowing Transaction) {
         let agents = agent.map { [$0] } ?? []
         self.init(agents: agents, skills: skills, prompts: agents.filter { Prompt.exists($0, tx) })
     }

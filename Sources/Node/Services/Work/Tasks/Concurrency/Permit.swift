@@ -12,14 +12,14 @@ extension DocumentKind {
 ///
 ///     waiting ──────────────────────────────────────► granted ── no longer needed ──► (deleted)
 ///        └── strict ──► proposed ── majority stores it ──┘
-package struct Permit: Equatable, JSONRecord {
-    package enum Work: Hashable, Sendable {
+struct Permit: Equatable, JSONRecord {
+    enum Work: Hashable, Sendable {
         /// A posted task or a step.
         case task(Name)
         case execution(Name)
 
         /// Reads the id of a permit, which may have been deleted.
-        package init?(permit id: Name) {
+        init?(permit id: Name) {
             let words = id.text.utf8.split(separator: UInt8(ascii: " "), maxSplits: 2, omittingEmptySubsequences: false)
             guard words.count == 3 else { return nil }
             let name = Name(bytes: words[2])
@@ -61,7 +61,7 @@ package struct Permit: Equatable, JSONRecord {
     var node = ReplicaID(0), atMs: UInt64 = 0
 
     static let stored = Stored(.permit, "state", jsonType)
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("resource", \.resource, .choice), .required("name", \.name, .anyName),
         .field("owner", \.owner, .anyName), .required("document", \.document, .text), .flag("strict", \.isStrict),
         .field("priority", \.priority, .integer(-100...100)).omitting(json: "0"),
@@ -69,7 +69,7 @@ package struct Permit: Equatable, JSONRecord {
         .required("node", \.node, .replica), .field("at", \.atMs, .count),
     ]
 
-    package init() {}
+    init() {}
 
     /// A request for one of an agent's slots.
     init(forAgent agent: Name, _ task: TaskState) {
@@ -97,7 +97,7 @@ package struct Permit: Equatable, JSONRecord {
 
 extension JSONField {
     /// The field of the requests that post a task or start an execution.
-    package static func concurrencyKey(_ path: Path<Name?>) -> Self {
+    static func concurrencyKey(_ path: Path<Name?>) -> Self {
         ifSet(
             "concurrency_key", path, .name(bytes: 1...256),
             "A caller's tasks and executions with the same key run one at a time, in order, in the whole cluster.")

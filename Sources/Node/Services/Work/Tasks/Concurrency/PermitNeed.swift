@@ -2,7 +2,7 @@ import JSON
 import ServiceKit
 
 /// How long work still needs a `Permit`. Of several needs, the greatest counts.
-package enum PermitNeed: Comparable, Sendable {
+enum PermitNeed: Comparable, Sendable {
     case over
     /// A slot is granted, but its agent has not taken the task.
     case unused
@@ -19,7 +19,7 @@ extension TaskRecord {
     static let stopLimitMs: UInt64 = 600_000
 
     /// The attempts whose agents have received the task, and have sent neither a result nor another last report.
-    package var unreportedAttempts: [TaskAttempt] {
+    var unreportedAttempts: [TaskAttempt] {
         attempts.filter { attempt in
             stoppedMs[attempt.stopKey] == nil && !results.contains { attempt.covers($0.agent, $0.token) }
                 && !claims.contains { attempt.isSame(as: TaskAttempt($0)) && wasReturned($0) }
@@ -49,7 +49,7 @@ extension TaskRecord {
     }
 
     /// The need of the attempts that have ended: those of one agent, or of all.
-    package func permitNeed(of agent: Name? = nil, afterEndAt endMs: UInt64?, isStrict: Bool, isKeyed: Bool)
+    func permitNeed(of agent: Name? = nil, afterEndAt endMs: UInt64?, isStrict: Bool, isKeyed: Bool)
         -> PermitNeed
     {
         unreportedAttempts.filter { agent == nil || $0.agent == agent }

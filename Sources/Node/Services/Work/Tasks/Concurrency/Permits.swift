@@ -41,16 +41,16 @@ package struct Permits: Service, ~Copyable {
     func permits(of work: Permit.Work) -> [Permit] { byWork[work]?.sorted().compactMap { all[$0] } ?? [] }
 
     /// Whether the work in a document has a permit. Its details are needed until that is released.
-    package static func exist(for document: String, _ tx: borrowing Transaction) -> Bool {
+    static func exist(for document: String, _ tx: borrowing Transaction) -> Bool {
         tx.reading(Self.self) { $0.countByDocument[Name(document)] != nil }
     }
 
     /// The concurrency key that work holds or waits for.
-    package static func key(of work: Permit.Work, _ tx: borrowing Transaction) -> Name? {
+    static func key(of work: Permit.Work, _ tx: borrowing Transaction) -> Name? {
         tx.reading(Self.self) { $0.permits(of: work).first { $0.resource == .key }?.name }
     }
 
-    package static func awaitsKey(_ work: Permit.Work, _ tx: borrowing Transaction) -> Bool {
+    static func awaitsKey(_ work: Permit.Work, _ tx: borrowing Transaction) -> Bool {
         tx.reading(Self.self) { $0.awaitedKey(of: work) != nil }
     }
 
@@ -80,7 +80,7 @@ package struct Permits: Service, ~Copyable {
     }
 
     /// A human-readable reason; nil unless the work waits for its concurrency key.
-    package static func reason(toWaitForKey work: Permit.Work, _ tx: borrowing Transaction) -> String? {
+    static func reason(toWaitForKey work: Permit.Work, _ tx: borrowing Transaction) -> String? {
         let reader = tx.caller
         return tx.reading(Self.self) { permits in
             guard let permit = permits.awaitedKey(of: work), let queue = permits.queues[permit.queue] else {
@@ -96,7 +96,7 @@ package struct Permits: Service, ~Copyable {
     }
 
     /// The id of the task or execution that holds the key for which work waits.
-    package static func holder(ofKeyAwaitedBy work: Permit.Work, _ tx: borrowing Transaction) -> Name? {
+    static func holder(ofKeyAwaitedBy work: Permit.Work, _ tx: borrowing Transaction) -> Name? {
         let reader = tx.caller
         return tx.reading(Self.self) { permits in
             permits.awaitedKey(of: work).flatMap { permits.holder(before: $0, for: reader) }?.id
@@ -110,7 +110,7 @@ package struct Permits: Service, ~Copyable {
     }
 
     /// A human-readable reason; nil unless all slots of the agent are taken.
-    package static func reason(toWaitForAgent agent: Name, _ tx: borrowing Transaction) -> String? {
+    static func reason(toWaitForAgent agent: Name, _ tx: borrowing Transaction) -> String? {
         let taken = tx.reading(Self.self) { $0.queues[Permit.queue(ofAgent: agent)]?.granted.count }
         guard let taken, let limit = tx.agents.clusterConcurrency(of: agent), taken >= limit else { return nil }
         return "\(agent.shown) has reached its cluster_concurrency of \(limit)"
@@ -122,7 +122,7 @@ package struct Permits: Service, ~Copyable {
     /// node sees one without the other.
     ///
     /// - Parameter owner: The owner of the key; by default that of the document.
-    package static func request(
+    static func request(
         key: Name, of owner: Owner? = nil, for work: Permit.Work, in document: String, isStrict: Bool,
         _ tx: inout Transaction
     ) throws(NodeError) {

@@ -5,7 +5,7 @@ import ServiceKit
 extension Response {
     /// Nil if this node may create a task or an execution now. Otherwise the handler must return this response, and runs
     /// again later. `id` is nil unless the client has chosen it.
-    package static func waitToCreate(_ kind: DocumentKind, id: Name?, concurrencyKey: Name?, _ tx: inout Transaction)
+    static func waitToCreate(_ kind: DocumentKind, id: Name?, concurrencyKey: Name?, _ tx: inout Transaction)
         throws(NodeError) -> Self?
     {
         guard id != nil || concurrencyKey != nil, !tx.cluster.isOnlyMember else { return nil }

@@ -10,7 +10,7 @@ import ServiceKit
 /// task or fails it, and with a `Resumption`.
 ///
 /// A cancellation changes the path of the function, so each version may try once more. Its cleanup can then pause too.
-package struct BugPause: Equatable, JSONRecord {
+struct BugPause: Equatable, JSONRecord {
     /// The versions that may not take a task.
     struct Versions: Hashable, Sendable {
         /// After this many, all versions are excluded. Forgetting one could let the workers take turns forever.
@@ -34,19 +34,19 @@ package struct BugPause: Equatable, JSONRecord {
     /// The first token of the claim that has begun it. It stays if other versions pause too, so that a concurrent
     /// `Resumption` still applies.
     private(set) var token = FencingToken.lowest
-    package private(set) var failure = WorkFailure()
+    private(set) var failure = WorkFailure()
     private(set) var versions = Versions()
     /// The point in the journal. The head would not do, because each try appends an `attempt` entry.
     private var restarts = 0, operationCount = 0
     private var isInCleanup = false
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("token", \.token, .record), .required("failure", \.failure, .record),
         .field("versions", \.versions.names, .list(of: .optional(.text))), .field("restarts", \.restarts, .revision),
         .field("operations", \.operationCount, .count), .flag("cleanup", \.isInCleanup),
     ]
 
-    package init() {}
+    init() {}
 
     init(_ failure: WorkFailure, under claim: TaskClaim, in record: TaskRecord, after cancellation: Cancellation?) {
         (token, self.failure) = (record.standingPause?.token ?? claim.firstToken, failure)
@@ -63,15 +63,15 @@ package struct BugPause: Equatable, JSONRecord {
 }
 
 extension TaskRecord {
-    package var hasPaused: Bool { latestPause != nil }
+    var hasPaused: Bool { latestPause != nil }
 
     /// The latest pause, unless a worker has got further. It also stands while another version tries.
-    package var standingPause: BugPause? { latestPause.flatMap { $0.isOvertaken(by: line) ? nil : $0 } }
+    var standingPause: BugPause? { latestPause.flatMap { $0.isOvertaken(by: line) ? nil : $0 } }
 
     var pendingResumption: BugPause.Resumption? { resumption.flatMap { $0.token == standingPause?.token ? $0 : nil } }
 
     /// Set while the task waits for other code or for a client.
-    package func pause(after cancellation: Cancellation?) -> BugPause? {
+    func pause(after cancellation: Cancellation?) -> BugPause? {
         guard let standingPause, !isCompleted, decisionState == .open, pendingResumption == nil else { return nil }
         return standingPause.applies(after: cancellation) ? standingPause : nil
     }
@@ -82,7 +82,7 @@ extension TaskRecord {
 
     /// The write that requests the end of the standing pause; nil if it would add nothing to a pending request. With
     /// `accepts`, the next replay tolerates mismatches with the journal.
-    package func requestToResume(at address: TaskAddress, accepts: Bool) -> DocumentMap.Change? {
+    func requestToResume(at address: TaskAddress, accepts: Bool) -> DocumentMap.Change? {
         guard let token = standingPause?.token else { return nil }
         if let pendingResumption, pendingResumption.accepts || !accepts { return nil }
         return address.prefixed(TaskField.resumption.set(BugPause.Resumption(token: token, accepts: accepts)))

@@ -2,55 +2,55 @@ import JSON
 import ServiceKit
 
 /// Tells the agent of a task to stop its work and to clean up.
-package struct Cancellation: Equatable, JSONRecord {
-    package enum Cause: String, CaseIterable, Sendable { case cancelled, deadline }
+struct Cancellation: Equatable, JSONRecord {
+    enum Cause: String, CaseIterable, Sendable { case cancelled, deadline }
 
-    package var cause = Cause.cancelled
-    package var message = ""
+    var cause = Cause.cancelled
+    var message = ""
     /// In milliseconds since the Unix epoch.
-    package var expiresMs: UInt64?
+    var expiresMs: UInt64?
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("code", \.cause, .choice), .field("message", \.message, .text),
         .ifSet("expires_at", \.expiresMs, .time, "The end of the time for cleanup, once a worker has the task."),
     ]
 
-    package init() {}
+    init() {}
 
-    package init(_ cause: Cause, _ message: String) { (self.cause, self.message) = (cause, message) }
+    init(_ cause: Cause, _ message: String) { (self.cause, self.message) = (cause, message) }
 
-    package var failure: WorkFailure { WorkFailure(cause == .deadline ? .deadline : .cancelled, message) }
+    var failure: WorkFailure { WorkFailure(cause == .deadline ? .deadline : .cancelled, message) }
 }
 
 /// A cancellation that cannot be taken back. That of an execution is stored only once an agent has the task, because
 /// until then a merge may overrule it.
-package struct StoredCancellation: Equatable, JSONRecord {
-    package internal(set) var notice = Cancellation()
+struct StoredCancellation: Equatable, JSONRecord {
+    var notice = Cancellation()
     /// The client that has cancelled the task itself; nil for a deadline, or if it comes from the task's execution.
-    package internal(set) var by: Name?
+    var by: Name?
     /// The `TaskRecord.round` to which it applies.
     var round = 0
     /// When it was first stored, in milliseconds since the Unix epoch.
     var atMs: UInt64?
     /// Set if the last attempt was interrupted. The task fails with this code after its cleanup.
-    package internal(set) var failureCode: WorkFailure.Code?
+    var failureCode: WorkFailure.Code?
     /// Whether the time limit has passed once.
     var isExtended = false
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .inline(\.notice), .ifSet("by", \.by, .anyName), .ifSet("at", \.atMs, .moment),
         .field("round", \.round, .revision).omitting(json: "0"), .ifSet("failure", \.failureCode, .choice),
         .flag("extended", \.isExtended),
     ]
 
-    package init() {}
+    init() {}
 
     init(_ notice: Cancellation, by: Name? = nil) { (self.notice, self.by) = (notice, by) }
 }
 
 /// The progress of the cleanup after a cancellation.
-package struct Cleanup: Equatable, JSONRecord {
-    package enum Status: String, CaseIterable, Sendable {
+struct Cleanup: Equatable, JSONRecord {
+    enum Status: String, CaseIterable, Sendable {
         /// It waits for an agent, and its time limit does not run.
         case pending
         case running, failed, timedOut = "timed_out"
@@ -59,28 +59,28 @@ package struct Cleanup: Equatable, JSONRecord {
         case completed
     }
 
-    package private(set) var status = Status.pending
-    package private(set) var error: WorkFailure?
+    private(set) var status = Status.pending
+    private(set) var error: WorkFailure?
 
-    package static let schemaName: String? = "Cleanup"
-    package static let fields: [JSONField<Self>] = [
+    static let schemaName: String? = "Cleanup"
+    static let fields: [JSONField<Self>] = [
         .required("status", \.status, .choice), .ifSet("error", \.error, .record),
     ]
 
-    package init() {}
+    init() {}
 
-    package init(_ status: Status, _ error: WorkFailure? = nil) { (self.status, self.error) = (status, error) }
+    init(_ status: Status, _ error: WorkFailure? = nil) { (self.status, self.error) = (status, error) }
 }
 
 extension TaskRecord {
     /// The time for cleanup that the latest attempt has asked for; nil if a cancellation ends the task at once.
-    package var cleanupLimitMs: UInt64? { journal.lines.isEmpty ? nil : journal.lines[0].attempt?.timeoutMs }
+    var cleanupLimitMs: UInt64? { journal.lines.isEmpty ? nil : journal.lines[0].attempt?.timeoutMs }
 
     /// Whether the task is unfinished, and has to clean up if it is cancelled.
-    package var needsCleanup: Bool { !isCompleted && !hasFailed && (cleanupLimitMs != nil || cancellation != nil) }
+    var needsCleanup: Bool { !isCompleted && !hasFailed && (cleanupLimitMs != nil || cancellation != nil) }
 
     /// Whether a function that has asked for cleanup has failed by itself, and has undone nothing.
-    package var hasFailedWithoutCleanup: Bool {
+    var hasFailedWithoutCleanup: Bool {
         guard hasFailed, cleanupLimitMs != nil, let ending = failure, ending.state == .failed, ending.isReported else {
             return false
         }
@@ -102,7 +102,7 @@ extension TaskRecord {
     /// - Parameters:
     ///   - current: The cancellation for which it has yet to finish its cleanup.
     ///   - isWithdrawn: Whether its execution has stopped waiting for it.
-    package func cleanup(under current: Cancellation?, isWithdrawn: Bool) -> Cleanup? {
+    func cleanup(under current: Cancellation?, isWithdrawn: Bool) -> Cleanup? {
         if let current { return Cleanup(current.expiresMs == nil ? .pending : .running) }
         if let ended = failure?.cleanup { return ended }
         guard cleanupLimitMs != nil, !isCompleted else { return nil }
@@ -115,12 +115,12 @@ extension TaskRecord {
 
 extension TaskState {
     /// Set from a cancellation or the deadline until the task has cleaned up. Agents can claim it during that time.
-    package var cancellation: Cancellation? {
+    var cancellation: Cancellation? {
         (record.cancellation?.notice ?? offer?.cancellation).flatMap { status.isFinal ? nil : $0 }
     }
 
     /// Whether the task has to be woken, because no living agent knows of its cancellation.
-    package var isCancellationUnseen: Bool { cancellation.map { $0.expiresMs == nil } ?? false }
+    var isCancellationUnseen: Bool { cancellation.map { $0.expiresMs == nil } ?? false }
 
     var cleanup: Cleanup? { record.cleanup(under: cancellation, isWithdrawn: isCancelledByExecution) }
 

@@ -35,21 +35,21 @@ struct TaskRetry: Comparable, JSONRecord {
 ///
 /// The cleanup of earlier rounds then stops counting. Later rounds carry it on, and a descendant that had ended before
 /// the request inherits it when the retry reaches it. Cleanup that runs afterwards prevents a retry as usual.
-package struct ForcedRetry: Equatable, JSONRecord {
+struct ForcedRetry: Equatable, JSONRecord {
     /// The round of the task or execution that it has begun.
-    package var round = 0
+    var round = 0
     /// The stamp of the request, and its time in milliseconds since the Unix epoch.
-    package private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
+    private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
     private(set) var atMs: UInt64 = 0
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("round", \.round, .revision), .required("stamp", \.stamp, .stamp), .field("at", \.atMs, .moment),
     ]
 
-    package init() {}
+    init() {}
 
     /// - Throws: 409 during an upgrade, because a node of release 0.3.0 would fail the new round.
-    package static func requested(forRound round: Int, _ tx: inout Transaction) throws(NodeError) -> ForcedRetry {
+    static func requested(forRound round: Int, _ tx: inout Transaction) throws(NodeError) -> ForcedRetry {
         try tx.cluster.checkVersion(12, for: "forcing a retry")
         var forced = ForcedRetry()
         (forced.round, forced.atMs) = (round, tx.nowMs)
@@ -58,11 +58,11 @@ package struct ForcedRetry: Equatable, JSONRecord {
     }
 
     /// The next step after a refusal because of cleanup.
-    package static let advice = #"check its effects, and retry with {"force": true} (--force)"#
+    static let advice = #"check its effects, and retry with {"force": true} (--force)"#
 }
 
 extension TaskClaim {
-    package var round: Int { retry?.round ?? 0 }
+    var round: Int { retry?.round ?? 0 }
 
     /// Gives a decision of an earlier round the lowest rank. It is kept for its token and its attempt.
     mutating func outdate() { (isOutdated, ending) = (true, Ending(after: TaskClaim?.none, lacksMajority: true)) }
@@ -71,14 +71,14 @@ extension TaskClaim {
 extension TaskRecord {
     var retry: TaskRetry? { claims.indices.compactMap { claims[$0].retry }.max() }
     /// 0 before the first retry.
-    package var round: Int { retry?.round ?? 0 }
+    var round: Int { retry?.round ?? 0 }
     /// Nil again after a retry, unless that yields to it.
-    package var cancellation: StoredCancellation? {
+    var cancellation: StoredCancellation? {
         if latestCancellation?.by != nil, retry?.yieldsToCancellation == true { return latestCancellation }
         return latestCancellation.flatMap { $0.round >= round ? $0 : nil } ?? finalInterruption
     }
 
-    package var forcedRetry: ForcedRetry? { retry?.forced }
+    var forcedRetry: ForcedRetry? { retry?.forced }
 
     /// The failures with `cleaned_up` since the latest forced retry.
     var failuresWithCleanup: [TaskClaim] {
@@ -87,7 +87,7 @@ extension TaskRecord {
 
     /// Whether its function has begun an operation because of its failure or cancellation. That may have undone earlier
     /// operations, whose recorded outcomes would then be false. The losing side of a partition counts too.
-    package var hasCleanedUp: Bool {
+    var hasCleanedUp: Bool {
         if !failuresWithCleanup.isEmpty || hasSupersededCleanup { return true }
         guard let interruptedMs = cancellation?.atMs else { return false }
         // A step of an interrupted cleanup may have run without being recorded.
@@ -111,10 +111,10 @@ extension TaskRecord {
     }
 
     /// The children of the calls that a retry would continue.
-    package var childrenToRetry: [Name] { operationsToRetry.compactMap(\.entry.child) }
+    var childrenToRetry: [Name] { operationsToRetry.compactMap(\.entry.child) }
 
     /// The operations that run again after a retry, in the order in which they began.
-    package var operationsToRetry: [JournalLine.Operation] {
+    var operationsToRetry: [JournalLine.Operation] {
         // On another line, the names in the report refer to other operations.
         let report = failure?.journal ?? line.head == line.head ? failure?.report : nil
         let (reported, sinceMs) = (Set(report?.operations ?? []), cancellation?.atMs ?? .max)

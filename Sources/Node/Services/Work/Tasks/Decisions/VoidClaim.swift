@@ -12,12 +12,12 @@ import ServiceKit
 /// - Such a current attempt is *ambiguous*. The coordinator ends it without counting it, and the next attempt has a
 ///   token and a correlation id that no known void attempt has.
 /// - The refused result is stored as a late one if the execution may have to undo it.
-package struct VoidClaim: Sendable {
+struct VoidClaim: Sendable {
     /// The records that may keep the claim's result for an undo, in the order in which they are used. There are several
     /// if several attempts fit, because each of them may report a result.
-    package var undoable: [(address: TaskAddress, record: TaskRecord)] = []
+    var undoable: [(address: TaskAddress, record: TaskRecord)] = []
 
-    package init() {}
+    init() {}
 }
 
 extension Offer {

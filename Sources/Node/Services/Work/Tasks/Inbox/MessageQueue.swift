@@ -4,10 +4,10 @@ import JSON
 import ServiceKit
 
 /// A value that a client has sent to a task or an execution.
-package struct WorkMessage: Equatable, JSONRecord {
+struct WorkMessage: Equatable, JSONRecord {
     var id: Name = ""
     /// The only step of an execution that may receive it.
-    package internal(set) var step: Name?
+    var step: Name?
     var topic: Name?
     var data = JSONValue.null
     /// Orders the messages. Unlike the stamp of the field, it stays the same when the message moves to a child.
@@ -15,17 +15,17 @@ package struct WorkMessage: Equatable, JSONRecord {
     /// In milliseconds since the Unix epoch.
     var sentMs: UInt64 = 0
     /// The work of parsing it, in steps of the `Meter`.
-    package fileprivate(set) var weight = 0
+    fileprivate(set) var weight = 0
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("id", \.id, .anyName), .ifSet("step", \.step, .anyName), .ifSet("topic", \.topic, .anyName),
         .field("data", \.data, .json), .required("stamp", \.stamp, .stamp), .field("at", \.sentMs, .moment),
     ]
 
-    package init() {}
+    init() {}
 
     /// The name of its field, and its id in `JournalEntry.consumed`.
-    package var key: Name { Name("\(MessageQueue.prefix)\(step?.text ?? "")/\(id.text)") }
+    var key: Name { Name("\(MessageQueue.prefix)\(step?.text ?? "")/\(id.text)") }
 }
 
 /// A message that a line has received before a restart. It is still stored, because another line may win and need it.
@@ -46,7 +46,7 @@ struct RetainedMessage: Equatable, JSONRecord {
 ///
 /// A restart empties the journal, and therefore lists the received messages (`RetainedMessage`). Once all members have
 /// that restart, a later one replaces them with tombstones.
-package struct MessageQueue: Equatable, Sendable {
+struct MessageQueue: Equatable, Sendable {
     /// How far the journal of one task was followed, and the message that each `receive` has taken.
     private struct Receiver: Equatable, Sendable {
         var head: JournalCommit.ID?
@@ -72,24 +72,24 @@ package struct MessageQueue: Equatable, Sendable {
     /// By step.
     private var receivers: [Name?: Receiver] = [:]
 
-    package init() {}
+    init() {}
 
-    package var isEmpty: Bool { messages.isEmpty }
+    var isEmpty: Bool { messages.isEmpty }
 
-    package var hasUnread: Bool { !unreadKeys.isEmpty }
+    var hasUnread: Bool { !unreadKeys.isEmpty }
     /// The oldest first.
-    package var unread: [WorkMessage] {
+    var unread: [WorkMessage] {
         unreadKeys.values.joined().compactMap { messages[$0] }.sorted { $0.stamp < $1.stamp }
     }
 
-    package func knows(_ message: WorkMessage) -> Bool {
+    func knows(_ message: WorkMessage) -> Bool {
         messages[message.key] != nil || tombstones[message.key] != nil
     }
 
     static func isField(_ name: String) -> Bool { name.hasPrefix(prefix) || name.hasPrefix(tombstonePrefix) }
 
     /// Adds a message or a tombstone. `name` is the field's name without the `TaskAddress.prefix`.
-    package mutating func read(_ field: DocumentMap.Field, named name: String) throws(NodeError) {
+    mutating func read(_ field: DocumentMap.Field, named name: String) throws(NodeError) {
         if let key = name.dropping(prefix: Self.tombstonePrefix) {
             tombstones[Name(key)] = field.stamp
             return classify(Name(key))
@@ -108,7 +108,7 @@ package struct MessageQueue: Equatable, Sendable {
     /// Applies the commits that a task's line has gained, or starts over if it is another line. `step` is nil for a
     /// posted task. Returns whether a message may have been released.
     @discardableResult
-    package mutating func follow(_ line: JournalLine, of step: Name?) -> Bool {
+    mutating func follow(_ line: JournalLine, of step: Name?) -> Bool {
         guard !isEmpty, receivers[step]?.head != line.head else { return false }
         var receiver = receivers.removeValue(forKey: step) ?? Receiver()
         let last = receiver.head.flatMap(line.index(of:))

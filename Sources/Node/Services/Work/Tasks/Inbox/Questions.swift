@@ -43,7 +43,7 @@ extension JournalEntry {
     }
 
     /// For a question: a hash of its text.
-    package var questionDigest: String {
+    var questionDigest: String {
         let text = (input ?? .null).encoded()
         return String(XXH64.hash(text.span.bytes), radix: 36)
     }
@@ -54,7 +54,7 @@ extension JournalEntry {
 
 extension TaskRecord {
     /// The questions that a person can answer, the oldest first.
-    package func pendingQuestions(at nowMs: UInt64) -> [JournalLine.Operation] {
+    func pendingQuestions(at nowMs: UInt64) -> [JournalLine.Operation] {
         guard journal.hasOpenWaits || isCompleted || hasFailed else { return [] }
         return line.openQuestions.filter {
             answer(to: $0.entry.name) == nil && nowMs < $0.dueMs ?? .max && !isOrphaned($0.entry)
@@ -91,16 +91,16 @@ extension TaskState {
 }
 
 /// A task with a pending question.
-package struct AskingTask: Sendable {
-    package let id: Name
+struct AskingTask: Sendable {
+    let id: Name
     /// The key of the document that offers it; nil for a posted task.
-    package let execution: Name?
+    let execution: Name?
     /// When its document was created.
-    package let created: HybridTimestamp
-    package let createdBy: Name
+    let created: HybridTimestamp
+    let createdBy: Name
     /// The agent that held it last.
-    package let agent: Name?
-    package let conversation: Name?
+    let agent: Name?
+    let conversation: Name?
 
     init?(_ state: TaskState, at nowMs: UInt64) {
         guard !state.pendingQuestions(at: nowMs).isEmpty else { return nil }
@@ -111,7 +111,7 @@ package struct AskingTask: Sendable {
 
 extension JSONField {
     /// The field of the requests that answer a question or an approval.
-    package static func questionDigest(_ path: Path<String?>) -> Self {
+    static func questionDigest(_ path: Path<String?>) -> Self {
         ifSet(
             "question_digest", path, .shortText,
             "From `GET /api/approvals`. The answer gets 409 if the question has changed since.")
@@ -119,7 +119,7 @@ extension JSONField {
 }
 
 extension NodeError {
-    package static func questionChanged(_ subject: String) -> NodeError {
+    static func questionChanged(_ subject: String) -> NodeError {
         .conflict(
             "\(subject) no longer asks the question with this question_digest; read the current one with "
                 + "GET /api/approvals, and answer that")

@@ -5,13 +5,13 @@ import JSON
 import ServiceKit
 
 /// The messages that a task can receive, and their storage address.
-package struct MessageInbox: Equatable, Sendable {
+struct MessageInbox: Equatable, Sendable {
     let queue: MessageQueue
     let address: TaskAddress
     /// Nil for a posted task, and for an execution as a whole.
     let step: Name?
 
-    package init(_ queue: MessageQueue, at address: TaskAddress, step: Name?) {
+    init(_ queue: MessageQueue, at address: TaskAddress, step: Name?) {
         (self.queue, self.address, self.step) = (queue, address, step)
     }
 
@@ -25,7 +25,7 @@ package struct MessageInbox: Equatable, Sendable {
     }
 
     /// Deletes the messages with these keys.
-    package func delete(_ keys: Set<Name>, _ tx: inout Transaction) throws(NodeError) {
+    func delete(_ keys: Set<Name>, _ tx: inout Transaction) throws(NodeError) {
         let (document, batchSize) = (address.document, 1_000)
         let changes = queue.changes(deleting: keys, under: address.prefix) {
             tx.documents.value(of: $0, in: document) != nil
@@ -38,37 +38,37 @@ package struct MessageInbox: Equatable, Sendable {
 }
 
 /// A request that sends a message to a task or an execution.
-package struct NewMessage: JSONRecord {
-    package struct Receipt: JSONView {
+struct NewMessage: JSONRecord {
+    struct Receipt: JSONView {
         let id: Name
 
-        package static let fields: [JSONField<Self>] = [.computed("id", \.id, .anyName)]
+        static let fields: [JSONField<Self>] = [.computed("id", \.id, .anyName)]
     }
 
     /// With its entry, a message or an answer must fit into one commit.
     static let maximumBytes = 1 << 20
 
-    package private(set) var recipient: Name = ""
+    private(set) var recipient: Name = ""
     private var id: Name?, topic: Name = "", data = JSONValue.null
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("id", \.recipient, .anyName, "The recipient's id."),
         .field("data", \.data, .json, "The value that `receive` returns."),
         .field("topic", \.topic, .name(bytes: 0...Name.maximumBytes), "Only a `receive` with the same topic takes it."),
         .ifSet("id", \.id, .name(bytes: 1...128), "With your own id, the request is safe to repeat."),
     ]
 
-    package static let statuses: KeyValuePairs = [
+    static let statuses: KeyValuePairs = [
         201: "The message is stored.", 200: "This message was sent before.", 404: "The recipient is unknown.",
         409: "The recipient has ended or cannot receive messages, or another message has this id.",
         503: "The recipient's coordinator did not respond.", 507: "The recipient has too many unread messages.",
     ]
 
-    package init() {}
+    init() {}
 
     /// Messages go to the coordinator of the recipient's document, so that they have one order wherever they arrive.
     /// Another node may take over only if a second copy would be recognized.
-    package func coordinator(of document: String, _ tx: borrowing Transaction) -> Coordinator {
+    func coordinator(of document: String, _ tx: borrowing Transaction) -> Coordinator {
         var coordinator = Coordinator(tx.coordinator(of: document), of: "the messages of \(recipient.shown)")
         (coordinator.failsOver, coordinator.fallsBack) = (id != nil, id != nil)
         return coordinator
@@ -77,7 +77,7 @@ package struct NewMessage: JSONRecord {
     /// Stores the message, unless it was sent before.
     ///
     /// - Parameter admit: Gets the value and the name of the new field, and may refuse it.
-    package func store(
+    func store(
         in inbox: MessageInbox, _ tx: inout Transaction,
         admit: ([UInt8], String, borrowing Transaction) throws -> Void
     ) throws -> Response<Receipt> {

@@ -5,9 +5,9 @@ import ServiceKit
 
 /// A line that does not count, and has outcomes that the winning line lacks. It is reported whatever its cause, also
 /// after a fault in which no member was declared dead.
-package struct AbandonedLine: Equatable, Sendable {
+struct AbandonedLine: Equatable, Sendable {
     /// Identifies its report within the task's document.
-    package let key: String
+    let key: String
     /// The time of its earliest own commit, in milliseconds since the Unix epoch.
     let begunMs: UInt64
     private let first: Name, count: Int
@@ -27,7 +27,7 @@ package struct AbandonedLine: Equatable, Sendable {
     }
 
     /// - Parameter part: For a step, its name in the execution `subject`.
-    package func conflict(in subject: Name, part: String? = nil) -> Conflict {
+    func conflict(in subject: Name, part: String? = nil) -> Conflict {
         Conflict(
             kind: .doubleExecution, subject: subject.text, detail: (part.map { $0 + ":" } ?? "") + first.text,
             kept: "another line of the journal", lost: "a line with \(count) outcome\(count == 1 ? "" : "s") of its own"
@@ -37,7 +37,7 @@ package struct AbandonedLine: Equatable, Sendable {
 
 extension TaskRecord {
     /// The abandoned lines whose keys are not among the reported ones.
-    package func abandonedLines(except reported: Set<String>) -> [AbandonedLine] {
+    func abandonedLines(except reported: Set<String>) -> [AbandonedLine] {
         guard journal.hasBranches else { return [] }
         let winner = line
         var found: [AbandonedLine] = []

@@ -2,36 +2,36 @@ import JSON
 import ServiceKit
 
 /// The fields that begin a call, besides those of its entry. They are stored in the child, and not in the journal.
-package struct CallRequest: Equatable, JSONRecord {
-    package var steps: [JSONValue]?
-    package var delayMs: UInt64?
-    package var concurrencyKey: Name?
+struct CallRequest: Equatable, JSONRecord {
+    var steps: [JSONValue]?
+    var delayMs: UInt64?
+    var concurrencyKey: Name?
     /// The calling agent, from `WorkSource.author`. The node sets it, so it is not among the fields.
-    package internal(set) var author = JSONValue.null
+    var author = JSONValue.null
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .ifSet("steps", \.steps, .list(of: .object), "The steps of a call's child, as in a workflow."),
         .ifSet("delay_ms", \.delayMs, .integer(0...AttemptSettings.longestMs), "A pause before those steps."),
         .concurrencyKey(\.concurrencyKey),
     ]
 
-    package init() {}
+    init() {}
 }
 
 extension JournalLine {
     /// The call that has started a child; nil if this line has none.
-    package func call(_ name: Name, child: Name) -> JournalEntry? {
+    func call(_ name: Name, child: Name) -> JournalEntry? {
         operations[name].flatMap { $0.entry.child == child ? $0.entry : nil }
     }
 
-    package var restartEntry: JournalEntry? {
+    var restartEntry: JournalEntry? {
         deletingRestart ?? commits.first?.entries.first.flatMap { $0.kind == .restart ? $0 : nil }
     }
 }
 
 extension JournalEntry {
     /// Copies the facts that outlast a journal into the restart that replaces it.
-    package mutating func carryOver(from line: JournalLine, isRunning: (_ child: Name) -> Bool) {
+    mutating func carryOver(from line: JournalLine, isRunning: (_ child: Name) -> Bool) {
         let detached = line.openWaits.compactMap { $0.entry.isDetached ? $0.entry.child : nil }
         survivors = ((line.restartEntry?.survivors ?? []) + detached).filter(isRunning)
         let waits = line.operations.values.filter { !$0.entry.events.isEmpty }.sorted { $0.position < $1.position }

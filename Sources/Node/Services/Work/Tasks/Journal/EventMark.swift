@@ -7,40 +7,40 @@ import ServiceKit
 /// An endless function must never receive an event twice, but cannot remember all ids. The latest ids are kept, because
 /// events arrive late from other nodes. A wait without a correlation id takes the oldest event, so a floor for its topic
 /// can replace older ids. Any other floor may hide an unreceived event, so those ids are kept in batches while they fit.
-package struct EventMark: Equatable, JSONRecord {
+struct EventMark: Equatable, JSONRecord {
     /// A search skips the ids and fingerprints one by one, so they must stay below its limit of candidates.
-    package static let maximumIDs = 256, maximumFingerprints = 8_192, maximumTopics = 64
+    static let maximumIDs = 256, maximumFingerprints = 8_192, maximumTopics = 64
     private static let batchSize = 256
 
     /// The digest of a single event.
-    package private(set) var id: Name?
+    private(set) var id: Name?
     /// The events of a batch.
-    package private(set) var fingerprints: [UInt64] = []
+    private(set) var fingerprints: [UInt64] = []
     /// The topic or pattern of the wait; nil for all topics.
-    package private(set) var topic: Name?
+    private(set) var topic: Name?
     /// That of the latest event.
-    package private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
-    package var isCorrelated = false
+    private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
+    var isCorrelated = false
     /// For a floor: the number of events in the batches that it has replaced.
     private(set) var forgottenCount: UInt64 = 0
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .ifSet("id", \.id, .anyName), .ifSet("topic", \.topic, .anyName), .required("stamp", \.stamp, .stamp),
         .flag("correlated", \.isCorrelated),
         .field("fingerprints", \.fingerprints, .list(of: .count)).omitting(json: "[]"),
         .field("forgotten", \.forgottenCount, .count).omitting(json: "0"),
     ]
 
-    package init() {}
+    init() {}
 
-    package init(id: Name?, topic: Name?, stamp: HybridTimestamp) {
+    init(id: Name?, topic: Name?, stamp: HybridTimestamp) {
         (self.id, self.topic, self.stamp) = (id, topic, stamp)
     }
 
-    package var isFloor: Bool { id == nil && fingerprints.isEmpty }
+    var isFloor: Bool { id == nil && fingerprints.isEmpty }
 
     /// A hash of 53 bits, which every JSON parser keeps exact.
-    package static func fingerprint(of id: Name) -> UInt64 {
+    static func fingerprint(of id: Name) -> UInt64 {
         let text = id.canonical
         return XXH64.hash(text.span.bytes) >> 11
     }

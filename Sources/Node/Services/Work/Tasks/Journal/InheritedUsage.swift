@@ -8,18 +8,18 @@ import Spending
 ///
 /// Both sides of a partition may delete the same child. So its usage first gets a field of its own, which a merge keeps
 /// once. When all members know of the deletion, the field's writer adds it to its own list, which has a limited size.
-package struct InheritedUsage {
+struct InheritedUsage {
     /// Limits the fields of an endless function while a member is absent.
     private static let maximumFields = 1_000
 
     private let address: TaskAddress
 
-    package init(at address: TaskAddress) { self.address = address }
+    init(at address: TaskAddress) { self.address = address }
 
     private var prefix: String { address.prefix + TaskField.usage.prefix + "\(FencingToken.lowest.rawValue)/child." }
 
     /// - Parameter created: Tells apart the children that both sides have started, and paid for, under one id.
-    package func add(_ usage: Usage, of child: Name, created: HybridTimestamp, _ tx: inout Transaction)
+    func add(_ usage: Usage, of child: Name, created: HybridTimestamp, _ tx: inout Transaction)
         throws(NodeError)
     {
         guard !tx.cluster.isOnlyMember else { return try Tasks.record([usage], at: address, .lowest, &tx) }
@@ -29,7 +29,7 @@ package struct InheritedUsage {
 
     /// Moves this node's settled fields into its list. Beyond the limit it also moves those of other writers, and the
     /// newest ones, whose children an absent member is least likely to have.
-    package func compact(_ tx: inout Transaction) throws(NodeError) {
+    func compact(_ tx: inout Transaction) throws(NodeError) {
         let fields = tx.documents.fields(of: address.document, prefix: prefix).sorted { $0.stamp < $1.stamp }
         let settledMs = tx.cluster.stability.settledMs
         for (at, field) in fields.enumerated() {

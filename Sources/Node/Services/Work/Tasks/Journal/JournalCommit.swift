@@ -4,45 +4,45 @@ import JSON
 import ServiceKit
 
 /// Entries that were appended to a `TaskJournal` together. A commit is one field of the task, and never changes.
-package struct JournalCommit: Equatable, JSONRecord {
+struct JournalCommit: Equatable, JSONRecord {
     /// Written as `<number>.<hash>`.
-    package struct ID: Hashable, Comparable, JSONRepresentable {
+    struct ID: Hashable, Comparable, JSONRepresentable {
         /// Its place in its line, from 1. A restart does not reset it.
-        package let number: Int
+        let number: Int
         fileprivate let hash: UInt64
 
         private static let pattern = #"^[1-3]?[0-9]{1,9}\.[1-3]?[0-9a-z]{1,12}$"#
-        package static let jsonType = JSONType<String>.text(bytes: 0...Int.max, pattern: pattern).converting(
+        static let jsonType = JSONType<String>.text(bytes: 0...Int.max, pattern: pattern).converting(
             expecting: "the head of a journal", read: { ID(text: $0) }, write: { $0.text })
 
-        package var text: String { "\(number).\(String(hash, radix: 36))" }
+        var text: String { "\(number).\(String(hash, radix: 36))" }
 
-        package static func < (a: Self, b: Self) -> Bool { (a.number, a.hash) < (b.number, b.hash) }
+        static func < (a: Self, b: Self) -> Bool { (a.number, a.hash) < (b.number, b.hash) }
     }
 
     /// Taken from the name of the field.
-    package private(set) var id = ID(number: 0, hash: 0)
+    private(set) var id = ID(number: 0, hash: 0)
     /// The size of the field's value, and the steps of the `Meter` for parsing it.
-    package private(set) var byteCount = 0, weight = 0
-    package private(set) var parent: ID?
+    private(set) var byteCount = 0, weight = 0
+    private(set) var parent: ID?
     /// The token of the claim under which it was written.
-    package private(set) var token = FencingToken.lowest
+    private(set) var token = FencingToken.lowest
     private(set) var isStrict = false
     /// A hash of the worker's request, by which a repetition is recognized.
     private(set) var request: String?
     /// In milliseconds since the Unix epoch.
-    package private(set) var atMs: UInt64 = 0
-    package private(set) var entries: [JournalEntry] = []
+    private(set) var atMs: UInt64 = 0
+    private(set) var entries: [JournalEntry] = []
     /// The entries of a strict task's next root, which is written once a majority has stored this commit.
     private(set) var proposedRoot: [JournalEntry]?
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .ifSet("after", \.parent, .record), .required("token", \.token, .record), .flag("strict", \.isStrict),
         .ifSet("request", \.request, .text), .field("at", \.atMs, .moment),
         .field("entries", \.entries, .list(of: .record)), .ifSet("root", \.proposedRoot, .list(of: .record)),
     ]
 
-    package init() {}
+    init() {}
 
     init(stored value: [UInt8], id: ID) throws(NodeError) {
         self = try Self.jsonType.read(stored: value, at: "commit \(id.text) of a journal")
@@ -53,7 +53,7 @@ package struct JournalCommit: Equatable, JSONRecord {
     var restarts: Int? { entries.first.flatMap { $0.kind == .restart ? $0.value?.wholeNumber : nil } }
 
     /// A new commit at the end of a line, and its field's name (without the `TaskAddress.prefix`) and value.
-    package static func appending(
+    static func appending(
         _ entries: [JournalEntry], to line: JournalLine, token: FencingToken, isStrict: Bool, request: String? = nil,
         proposedRoot: [JournalEntry]? = nil, atMs: UInt64
     ) -> (commit: JournalCommit, field: String, value: [UInt8]) {
@@ -68,13 +68,13 @@ package struct JournalCommit: Equatable, JSONRecord {
         return (commit, commit.field, value)
     }
 
-    package static func isField(_ name: String) -> Bool { name.hasPrefix(TaskField.journal.prefix) }
+    static func isField(_ name: String) -> Bool { name.hasPrefix(TaskField.journal.prefix) }
 
-    package var field: String { TaskField.journal.prefix + id.text }
+    var field: String { TaskField.journal.prefix + id.text }
 }
 
 extension JournalCommit.ID {
-    package init?(text: String) {
+    init?(text: String) {
         guard let dot = text.utf8.firstIndex(of: UInt8(ascii: ".")),
             let number = UInt32(String(Substring(text.utf8[..<dot]))),
             let hash = UInt64(String(Substring(text.utf8[text.utf8.index(after: dot)...])), radix: 36)

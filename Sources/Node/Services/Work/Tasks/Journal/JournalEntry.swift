@@ -2,8 +2,8 @@ import JSON
 import ServiceKit
 
 /// One fact about an operation of a function: that it has begun, or how it has ended (docs/reference/journal.md).
-package struct JournalEntry: Equatable, JSONRecord {
-    package enum Kind: String, CaseIterable, Sendable {
+struct JournalEntry: Equatable, JSONRecord {
+    enum Kind: String, CaseIterable, Sendable {
         /// Runs in the worker.
         case step
         /// A child execution.
@@ -19,12 +19,12 @@ package struct JournalEntry: Equatable, JSONRecord {
         case accept
 
         /// Whether the worker only begins it, and the node supplies the outcome.
-        package var isWait: Bool { self == .call || self == .sleep || self == .receive || self == .question }
+        var isWait: Bool { self == .call || self == .sleep || self == .receive || self == .question }
         /// False for entries about the journal as a whole.
-        package var isOperation: Bool { isWait || self == .step || self == .marker }
+        var isOperation: Bool { isWait || self == .step || self == .marker }
     }
 
-    package enum Status: String, CaseIterable, Sendable {
+    enum Status: String, CaseIterable, Sendable {
         case open, completed, failed, cancelled
         /// The function has given it up, like the loser of a race.
         case abandoned
@@ -32,34 +32,34 @@ package struct JournalEntry: Equatable, JSONRecord {
         case reset
     }
 
-    package static let nameType = JSONType<Name>.name(bytes: 1...1_024)
+    static let nameType = JSONType<Name>.name(bytes: 1...1_024)
     static let maximumPreviewBytes = 256
 
-    package var name: Name = ""
-    package var kind = Kind.step
-    package var status = Status.completed
-    package var arguments: String?, preview: String?
-    package var input: JSONValue?, value: JSONValue?
-    package var error: WorkFailure?
-    package var metadata: JSONValue?
+    var name: Name = ""
+    var kind = Kind.step
+    var status = Status.completed
+    var arguments: String?, preview: String?
+    var input: JSONValue?, value: JSONValue?
+    var error: WorkFailure?
+    var metadata: JSONValue?
     /// By the worker's clock, in milliseconds since the Unix epoch.
-    package var startedMs: UInt64?
-    package var timeoutMs: UInt64?
-    package var isCleanup = false, isShielded = false, isDetached = false
-    package var version: Name?, topic: Name?
+    var startedMs: UInt64?
+    var timeoutMs: UInt64?
+    var isCleanup = false, isShielded = false, isDetached = false
+    var version: Name?, topic: Name?
     /// The agent that held the task and sent the entry. Nil for the node's own entries, and for those that a node of
     /// release 0.3.0 has recorded. It is stored with each entry, so that a fork's copy keeps it.
-    package var author: Name?
-    package var child: Name?
-    package var consumed: [Name] = []
+    var author: Name?
+    var child: Name?
+    var consumed: [Name] = []
     /// The events that a call has delivered. For a restart, those of all earlier journals.
-    package var events: [EventMark] = []
+    var events: [EventMark] = []
     /// For a restart: the children of detached calls that were still running.
-    package var survivors: [Name] = []
+    var survivors: [Name] = []
     /// For a restart: the messages that earlier journals have received, and that are not deleted yet. The oldest first.
     var messages: [RetainedMessage] = []
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("name", \.name, nameType, "Identifies the operation in its journal."),
         .field("kind", \.kind, .choice), .field("status", \.status, .choice),
         .ifSet("arguments", \.arguments, .text(bytes: 1...128), "A digest of the arguments."),
@@ -89,9 +89,9 @@ package struct JournalEntry: Equatable, JSONRecord {
             .omitting(json: "[]"),
     ]
 
-    package init() {}
+    init() {}
 
-    package init(_ name: Name, _ kind: Kind, _ status: Status) {
+    init(_ name: Name, _ kind: Kind, _ status: Status) {
         (self.name, self.kind, self.status) = (name, kind, status)
     }
 

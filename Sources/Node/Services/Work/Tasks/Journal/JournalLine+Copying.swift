@@ -3,10 +3,10 @@ import ServiceKit
 
 extension JournalEntry {
     /// Lets this operation begin although later ones are recorded. A replay would otherwise take it for inserted code.
-    package var gap: JournalEntry { JournalEntry(name, kind, .reset) }
+    var gap: JournalEntry { JournalEntry(name, kind, .reset) }
 
     /// A gap for an outcome on which later operations may depend. It lets a worker see whether the new one differs.
-    package var gapWithOutcome: JournalEntry {
+    var gapWithOutcome: JournalEntry {
         var entry = gap
         (entry.value, entry.metadata) = (value, ["original_status": .string(status.rawValue)])
         return entry
@@ -22,7 +22,7 @@ extension JournalLine {
     ///
     /// Any other operation that had begun leaves a `gap`. A detached call is copied in its present state, which may be
     /// `open`, at the place where it began.
-    package func entriesToFork(before end: Operation?) -> [JournalEntry] {
+    func entriesToFork(before end: Operation?) -> [JournalEntry] {
         let earlier = commits.lazy.flatMap(\.entries).prefix(end?.position ?? .max)
         var (found, names, version) = ([JournalEntry](), Set<Name>(), Name?.none)
         for (position, entry) in earlier.enumerated() {
@@ -47,7 +47,7 @@ extension JournalLine {
     }
 
     /// The commits that append any number of entries to this line, each with the value of its field.
-    package func commits(adding entries: [JournalEntry], token: FencingToken, isStrict: Bool, atMs: UInt64)
+    func commits(adding entries: [JournalEntry], token: FencingToken, isStrict: Bool, atMs: UInt64)
         -> [(commit: JournalCommit, value: [UInt8])]
     {
         var (batches, freeBytes) = ([[JournalEntry]](), 0)

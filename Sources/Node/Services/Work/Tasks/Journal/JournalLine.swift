@@ -2,42 +2,42 @@ import JSON
 import ServiceKit
 
 /// A sequence of commits, each of which names the one before it, and the operations that they add up to.
-package struct JournalLine: Equatable, Sendable {
+struct JournalLine: Equatable, Sendable {
     /// All entries with one name, folded into one.
-    package struct Operation: Sendable {
-        package fileprivate(set) var entry: JournalEntry
+    struct Operation: Sendable {
+        fileprivate(set) var entry: JournalEntry
         /// The number of entries before its first one.
-        package let position: Int
+        let position: Int
         /// When its first and its latest status were recorded, in milliseconds since the Unix epoch.
-        package let begunMs: UInt64
-        package fileprivate(set) var recordedMs: UInt64
+        let begunMs: UInt64
+        fileprivate(set) var recordedMs: UInt64
         /// The value of `RunHistory.runs` when its latest status was recorded.
         fileprivate(set) var run = 0
 
         /// When a sleep ends or a wait times out, in milliseconds since the Unix epoch.
-        package var dueMs: UInt64? { entry.timeoutMs.map { begunMs + $0 } }
+        var dueMs: UInt64? { entry.timeoutMs.map { begunMs + $0 } }
     }
 
     /// An open wait in a compact form, because each collection looks at all of them.
     private struct Wait: Sendable { let name: Name, kind: JournalEntry.Kind, child: Name?, dueMs: UInt64? }
 
-    package private(set) var commits: [JournalCommit] = []
-    package private(set) var operations: [Name: Operation] = [:]
+    private(set) var commits: [JournalCommit] = []
+    private(set) var operations: [Name: Operation] = [:]
     /// The names of the operations for which the node has yet to supply an outcome.
-    package private(set) var openWaitNames: Set<Name> = []
+    private(set) var openWaitNames: Set<Name> = []
     /// In the order in which they began.
     private var waits: [Wait] = []
     /// `Operation.dueMs` of those that have one.
     private var dueTimes: [Name: UInt64] = [:]
     /// The ids of the events and messages that have ended waits.
-    package private(set) var consumed: Set<Name> = []
+    private(set) var consumed: Set<Name> = []
     /// The children of the calls that were reset.
-    package private(set) var resetChildren: Set<Name> = []
+    private(set) var resetChildren: Set<Name> = []
     /// The `answerKey` of each open question.
     private(set) var answerKeys: [Name: Name] = [:]
     /// The latest entry of the kind `attempt`, or a restart, which carries its settings.
-    package private(set) var attempt: JournalEntry?
-    package private(set) var entryCount = 0, byteCount = 0, weight = 0
+    private(set) var attempt: JournalEntry?
+    private(set) var entryCount = 0, byteCount = 0, weight = 0
     private(set) var history = RunHistory()
     /// The token of the latest commit that has ended an operation or restarted the function.
     private(set) var progressToken: FencingToken?
@@ -45,7 +45,7 @@ package struct JournalLine: Equatable, Sendable {
     /// the detached children of that part.
     private(set) var deletingRestart: JournalEntry?
 
-    package init() {}
+    init() {}
 
     init(_ commits: some Sequence<JournalCommit>, deletingRestart: JournalEntry? = nil) {
         self.deletingRestart = deletingRestart
@@ -54,17 +54,17 @@ package struct JournalLine: Equatable, Sendable {
     }
 
     /// The id of a commit covers all commits before it.
-    package static func == (a: Self, b: Self) -> Bool { a.head == b.head }
+    static func == (a: Self, b: Self) -> Bool { a.head == b.head }
 
     /// The last commit; nil for an empty line.
-    package var head: JournalCommit.ID? { commits.last?.id }
-    package var restarts: Int { commits.first?.restarts ?? 0 }
+    var head: JournalCommit.ID? { commits.last?.id }
+    var restarts: Int { commits.first?.restarts ?? 0 }
     var retainedMessages: [RetainedMessage] { restartEntry?.messages ?? [] }
     /// Whether its beginning is missing, so that it cannot be replayed.
-    package var isPartial: Bool { deletingRestart != nil }
+    var isPartial: Bool { deletingRestart != nil }
 
     /// In the order in which they began.
-    package var openWaits: [Operation] { waits.compactMap { operations[$0.name] } }
+    var openWaits: [Operation] { waits.compactMap { operations[$0.name] } }
     var awaitedChildren: [Name] { waits.compactMap { $0.child } }
 
     /// The open waits, except for the calls of running children and the sleeps that end after a time.
@@ -84,7 +84,7 @@ package struct JournalLine: Equatable, Sendable {
     func nextDueMs(after nowMs: UInt64) -> UInt64? { dueTimes.values.lazy.filter { $0 > nowMs }.min() }
 
     /// The index in `commits`; nil for a commit that is not on this line.
-    package func index(of id: JournalCommit.ID) -> Int? {
+    func index(of id: JournalCommit.ID) -> Int? {
         let index = id.number - (commits.first?.id.number ?? 0)
         return commits.indices.contains(index) && commits[index].id == id ? index : nil
     }

@@ -49,7 +49,7 @@ extension JournalEntry {
     var isInternal: Bool { span?["type"]?.string == "internal" }
 
     /// Whether its `input` and `value` may hold a prompt or a model's response. Nodes and tools can return those too.
-    package var mayHoldPrompt: Bool { span?["type"]?.string != nil }
+    var mayHoldPrompt: Bool { span?["type"]?.string != nil }
 
     var isFailedTry: Bool { error != nil && (status == .open || status == .failed) }
 

@@ -35,7 +35,7 @@ extension TaskDecider {
 extension TaskRecord {
     /// Whether a field that has been read is the latest commit of a running function that waits for nothing, and has only
     /// steps. No decision, timer or notice follows from such a commit, so the task need not be reconciled.
-    package func onlyRecordsSteps(in field: String) -> Bool {
+    func onlyRecordsSteps(in field: String) -> Bool {
         guard JournalCommit.isField(field), isClaimed, !journal.hasBranches, case let line = journal.leadingLine,
             line.openWaitNames.isEmpty, let commit = line.commits.last, commit.field == field
         else { return false }

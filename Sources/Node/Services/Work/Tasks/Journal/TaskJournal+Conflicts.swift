@@ -6,7 +6,7 @@ extension TaskJournal {
     /// The operations that other lines have recorded and `line` has not, or has recorded differently.
     ///
     /// A strict task has none: no worker has received an acknowledgement for a commit outside its line.
-    package func operations(supersededBy line: JournalLine) -> [JournalLine.Operation] {
+    func operations(supersededBy line: JournalLine) -> [JournalLine.Operation] {
         var (found, seen) = ([JournalLine.Operation](), Set<JournalCommit.ID>())
         for other in lines where other.restarts == line.restarts || line.isPartial {
             var names: Set<Name> = []
@@ -27,7 +27,7 @@ extension TaskRecord {
     /// A partition begins before it is detected, so the earlier outcomes of a line that is not `reported` are included.
     ///
     /// - Parameter part: For a step, its name in the execution `subject`.
-    package func journalConflicts(in subject: Name, part: String? = nil, sinceMs: UInt64, reported: Set<String>)
+    func journalConflicts(in subject: Name, part: String? = nil, sinceMs: UInt64, reported: Set<String>)
         -> [Conflict]
     {
         let sinceMs = abandonedLines(except: reported).reduce(sinceMs) { min($0, $1.begunMs) }

@@ -6,26 +6,26 @@ import ServiceKit
 /// Each commit names its parent, as in Git, so the commits form a tree. The tree branches when both sides of a
 /// partition continue. A function only ever sees one `JournalLine` from a root to a leaf, so the outcomes of two sides
 /// cannot mix. The value depends on the set of commits, and not on the order in which they are added.
-package struct TaskJournal: Equatable, Sendable {
+struct TaskJournal: Equatable, Sendable {
     /// One line for each leaf, the highest rank first.
-    package private(set) var lines: [JournalLine] = []
+    private(set) var lines: [JournalLine] = []
     /// The commits whose parent is missing, by that parent. It has not been read yet, or a restart has deleted it.
     private(set) var orphans: [JournalCommit.ID: [JournalCommit]] = [:]
 
-    package init() {}
+    init() {}
 
     /// The line that an unfinished task continues.
-    package var leadingLine: JournalLine { lines.first ?? JournalLine() }
+    var leadingLine: JournalLine { lines.first ?? JournalLine() }
 
     /// Whether any line has one. It copies no line.
     var hasOpenWaits: Bool { lines.indices.contains { !lines[$0].openWaitNames.isEmpty } }
 
-    package var hasBranches: Bool { lines.count > 1 || !orphans.isEmpty }
+    var hasBranches: Bool { lines.count > 1 || !orphans.isEmpty }
 
     /// The names of the fields of all commits, in order and without the `TaskAddress.prefix`.
-    package var fields: [String] { Set((lines.flatMap(\.commits) + orphans.values.joined()).map(\.field)).sorted() }
+    var fields: [String] { Set((lines.flatMap(\.commits) + orphans.values.joined()).map(\.field)).sorted() }
 
-    package func line(endingAt id: JournalCommit.ID) -> JournalLine? {
+    func line(endingAt id: JournalCommit.ID) -> JournalLine? {
         for line in lines {
             if line.head == id { return line }
             if let index = line.index(of: id) { return JournalLine(line.commits[...index]) }
@@ -46,7 +46,7 @@ package struct TaskJournal: Equatable, Sendable {
     }
 
     /// Takes constant time for a commit that extends a line. Adding a commit again changes nothing.
-    package mutating func add(_ commit: JournalCommit) {
+    mutating func add(_ commit: JournalCommit) {
         var pending = [commit]
         while let commit = pending.popLast() {
             guard !lines.indices.contains(where: { lines[$0].index(of: commit.id) != nil }), attach(commit) else {

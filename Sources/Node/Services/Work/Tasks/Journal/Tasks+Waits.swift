@@ -142,14 +142,14 @@ extension TaskState {
 
 extension TaskRecord {
     /// Whether its agent has returned it until one of its waits ends, which may have happened since.
-    package var isSuspended: Bool {
+    var isSuspended: Bool {
         guard journal.hasOpenWaits, !isCompleted, let decision, decision.isSuspension else { return false }
         let line = line
         return decision.journal == line.head && !line.openWaitNames.isEmpty
     }
 
     /// Whether it is open and not suspended. After a bug, it waits for an agent with other code.
-    package var awaitsAgent: Bool { !isCompleted && decisionState ?? .open == .open && !isSuspended }
+    var awaitsAgent: Bool { !isCompleted && decisionState ?? .open == .open && !isSuspended }
 
     /// Its first open waits, for people.
     var waitsDescription: String {

@@ -21,10 +21,10 @@ package struct LogLine: JSONRecord {
     /// The workflow name for lines and executions that have none.
     package static let unnamed: Name = "agents"
 
-    package var scrubbedMessage: String { SecretScrubber.clean(message) }
+    var scrubbedMessage: String { SecretScrubber.clean(message) }
 
     /// Returns a predicate that matches the events of one task's lines, without parsing their JSON.
-    package static func matcher(forTask id: Name) -> (RawSpan) -> Bool {
+    static func matcher(forTask id: Name) -> (RawSpan) -> Bool {
         // Quotes in the strings before `data` are escaped, so the first match is that field.
         let (key, start) = (Array(#","data":"#.utf8), Array(#"{"task_id":""#.utf8) + id.canonical + #"","#.utf8)
         return { event in
@@ -35,7 +35,7 @@ package struct LogLine: JSONRecord {
     }
 
     /// Like `matcher(forTask:)`, for the lines of one incarnation.
-    package static func matcher(forIncarnation incarnation: WorkIncarnation) -> (RawSpan) -> Bool {
+    static func matcher(forIncarnation incarnation: WorkIncarnation) -> (RawSpan) -> Bool {
         let lastMember = Array(JSONValue.object([incarnation.eventField]).encoded().dropFirst())
         return { event in event.withUnsafeBytes { $0.firstRange(of: lastMember) != nil } }
     }

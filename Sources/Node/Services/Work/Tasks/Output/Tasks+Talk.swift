@@ -8,9 +8,9 @@ import ServiceKit
 /// for a task.
 extension Tasks {
 
-    package enum Direction: String, Sendable { case output, input }
+    enum Direction: String, Sendable { case output, input }
 
-    package static func topic(of task: Name, _ direction: Direction) -> String {
+    static func topic(of task: Name, _ direction: Direction) -> String {
         "\(TaskEvent.topic).\(task.topicSegment).\(direction.rawValue)"
     }
 

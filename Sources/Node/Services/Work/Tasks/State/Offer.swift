@@ -4,7 +4,7 @@ import JSON
 import ServiceKit
 
 /// The place where the decisions about a task are stored.
-package struct TaskAddress: Equatable, Sendable {
+struct TaskAddress: Equatable, Sendable {
     let kind: DocumentKind
     let key: Name
     /// The prefix of its field names; empty for a posted task, unless it has an `WorkIncarnation`.
@@ -12,7 +12,7 @@ package struct TaskAddress: Equatable, Sendable {
     /// The name of the document.
     let document: String
 
-    package init(_ kind: DocumentKind, _ key: Name, prefix: String) {
+    init(_ kind: DocumentKind, _ key: Name, prefix: String) {
         (self.kind, self.key, self.prefix, document) = (kind, key, prefix, kind.name(key))
     }
 
@@ -28,8 +28,8 @@ package struct TaskAddress: Equatable, Sendable {
 ///
 /// `Tasks` writes its decisions into the execution's document, under `TaskAddress.prefix`, and the execution reads them as
 /// a `TaskRecord`. So both have one coordinator, and no result is copied from one document to another.
-package struct Offer: Equatable, Sendable {
-    package enum Demand: Equatable, Sendable {
+struct Offer: Equatable, Sendable {
+    enum Demand: Equatable, Sendable {
         case wanted
         /// No new attempt begins.
         case paused
@@ -44,45 +44,45 @@ package struct Offer: Equatable, Sendable {
         case withdrawn
     }
 
-    package let address: TaskAddress
+    let address: TaskAddress
     /// The execution under which the task and its log lines are shown.
-    package let execution: Name
+    let execution: Name
     /// The workflow, against which grants are checked, and the step's id.
-    package let workflow: Name, step: String
+    let workflow: Name, step: String
     /// The position in a `for_each`, which orders tasks of the same priority and age.
-    package var index = 0
+    var index = 0
     /// The latest retry of its execution that has continued this step; 0 for none.
-    package var round = 0
-    package var forcedRetry: ForcedRetry?
+    var round = 0
+    var forcedRetry: ForcedRetry?
     /// Whether it runs under the concurrency key of its execution or of an ancestor.
-    package var isKeyed = false
-    package var demand = Demand.wanted
+    var isKeyed = false
+    var demand = Demand.wanted
     /// Set if the task is wanted only for its cleanup.
-    package var cancellation: Cancellation?
+    var cancellation: Cancellation?
     /// When its execution was cancelled or has ended, in milliseconds since the Unix epoch.
-    package var endedMs: UInt64?
+    var endedMs: UInt64?
     /// Why the task must fail without another attempt; for example, its author has lost a grant.
-    package var refusal: String?
+    var refusal: String?
     /// Each of these must allow `write agent` for the worker.
-    package var restrictions: [Grants] = []
+    var restrictions: [Grants] = []
     /// The `not use model` grants that apply if a gateway does the work; nil if the work is no longer wanted.
-    package var modelDenials: [Grant]?
-    package var starters = Starters()
+    var modelDenials: [Grant]?
+    var starters = Starters()
     /// Whether the node sends the work to the agent as a request event, so that no worker is needed.
-    package var isDispatched = false
+    var isDispatched = false
     /// Nil if its document has no messages.
-    package var inbox: MessageInbox?
-    package var acceptsResult = true
+    var inbox: MessageInbox?
+    var acceptsResult = true
     /// Whether a result is recorded even after the task has failed, because its effect has to be undone.
-    package var acceptsLateResult = false
+    var acceptsLateResult = false
     /// The highest token that was issued under this id for work that a merge has made void.
-    package var lastVoidToken: FencingToken?
+    var lastVoidToken: FencingToken?
     /// The attempts at that work, in no fixed order. See `VoidClaim`.
-    package var voidAttempts: [TaskAttempt] = []
+    var voidAttempts: [TaskAttempt] = []
     /// Whether no model call has been counted for the document yet.
-    package var isWithoutUsage = false
+    var isWithoutUsage = false
     /// Whether a posted task has called it. `workflow` is then the id of that task.
-    package var isForPostedTask = false
+    var isForPostedTask = false
 
     /// The workflow under which its costs and log lines are kept.
     var listedWorkflow: Name? { isForPostedTask ? nil : workflow }
@@ -90,7 +90,7 @@ package struct Offer: Equatable, Sendable {
     /// The key of the document that offers the task. Unlike `execution`, it is a call's own id.
     var owner: Name { address.key }
 
-    package init(_ address: TaskAddress, execution: Name, workflow: Name, step: String) {
+    init(_ address: TaskAddress, execution: Name, workflow: Name, step: String) {
         (self.address, self.execution, self.workflow, self.step) = (address, execution, workflow, step)
     }
 }

@@ -2,22 +2,22 @@ import JSON
 import ServiceKit
 
 /// The part of a `FailureReport` that is stored with the decision that it has led to.
-package struct ReportedFailure: Equatable, JSONRecord {
+struct ReportedFailure: Equatable, JSONRecord {
     /// The later elements of a `for_each` store no traceback, so that a list of failures cannot fill its execution.
     private static let maximumTracebacks = 100
 
-    package private(set) var error: WorkFailure?
+    private(set) var error: WorkFailure?
     /// The operations that a retry resets.
-    package private(set) var operations: [Name] = []
+    private(set) var operations: [Name] = []
     /// An operation began while the exception was propagating, and may have undone earlier ones.
-    package private(set) var cleanedUp = false
+    private(set) var cleanedUp = false
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .ifSet("error", \.error, .record), .field("operations", \.operations, .list(of: .anyName)).omitting(json: "[]"),
         .flag("cleaned_up", \.cleanedUp),
     ]
 
-    package init() {}
+    init() {}
 
     /// Nil if the report has only a reason.
     init?(_ report: FailureReport, about task: TaskState) {
@@ -29,7 +29,7 @@ package struct ReportedFailure: Equatable, JSONRecord {
 
 extension TaskClaim {
     /// Why this decision has ended an attempt or the task.
-    package var failure: WorkFailure {
+    var failure: WorkFailure {
         switch state {
         case .expired: WorkFailure(.deadline, reason ?? state.rawValue)
         case .cancelled: WorkFailure(.cancelled, reason ?? state.rawValue)

@@ -5,7 +5,7 @@ import ServiceKit
 import Spending
 
 /// The agents who have started a task. They also pay for its model calls, and for the work that its agent starts for it.
-package struct Starters: Hashable, JSONRecord {
+struct Starters: Hashable, JSONRecord {
     /// The starters of a task whose agent has started other work for it. They cannot cancel that work, so they pay for it
     /// only while the agent has their task, and for `graceMs` afterwards.
     fileprivate struct Delegation: Hashable, JSONRecord {
@@ -44,14 +44,14 @@ package struct Starters: Hashable, JSONRecord {
     fileprivate var delegations: [Delegation] = []
     fileprivate var direct = Payers()
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .field("delegations", \.delegations, .record).omitting(json: "[]"), .required("direct", \.direct, .record),
     ]
 
-    package init() {}
-    package init(_ direct: Payers) { self.direct = direct }
+    init() {}
+    init(_ direct: Payers) { self.direct = direct }
 
-    package static func + (starters: Starters, added: Payers) -> Starters {
+    static func + (starters: Starters, added: Payers) -> Starters {
         var sum = Starters(starters.direct + added)
         for var delegation in starters.delegations {
             delegation.payers = Payers(delegation.payers.names.filter { !added.names.contains($0) })
@@ -61,7 +61,7 @@ package struct Starters: Hashable, JSONRecord {
     }
 
     /// These starters of a task, as those of work that its agent starts now and that may outlive it.
-    package func delegated(by agent: Name, of task: Name, created: HybridTimestamp, atMs nowMs: UInt64) -> Starters {
+    func delegated(by agent: Name, of task: Name, created: HybridTimestamp, atMs nowMs: UInt64) -> Starters {
         let last = Delegation(payers: direct, task: task, createdMs: created.milliseconds, agent: agent, atMs: nowMs)
         var next = Starters()
         next.delegations = delegations + [last]
@@ -71,7 +71,7 @@ package struct Starters: Hashable, JSONRecord {
     /// The starters of new work: those of the task in `for_task`, and then the caller.
     ///
     /// - Parameter inherited: Nil if the caller has not claimed that task.
-    package static func joining(_ inherited: Starters?, of task: Name, _ caller: Payers) throws(NodeError) -> Starters {
+    static func joining(_ inherited: Starters?, of task: Name, _ caller: Payers) throws(NodeError) -> Starters {
         guard let all = inherited.map({ $0 + caller }) else {
             throw NodeError(
                 .forbidden,
@@ -94,12 +94,12 @@ package struct Starters: Hashable, JSONRecord {
 }
 
 extension TaskState {
-    package var starters: Starters { offer?.starters ?? record.starters ?? Starters(Payers([poster])) }
+    var starters: Starters { offer?.starters ?? record.starters ?? Starters(Payers([poster])) }
 }
 
 extension TaskRecord {
     /// Those of the task's starters who pay for work that an agent starts now; nil if it has never claimed the task.
-    package func inherited(
+    func inherited(
         _ starters: Starters, of task: Name, created: HybridTimestamp, by agent: Name?, atMs nowMs: UInt64
     ) -> Starters? {
         guard let attempt = attempts.last(where: { $0.agent == agent }) else { return nil }
@@ -124,7 +124,7 @@ extension Tasks {
 }
 
 extension JSONField {
-    package static func forTask(_ path: Path<Name?>) -> Self {
+    static func forTask(_ path: Path<Name?>) -> Self {
         ifSet("for_task", path, .anyName, "A task that the caller has claimed. Its starters also pay for this work.")
     }
 }

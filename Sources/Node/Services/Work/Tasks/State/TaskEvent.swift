@@ -18,7 +18,7 @@ package struct TaskEvent: Equatable, JSONView {
     var token: FencingToken?
     var untilMs: UInt64?
     package internal(set) var attempt: Int?
-    package internal(set) var reason: String?
+    var reason: String?
     var rating: Int?
     var isFinal = false
 

@@ -5,13 +5,13 @@ import ServiceKit
 import Spending
 
 /// Everything that nodes have written about one task, except its terms (`TaskField`).
-package struct TaskRecord: Equatable, Sendable {
+struct TaskRecord: Equatable, Sendable {
     /// The latest decision of each node, in the order of the nodes.
-    package private(set) var claims: [TaskClaim] = []
-    package private(set) var results: [TaskResult] = []
+    private(set) var claims: [TaskClaim] = []
+    private(set) var results: [TaskResult] = []
     /// The indices of `decision` and `result`. Most questions about them need no copy of either.
     private var decisionIndex: Int?, resultIndex: Int?
-    package internal(set) var journal = TaskJournal()
+    var journal = TaskJournal()
     /// By the keys of their fields.
     private var endedAttempts: [String: TaskAttempt] = [:]
     private var usage: [String: [Usage]] = [:]
@@ -21,7 +21,7 @@ package struct TaskRecord: Equatable, Sendable {
     /// By price, then by age.
     private(set) var bids: [Bid] = []
     private(set) var paid: TaskPayment?
-    package private(set) var trace: TraceContext?
+    private(set) var trace: TraceContext?
     private(set) var allowedAgents: AllowedAgents?
     private(set) var modelDenials: [Grant] = []
     private(set) var starters: Starters?
@@ -39,10 +39,10 @@ package struct TaskRecord: Equatable, Sendable {
     /// The time of the last write, in milliseconds since the Unix epoch.
     private(set) var updatedMs: UInt64 = 0
 
-    package init() {}
+    init() {}
 
     /// Adds a field, or replaces its earlier value. `name` is the field's name without the `TaskAddress.prefix`.
-    package mutating func read(_ field: DocumentMap.Field, named name: String) throws(NodeError) {
+    mutating func read(_ field: DocumentMap.Field, named name: String) throws(NodeError) {
         func value<Value>(_ type: JSONType<Value>) throws(NodeError) -> Value {
             try type.read(stored: field.value, at: "\(field.name) of a task")
         }
@@ -113,36 +113,36 @@ package struct TaskRecord: Equatable, Sendable {
     }
 
     /// The decision that counts.
-    package var decision: TaskClaim? { decisionIndex.map { claims[$0] } }
-    package var decisionState: TaskClaim.State? { decisionIndex.map { claims[$0].state } }
+    var decision: TaskClaim? { decisionIndex.map { claims[$0] } }
+    var decisionState: TaskClaim.State? { decisionIndex.map { claims[$0].state } }
     var decisionDefaults: TaskDefaults? { decisionIndex.map { claims[$0].defaults } }
 
     /// The decision that has ended the cleanup after a cancellation or the deadline, even if it does not count.
-    package var cleanupEnding: TaskClaim? {
+    var cleanupEnding: TaskClaim? {
         claims.filter { $0.cleanup != nil && $0.state != .failed && !$0.isOutdated }.highest
     }
 
     /// The result that counts: the first one. It completes the task, whatever else was decided.
-    package var result: TaskResult? { resultIndex.map { results[$0] } }
-    package var lateResult: TaskResult? { first { $0.isLate }.map { results[$0] } }
+    var result: TaskResult? { resultIndex.map { results[$0] } }
+    var lateResult: TaskResult? { first { $0.isLate }.map { results[$0] } }
 
     /// Whether it has a `result`, is `claimed`, or has a `failure`. At most one of these is true.
-    package var isCompleted: Bool { resultIndex != nil }
-    package var isClaimed: Bool { !isCompleted && decisionState == .claimed }
-    package var hasFailed: Bool {
+    var isCompleted: Bool { resultIndex != nil }
+    var isClaimed: Bool { !isCompleted && decisionState == .claimed }
+    var hasFailed: Bool {
         !isCompleted && (decisionState == .failed || decisionState == .expired || decisionState == .cancelled)
     }
 
     /// The line of the journal that counts. A task that has ended keeps the line that has led to its end. Only a
     /// result keeps a partial one, because the retry of a failure needs a line that it can replay.
-    package var line: JournalLine {
+    var line: JournalLine {
         guard isCompleted || hasFailed else { return journal.leadingLine }
         let whole = (result?.journal ?? failure?.journal).flatMap(journal.line(endingAt:))
         return whole ?? result?.journal.flatMap(journal.partialLine(endingAt:)) ?? journal.leadingLine
     }
 
     /// The results that do not count. Two nodes may also have accepted the same report, which is no conflict.
-    package var losingResults: [TaskResult] {
+    var losingResults: [TaskResult] {
         guard results.count > 1, let result else { return [] }
         return results.filter {
             !$0.isLate && ($0.token != result.token || $0.agent != result.agent || $0.output != result.output)
@@ -158,14 +158,14 @@ package struct TaskRecord: Equatable, Sendable {
     }
 
     /// The claim under which an agent does the task. Its lease may be over, but only the coordinator ends it.
-    package var claimed: TaskClaim? { isClaimed ? decision : nil }
+    var claimed: TaskClaim? { isClaimed ? decision : nil }
 
-    package func isHeld(by agent: Name, _ token: FencingToken) -> Bool {
+    func isHeld(by agent: Name, _ token: FencingToken) -> Bool {
         claimed.map { $0.isGranted && $0.covers(agent, token) } ?? false
     }
 
     /// The decision that has ended the task without a result.
-    package var failure: TaskClaim? { hasFailed ? decision : nil }
+    var failure: TaskClaim? { hasFailed ? decision : nil }
 
     /// Whether a claim did not reach its agent. It stays in its field if another coordinator has reopened the task.
     func wasReturned(_ claim: TaskClaim) -> Bool {
@@ -174,14 +174,14 @@ package struct TaskRecord: Equatable, Sendable {
     }
 
     /// Whether the `TaskDefaults` of an agent have made it strict.
-    package var hasStrictDefaults: Bool { claims.indices.contains { claims[$0].defaults.isStrict } }
+    var hasStrictDefaults: Bool { claims.indices.contains { claims[$0].defaults.isStrict } }
 
     var hasEndedAttempts: Bool { !endedAttempts.isEmpty }
 
-    package var hasUsage: Bool { !usage.isEmpty }
+    var hasUsage: Bool { !usage.isEmpty }
 
     /// All model calls, in a fixed order. A suspended task may have some although it has no `attempts`.
-    package var modelCalls: [Usage] { usage.sorted { $0.key < $1.key }.flatMap(\.value) }
+    var modelCalls: [Usage] { usage.sorted { $0.key < $1.key }.flatMap(\.value) }
 
     /// Whether the claim with this first token has model calls. An attempt also shows those of suspended claims.
     /// The direct calls of steps are left out, because no report repeats them.
@@ -190,7 +190,7 @@ package struct TaskRecord: Equatable, Sendable {
     }
 
     /// The model calls of the finished attempts, and of the children that restarts have deleted.
-    package var finishedUsage: [(agent: Name, usage: Usage, atMs: UInt64)] {
+    var finishedUsage: [(agent: Name, usage: Usage, atMs: UInt64)] {
         let attempts = attempts
         var found: [(agent: Name, usage: Usage, atMs: UInt64)] = []
         // Those of children belong to the first attempt, which in an endless function may never end.
@@ -205,7 +205,7 @@ package struct TaskRecord: Equatable, Sendable {
     }
 
     /// All attempts, in the order in which they began.
-    package var attempts: [TaskAttempt] {
+    var attempts: [TaskAttempt] {
         // Later entries replace earlier ones: a record outranks a losing claim, and a running claim or a result
         // outranks the record of a timeout on the other side of a partition.
         var all: [TaskAttempt] = []
@@ -283,7 +283,7 @@ package struct TaskRecord: Equatable, Sendable {
 
 extension TaskRecord {
     /// Whether an agent has had the task, and may therefore see it without the grant `read task`.
-    package func wasGiven(to agent: Name?) -> Bool {
+    func wasGiven(to agent: Name?) -> Bool {
         guard let agent else { return false }
         return claims.contains { $0.agent == agent || $0.gateway == agent }
             || attempts.contains { $0.agent == agent || $0.gateway == agent }

@@ -72,8 +72,8 @@ extension JSONType<UInt64> {
 ///
 /// An attempt begins with a claim and keeps that claim's token until another node renews it, which takes a higher
 /// token. The agent may report with any token of its attempt.
-package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
-    package enum State: String, CaseIterable, Sendable {
+struct TaskClaim: Equatable, FencedDecision, JSONRecord {
+    enum State: String, CaseIterable, Sendable {
         case claimed
         /// The agent gave up or took too long. After a pause the task is open again.
         case waiting
@@ -92,45 +92,45 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     }
 
     /// Taken from the name of the field.
-    package internal(set) var node = ReplicaID(0)
+    var node = ReplicaID(0)
     /// The agent that does it, or did it last; empty for none.
-    package var agent: Name = ""
-    package var token = FencingToken.lowest
+    var agent: Name = ""
+    var token = FencingToken.lowest
     /// The end of the claim or the pause.
-    package var lease = Lease(untilMs: 0)
-    package internal(set) var state = State.open
+    var lease = Lease(untilMs: 0)
+    var state = State.open
     /// Starts at 1; 0 before the first attempt.
-    package var attempt = 0
+    var attempt = 0
     /// How many agents have disappeared while they held the task. Those attempts do not count.
     var losses = 0
     /// The latest retry that its node knew.
     var retry: TaskRetry?
     /// Whether another node has decided in a later round. It is not stored.
     var isOutdated = false
-    package internal(set) var reason: String?
+    var reason: String?
     /// Whether the agent has returned the task until one of the waits at `journal` ends.
     var isSuspension = false
     /// When this was decided, in milliseconds since the Unix epoch.
-    package internal(set) var atMs: UInt64 = 0
+    var atMs: UInt64 = 0
     /// The first token of the attempt and the time of its start, unless they are `token` and `atMs`.
     private var earlierToken: FencingToken?, earlierMs: UInt64?
     /// The head of the journal with which the agent has suspended or failed the task.
-    package internal(set) var journal: JournalCommit.ID?
+    var journal: JournalCommit.ID?
     /// Whether the agent has sent a heartbeat in this attempt.
     var hasHeartbeats = false
     var waiting = WaitingTime()
     /// Set if this decision has ended the cleanup after a cancellation.
-    package internal(set) var cleanup: Cleanup?
+    var cleanup: Cleanup?
     /// The `WorkSource.author` who has cancelled the task with `force`.
-    package internal(set) var forcedBy: JSONValue?
+    var forcedBy: JSONValue?
     /// Whether the execution has dispatched this attempt under a correlation id that differs from those of void work.
-    package internal(set) var namesBasis = false
+    var namesBasis = false
     /// Whether the agent has reported this failure, as opposed to a timer.
-    package internal(set) var isReported = false
-    package internal(set) var report: ReportedFailure?
+    var isReported = false
+    var report: ReportedFailure?
     /// The kind of a failure that the node has decided. See `failure` and `TaskRecord.finalInterruption`.
     var code = WorkFailure.Code.failed
-    package var seen = SeenTokens()
+    var seen = SeenTokens()
     var connection = GrantConnection()
     /// The process at the other end of `connection`, if it has named itself; or the one that has suspended the task.
     var instance: WorkerInstance?
@@ -142,10 +142,10 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var defaults = TaskDefaults()
     /// Nil unless this claim of a strict task waits for its confirmation.
     var proposal: Proposal?
-    package var revision = 0
+    var revision = 0
     /// Nil for a cancellation, and for a claim that an agent has made or received.
-    package var ending: Ending?
-    package var confirmed: GrantVersion?
+    var ending: Ending?
+    var confirmed: GrantVersion?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
     var writtenMs: UInt64 = 0
     /// The key and the stamp of its field.
@@ -156,28 +156,28 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         set { earlierToken = newValue == token ? nil : newValue }
     }
 
-    package internal(set) var startedMs: UInt64 {
+    var startedMs: UInt64 {
         get { earlierMs ?? atMs }
         set { earlierMs = newValue == atMs ? nil : newValue }
     }
 
     /// Whether an agent knows of this claim, or is about to.
-    package var isGranted: Bool { state == .claimed && proposal != .claim }
+    var isGranted: Bool { state == .claimed && proposal != .claim }
     /// Whether the agent's node, which did not make this claim, may still return it instead of sending it to the agent.
-    package var mayBeUndelivered: Bool { seat.map { $0.node != node } == true && !hasHeartbeats && startedMs == atMs }
+    var mayBeUndelivered: Bool { seat.map { $0.node != node } == true && !hasHeartbeats && startedMs == atMs }
     var namedAgent: Name? { agent.isEmpty ? nil : agent }
-    package var isProposal: Bool { proposal != nil }
-    package var isFinal: Bool { !isOutdated && (state == .cancelled || state == .failed && isReported) }
+    var isProposal: Bool { proposal != nil }
+    var isFinal: Bool { !isOutdated && (state == .cancelled || state == .failed && isReported) }
 
     /// Whether a token was issued to an agent for this attempt.
     func covers(_ agent: Name, _ token: FencingToken) -> Bool {
         self.agent == agent && firstToken <= token && token <= self.token
     }
 
-    package func holds(at nowMs: UInt64) -> Bool { state == .claimed && lease.runs(at: nowMs) }
+    func holds(at nowMs: UInt64) -> Bool { state == .claimed && lease.runs(at: nowMs) }
 
     /// The connection over which the agent was given the task; nil if it has claimed the task by itself.
-    package var seat: ConsumerID? {
+    var seat: ConsumerID? {
         get { connection.consumer }
         set { connection = GrantConnection(newValue) }
     }
@@ -186,7 +186,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         seat.map { Workers.Worker(connection: $0, agent: gateway ?? agent, instance: instance, version: version) }
     }
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .field("agent", \.agent, .anyName), .required("token", \.token, .record),
         .required(
             "until", \.lease, JSONType<UInt64>.moment.converting(read: { Lease(untilMs: $0) }, write: { $0.untilMs })),
@@ -208,7 +208,7 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
         .ifSet("instance", \.instance, WorkerInstance.type), .ifSet("journal", \.journal, .record),
     ]
 
-    package init() {}
+    init() {}
 
     init(
         node: ReplicaID, agent: Name, token: FencingToken, lease: Lease, state: State, attempt: Int,
@@ -221,28 +221,28 @@ package struct TaskClaim: Equatable, FencedDecision, JSONRecord {
 
 /// A result that one node accepted for a task. It has a field of its own: no later claim, decided on the other side of
 /// a partition, can overwrite it.
-package struct TaskResult: Equatable, JSONRecord {
+struct TaskResult: Equatable, JSONRecord {
     /// Taken from the name of the field. `writer` is its key.
     var node = ReplicaID(0), writer = ""
-    package internal(set) var agent: Name = ""
+    var agent: Name = ""
     /// The first token of the attempt.
-    package internal(set) var token = FencingToken.lowest
+    var token = FencingToken.lowest
     var attempt = 1
-    package internal(set) var startedMs: UInt64 = 0
-    package internal(set) var atMs: UInt64 = 0
-    package internal(set) var output = TaskOutput()
+    var startedMs: UInt64 = 0
+    var atMs: UInt64 = 0
+    var output = TaskOutput()
     /// The head of the line that has led to this result.
-    package internal(set) var journal: JournalCommit.ID?
+    var journal: JournalCommit.ID?
     /// It does not complete the task: it came after a failure (`Offer.acceptsLateResult`), or for a `VoidClaim`.
-    package internal(set) var isLate = false
+    var isLate = false
     /// Another node accepted an earlier result, and this one was revoked.
     var isSuperseded = false
     /// See `TaskClaim.gateway`.
     var gateway: Name?
     /// When this was written, in milliseconds since the Unix epoch; 0 if it was not yet.
-    package internal(set) var writtenMs: UInt64 = 0
+    var writtenMs: UInt64 = 0
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("agent", \.agent, .anyName), .required("token", \.token, .record),
         .field("attempt", \.attempt, .integer).omitting(json: "1"), .field("result", \.output.value, .json),
         .field("parts", \.output.parts, TaskPart.list).omitting(json: "[]"),
@@ -252,7 +252,7 @@ package struct TaskResult: Equatable, JSONRecord {
         .flag("superseded", \.isSuperseded), .ifSet("gateway", \.gateway, .anyName),
     ]
 
-    package init() {}
+    init() {}
 
     init(of attempt: TaskAttempt, _ output: TaskOutput, at atMs: UInt64) {
         (agent, token, self.attempt, startedMs) = (attempt.agent, attempt.token, attempt.number, attempt.startedMs)
@@ -261,23 +261,23 @@ package struct TaskResult: Equatable, JSONRecord {
 }
 
 /// The time during which one agent held a task.
-package struct TaskAttempt: Equatable, JSONRecord {
+struct TaskAttempt: Equatable, JSONRecord {
     /// Starts at 1. An attempt whose agent was lost has the same number as the next one.
-    package internal(set) var number = 1
-    package internal(set) var agent: Name = ""
+    var number = 1
+    var agent: Name = ""
     /// The first and the last token that the agent was given.
     var token = FencingToken.lowest, lastToken = FencingToken.lowest
-    package internal(set) var startedMs: UInt64 = 0
+    var startedMs: UInt64 = 0
     /// Nil while it runs.
-    package internal(set) var endedMs: UInt64?
-    package internal(set) var error: String?
-    package internal(set) var usage: [Usage] = []
+    var endedMs: UInt64?
+    var error: String?
+    var usage: [Usage] = []
     /// See `TaskClaim.gateway`.
     var gateway: Name?
     /// See `TaskClaim.namesBasis`.
-    package internal(set) var namesBasis = false
+    var namesBasis = false
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .field("number", \.number, .integer), .required("agent", \.agent, .anyName),
         .required("token", \.token, .record),
         .required("last", \.lastToken, .record), .field("started", \.startedMs, .moment),
@@ -285,7 +285,7 @@ package struct TaskAttempt: Equatable, JSONRecord {
         .flag("names_basis", \.namesBasis), .ifSet("gateway", \.gateway, .anyName),
     ]
 
-    package init() {}
+    init() {}
 
     init(_ claim: TaskClaim) {
         (number, agent, gateway, startedMs) = (claim.attempt, claim.agent, claim.gateway, claim.startedMs)
@@ -293,7 +293,7 @@ package struct TaskAttempt: Equatable, JSONRecord {
     }
 
     /// Whether an agent or its gateway may report with a token for this attempt.
-    package func covers(_ agent: Name, _ token: FencingToken) -> Bool {
+    func covers(_ agent: Name, _ token: FencingToken) -> Bool {
         (self.agent == agent || gateway == agent) && self.token <= token && token <= lastToken
     }
 
@@ -301,18 +301,18 @@ package struct TaskAttempt: Equatable, JSONRecord {
 }
 
 /// The price that an agent asks for a task.
-package struct Bid: Equatable, JSONRecord {
+struct Bid: Equatable, JSONRecord {
     /// Taken from the name of the field.
-    package internal(set) var agent: Name = ""
-    package internal(set) var price = 0
+    var agent: Name = ""
+    var price = 0
     var note: String?, atMs: UInt64 = 0
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .required("price", \.price, .integer(TaskTerms.rewards)), .field("note", \.note, .optional(.text)),
         .field("at", \.atMs, .moment),
     ]
 
-    package init() {}
+    init() {}
 
     init(price: Int, note: String?, atMs: UInt64) { (self.price, self.note, self.atMs) = (price, note, atMs) }
 }

@@ -6,13 +6,13 @@ import ServiceKit
 /// A task: its terms, the decisions about it, and for a step the conditions of its `WorkSource`.
 ///
 /// A request copies it dozens of times, so its large parts are boxed. Changing `record` copies that part.
-package struct TaskState: Equatable, Sendable {
+struct TaskState: Equatable, Sendable {
     static let maximumBids = 1_000
 
-    package enum Status: String, CaseIterable, Sendable {
+    enum Status: String, CaseIterable, Sendable {
         case open, claimed, waiting, completed, failed, expired, cancelled
 
-        package var isFinal: Bool { self != .open && self != .claimed && self != .waiting }
+        var isFinal: Bool { self != .open && self != .claimed && self != .waiting }
     }
 
     /// The parts that no decision changes.
@@ -35,7 +35,7 @@ package struct TaskState: Equatable, Sendable {
     /// Whether its cleanup depends on a call that waits for an agent. It is set only when a timer has fired.
     var awaitsAbsentCallee = false
 
-    package init(
+    init(
         _ terms: TaskTerms, created: HybridTimestamp, atMs: UInt64? = nil, _ record: TaskRecord = TaskRecord(),
         offer: Offer? = nil, incarnation: WorkIncarnation? = nil
     ) {
@@ -78,7 +78,7 @@ package struct TaskState: Equatable, Sendable {
         }
     }
 
-    package static func == (a: Self, b: Self) -> Bool {
+    static func == (a: Self, b: Self) -> Bool {
         a.origin.value == b.origin.value && a.record == b.record && a.hasOutcome == b.hasOutcome
             && a.awaitsAbsentCallee == b.awaitsAbsentCallee
     }
@@ -105,19 +105,19 @@ package struct TaskState: Equatable, Sendable {
     var terms: TaskTerms { origin.value.terms }
     var defaults: TaskDefaults { origin.value.defaults }
     /// When its document was created, and in whose log.
-    package var created: HybridTimestamp { origin.value.created }
+    var created: HybridTimestamp { origin.value.created }
     /// When it was posted or offered, in milliseconds since the Unix epoch.
     var createdMs: UInt64 { origin.value.createdMs }
     /// Nil for a posted task.
-    package var offer: Offer? { origin.value.offer }
-    package var incarnation: WorkIncarnation? { origin.value.incarnation }
-    package internal(set) var record: TaskRecord {
+    var offer: Offer? { origin.value.offer }
+    var incarnation: WorkIncarnation? { origin.value.incarnation }
+    var record: TaskRecord {
         get { boxedRecord.value }
         set { boxedRecord = Box(newValue) }
     }
 
-    package var id: Name { terms.id }
-    package var poster: Name { terms.createdBy }
+    var id: Name { terms.id }
+    var poster: Name { terms.createdBy }
     var address: TaskAddress { origin.value.address }
     /// The name against which grants are checked.
     var subject: Name { offer?.workflow ?? id }
@@ -169,7 +169,7 @@ package struct TaskState: Equatable, Sendable {
 
     var attempts: Int { highest?.attempt ?? 0 }
     /// The agent that held it last.
-    package var last: Name? { highest?.namedAgent }
+    var last: Name? { highest?.namedAgent }
     /// The claim did not reach its agent.
     var isReturned: Bool { !record.returned.isEmpty && claimed.map { record.wasReturned($0) } == true }
     /// Whether deleted or void work has had its id.
@@ -184,7 +184,7 @@ package struct TaskState: Equatable, Sendable {
     /// Whether the next agent may claim it now.
     var isAvailable: Bool { status == .open && !awaitsRetry && demand == .wanted && bidsUntilMs == nil && !isSuspended }
 
-    package var status: Status {
+    var status: Status {
         guard !record.isCompleted else { return .completed }
         if record.hasFailed, awaitsRetry { return .open }
         switch record.decisionState {

@@ -7,8 +7,8 @@ import JSON
 /// Three durations limit an attempt. `timeoutMs` is its total length. Its *lease* is the time for which the agent may
 /// be silent: at first `leaseMs`, and `heartbeatMs` once the agent has sent a heartbeat. Without either, the lease
 /// lasts until the timeout.
-package struct AttemptSettings: Equatable, JSONRecord {
-    package static let longestMs = TaskDefaults.longestTimeoutMs
+struct AttemptSettings: Equatable, JSONRecord {
+    static let longestMs = TaskDefaults.longestTimeoutMs
     static let leases = TaskDefaults.leases
     private static let defaultLeaseMs: UInt64 = 300_000
     /// The default lease after a heartbeat. It outlasts the takeover from a dead coordinator, and still replaces a dead
@@ -19,15 +19,15 @@ package struct AttemptSettings: Equatable, JSONRecord {
     /// times out, and a reserve for a busy machine.
     static let exclusiveHeartbeatMs: UInt64 = 30_000
 
-    package var timeoutMs: UInt64?
+    var timeoutMs: UInt64?
     /// Whether an agent's `TaskDefaults` may replace `timeoutMs`. It is not stored.
-    package var hasDefaultTimeout = false
+    var hasDefaultTimeout = false
     var leaseMs: UInt64?
     private(set) var heartbeatMs: UInt64?
-    package private(set) var isStrict = false
-    package var priority = 0
+    private(set) var isStrict = false
+    var priority = 0
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .ifSet(
             "timeout_ms", \.timeoutMs, .integer(1...longestMs),
             "The time limit of one attempt, not counting the time in which it waits."),
@@ -43,7 +43,7 @@ package struct AttemptSettings: Equatable, JSONRecord {
         .field("priority", \.priority, .integer(-100...100), "Waiting agents get the tasks with higher values first."),
     ]
 
-    package init() {}
+    init() {}
 
     /// The length of a lease, before the timeout limits it.
     func leaseMs(hasHeartbeats: Bool, isExclusive: Bool = false) -> UInt64 {
@@ -66,14 +66,14 @@ package struct AttemptSettings: Equatable, JSONRecord {
 }
 
 /// The work to be done, and the rules for it. The terms of a posted task never change.
-package struct TaskTerms: Equatable, JSONRecord {
+struct TaskTerms: Equatable, JSONRecord {
     /// Empty in a request that leaves it to the node, like `createdBy`.
     var id: Name = ""
     var createdBy: Name = ""
     /// Only these agents may claim it; empty for any.
-    package var reservedFor: [Name] = []
+    var reservedFor: [Name] = []
     var description = ""
-    package var skills: [Name] = []
+    var skills: [Name] = []
     private(set) var deadlineMs: UInt64?
     var settings = AttemptSettings()
     private(set) var retryMs: UInt64 = 1_000
@@ -95,7 +95,7 @@ package struct TaskTerms: Equatable, JSONRecord {
     var strict: Bool { settings.isStrict }
 
     /// The rule that picks one of the waiting agents.
-    package enum Choice: String, CaseIterable, Sendable {
+    enum Choice: String, CaseIterable, Sendable {
         /// The best reputation; ties go to the lowest load, then the lowest price.
         case best
         /// A random choice, weighted by recent success at such tasks (`Tasks.strength`).
@@ -116,7 +116,7 @@ package struct TaskTerms: Equatable, JSONRecord {
         .first($0)
     }
 
-    package static let fields: [JSONField<Self>] = [
+    static let fields: [JSONField<Self>] = [
         .field("id", \.id, .name(bytes: 1...Name.maximumBytes, pattern: "^[^:]+$"), "A new UUID by default.").inputOnly
             .alias("_id"),
         .computed("id", \.id, .anyName),
@@ -147,17 +147,17 @@ package struct TaskTerms: Equatable, JSONRecord {
         .concurrencyKey(\.concurrencyKey), .inline(\.input), .traceparent(\.trace),
     ]
 
-    package init() {}
+    init() {}
 
     /// The terms of a step.
-    package init(
+    init(
         id: Name, createdBy: Name, description: String, _ settings: AttemptSettings, attempts: Int, pausesMs: [UInt64]
     ) {
         (self.id, self.createdBy, self.description, self.settings) = (id, createdBy, description, settings)
         (maxAttempts, self.pausesMs, retryMs) = (attempts, pausesMs, min(pausesMs.first ?? 0, Self.longestPauseMs))
     }
 
-    package mutating func validate() throws(NodeError) {
+    mutating func validate() throws(NodeError) {
         guard !id.isStep else {
             throw .invalid(
                 field: "id", "ids with a colon are reserved for the steps of executions; choose an id without a colon")
@@ -186,7 +186,7 @@ package struct TaskTerms: Equatable, JSONRecord {
         return min(retryMs << min(max(attempt, 1) - 1, 22), Self.longestPauseMs)
     }
 
-    package static func == (a: Self, b: Self) -> Bool { a.json.means(b.json) }
+    static func == (a: Self, b: Self) -> Bool { a.json.means(b.json) }
 }
 
 /// A request to post a task. It may be a task that the client has read, with the fields that the node has added.

@@ -4,7 +4,7 @@ import ServiceKit
 import Spending
 
 /// A task as clients see it.
-package struct TaskView: JSONView {
+struct TaskView: JSONView {
     private let state: TaskState
     /// The terms, with the agent that does the task as `assigned_to`.
     private var terms: TaskTerms
@@ -49,8 +49,8 @@ package struct TaskView: JSONView {
         ]
     }
 
-    package static let schemaName: String? = "Task"
-    package static let fields: [JSONField<Self>] = [
+    static let schemaName: String? = "Task"
+    static let fields: [JSONField<Self>] = [
         .inline(computed: \.terms), .computed("status", \.status, .choice),
         .computed("created_at", \.state.createdMs, .time), .incarnation { $0.state.incarnation },
         .computed("execution_id", \.state.offer?.execution, .optional(.anyName), "For a step.").omittingNull,

@@ -2,8 +2,8 @@ import JSON
 import ServiceKit
 
 /// Why an operation or a task has failed, in a form that programs can read.
-package struct WorkFailure: Equatable, JSONRecord {
-    package enum Code: String, CaseIterable, Sendable {
+struct WorkFailure: Equatable, JSONRecord {
+    enum Code: String, CaseIterable, Sendable {
         /// The work itself has reported an error.
         case failed
         case timeout, cancelled, deadline
@@ -17,22 +17,22 @@ package struct WorkFailure: Equatable, JSONRecord {
         case bug
 
         /// The code for work that the node has refused with an error.
-        package init(_ error: NodeError) {
+        init(_ error: NodeError) {
             self = error.code == .tooLarge || error.code == .limitReached ? .limit : .failed
         }
     }
 
     private static let maximumDetailBytes = 16 << 10
 
-    package var code = Code.failed
-    package var message = ""
-    package var type: String?
-    package var details: JSONValue?
-    package var step: Name?
-    package var traceback: String?
+    var code = Code.failed
+    var message = ""
+    var type: String?
+    var details: JSONValue?
+    var step: Name?
+    var traceback: String?
 
-    package static let schemaName: String? = "Failure"
-    package static let fields: [JSONField<Self>] = [
+    static let schemaName: String? = "Failure"
+    static let fields: [JSONField<Self>] = [
         .field("code", \.code, .choice), .required("message", \.message, .text(bytes: 0...8_192)),
         .ifSet("type", \.type, .shortText, "The class of the exception."),
         .ifSet("fields", \.details, .object, "The fields of the exception."),
@@ -40,19 +40,19 @@ package struct WorkFailure: Equatable, JSONRecord {
         .ifSet("traceback", \.traceback, .text(bytes: 0...16_384)),
     ]
 
-    package init() {}
+    init() {}
 
     /// Shortens a message that could not be read back.
-    package init(_ code: Code, _ message: String, step: Name? = nil) {
+    init(_ code: Code, _ message: String, step: Name? = nil) {
         (self.code, self.step) = (code, step)
         self.message = String(decoding: message.utf8.prefix(8_000), as: UTF8.self)
     }
 
-    package init(_ error: NodeError) { self.init(Code(error), SecretScrubber.clean(error.message)) }
+    init(_ error: NodeError) { self.init(Code(error), SecretScrubber.clean(error.message)) }
 
     /// Without secrets, and within the limits of `fields`, which the replacement of a short secret could exceed.
     /// Oversized `details` are dropped, because a report of a failure must not be refused for them.
-    package var scrubbed: WorkFailure {
+    var scrubbed: WorkFailure {
         var clean = WorkFailure(code, SecretScrubber.clean(message), step: step)
         clean.type = type
         if let details, details.encoded().count <= Self.maximumDetailBytes {

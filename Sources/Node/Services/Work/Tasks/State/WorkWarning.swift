@@ -7,8 +7,8 @@ import ServiceKit
 /// missed a message.
 ///
 /// Warnings are derived from attempts and journals when they are read, so all nodes agree on them after a merge.
-package struct WorkWarning: JSONView {
-    package enum Code: String, CaseIterable, Sendable {
+struct WorkWarning: JSONView {
+    enum Code: String, CaseIterable, Sendable {
         case repeatedStep = "repeated_step"
         case repeatedAttempt = "repeated_attempt"
         case abandonedStep = "abandoned_step"
@@ -22,12 +22,12 @@ package struct WorkWarning: JSONView {
     let step: Name?
     private var messageIDs: [Name] = []
 
-    package init(_ code: Code, _ message: String, task: Name? = nil, step: Name? = nil, execution: Name? = nil) {
+    init(_ code: Code, _ message: String, task: Name? = nil, step: Name? = nil, execution: Name? = nil) {
         (self.code, self.message, self.task, self.step, self.execution) = (code, message, task, step, execution)
     }
 
     /// The warning about work that has ended without receiving these messages; nil if there are none.
-    package static func unread(_ messages: [WorkMessage], task: Name?) -> WorkWarning? {
+    static func unread(_ messages: [WorkMessage], task: Name?) -> WorkWarning? {
         guard !messages.isEmpty else { return nil }
         let topics = Set(messages.compactMap(\.topic)).sorted().prefix(5).map { $0.shown }
         var text = "The \(task == nil ? "execution" : "task") has ended with \(messages.count) unread message"
@@ -38,8 +38,8 @@ package struct WorkWarning: JSONView {
         return warning
     }
 
-    package static let schemaName: String? = "WorkWarning"
-    package static let fields: [JSONField<Self>] = [
+    static let schemaName: String? = "WorkWarning"
+    static let fields: [JSONField<Self>] = [
         .computed("code", \.code, .choice), .computed("message", \.message, .text),
         .computed("task_id", \.task, .optional(.anyName)).omittingNull,
         .computed("step", \.step, .optional(.anyName), "The operation in that task's journal.").omittingNull,
@@ -62,13 +62,13 @@ extension TaskState {
 
 extension TaskRecord {
     /// False for most tasks, and fast.
-    package var mayHaveWarnings: Bool {
+    var mayHaveWarnings: Bool {
         guard !hasEndedAttempts, claims.count <= 1, results.count <= 1, !journal.hasBranches else { return true }
         return journal.lines.contains { !$0.history.interruptions.isEmpty || !$0.history.abandonedSteps.isEmpty }
     }
 
     /// Those about the whole task come first. `limit` applies to those about steps, of which each has at most one.
-    package func warnings(of task: Name, limit: Int = WorkTotals.maximumWarnings) -> [WorkWarning] {
+    func warnings(of task: Name, limit: Int = WorkTotals.maximumWarnings) -> [WorkWarning] {
         guard mayHaveWarnings else { return [] }
         let (line, attempts) = (line, attempts)
         var found: [WorkWarning] = []
