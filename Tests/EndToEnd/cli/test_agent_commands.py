@@ -55,7 +55,11 @@ def test_approvals_lists_and_answers_questions(one, terminal):
     call(one, "POST", "/api/executions?wait_ms=50", {"id": "e", "steps": [{"id": "ok", "approve": {"question": "Ship?"}}]})
     assert [[*row[:3], row[-1]] for row in terminal.rows("approvals")[1:-1]] == [
         ["approval", "e", "ok", "Ship?"], ["question", "t", "ask#1", "Size?"], ["question", "t", "ask#2", "Colour?"]]
-    assert terminal.rows("approval answer t red --step ask#2") == [["answered", "ask#2"]]
+    ship, size, colour = (row[-2] for row in terminal.rows("approvals")[1:-1])
+    for command in "approval answer t red --step ask#2", "execution approve e ok":
+        assert "no longer asks" in terminal.error(f"{command} --digest {size}")
+    assert terminal.rows(f"execution approve e ok --digest {ship}")
+    assert terminal.rows(f"approval answer t red --step ask#2 --digest {colour}") == [["answered", "ask#2"]]
     assert terminal.rows("approval answer t large") == [["answered", "ask#1"]]
     assert "no pending question" in terminal.error("approval answer t again")
     assert [entry["value"]["text"] for entry in holder.collect()] == ["large", "red"]

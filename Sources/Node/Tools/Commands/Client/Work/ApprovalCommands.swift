@@ -19,25 +19,34 @@ struct ApprovalListCommand: AsyncCommand {
         let (groups, hasMore) = try await options.client.items(path, limit: limit)
         guard !options.json else { return printOutput(groups.map(line).joined()) }
         guard !groups.isEmpty else { return printOutput("no approvals or questions\n") }
-        var table = Table(["KIND", "ID", "STEP", "FOR", "ASKED", "QUESTION"])
+        var table = Table(["KIND", "ID", "STEP", "FOR", "ASKED", "DIGEST", "QUESTION"])
         for group in groups {
             for item in group["approvals"]?.elements ?? [] {
-                // The id and the step are not shortened, because an answer needs them.
+                // The id, the step and the digest are not shortened, because an answer needs them.
                 let (id, step) = (item["task_id"] ?? group["execution_id"], item["step"])
                 table.add([
                     cell(item["kind"]), id?.plain ?? "", step?.plain ?? "", cell(item["by"]), cell(item["asked_at"]),
-                    cell(item["question"]),
+                    item["question_digest"]?.string ?? "", cell(item["question"]),
                 ])
             }
         }
-        let hint = "use `hypha approval answer ID TEXT --step STEP` or `hypha execution approve ID STEP`"
+        let hint =
+            "use `hypha approval answer ID TEXT --step STEP` or `hypha execution approve ID STEP`, with --digest DIGEST"
         printOutput(table.text + hint + (hasMore ? "; use --limit COUNT to see more\n" : "\n"))
     }
+}
+
+/// Binds an answer to the question that `hypha approval list` has shown.
+func questionDigestFlag<Settings>(_ path: WritableKeyPath<Settings, String?>) -> Flag<Settings> {
+    .value(
+        "digest", "DIGEST", path, "Refuse unless the question is still the one that hypha approval list has shown",
+        default: "any", variable: false, Read.text)
 }
 
 struct ApprovalAnswerCommand: AsyncCommand {
     var options = ClientOptions()
     var task = "", answer = ""
+    var digest: String?
     var step: String?
 
     static let page = HelpPage(
@@ -48,7 +57,10 @@ struct ApprovalAnswerCommand: AsyncCommand {
         [Operand("TASK", \.task, "The task that asks"), Operand("TEXT", \.answer, "The answer")]
     }
     static var flags: [Flag<Self>] {
-        [.value("step", "NAME", \.step, "The question to answer", default: "the oldest", variable: false, Read.text)]
+        [
+            .value("step", "NAME", \.step, "The question to answer", default: "the oldest", variable: false, Read.text),
+            questionDigestFlag(\.digest),
+        ]
             + ClientOptions.flags(\.options)
     }
 
@@ -61,7 +73,8 @@ struct ApprovalAnswerCommand: AsyncCommand {
             throw Problem("task \(task) has no pending question; see `hypha approval list`")
         }
         let body = JSONValue.members([
-            "step": .string(name), "text": .string(answer), "question_digest": asking["question_digest"],
+            "step": .string(name), "text": .string(answer),
+            "question_digest": digest.map { .string($0) } ?? asking["question_digest"],
         ])
         let answered = try await client.request(.post, "\(path)/input", body: body)
         printOutput(options.json ? line(answered) : "answered \(printable(name))\n")

@@ -6,7 +6,7 @@ import JSON
 struct StepAnswer {
     var options = ClientOptions()
     var execution = "", step = ""
-    var agent: String?
+    var agent: String?, digest: String?
 
     static func operands<Settings>(_ path: WritableKeyPath<Settings, StepAnswer>) -> [Operand<Settings>] {
         [
@@ -16,13 +16,16 @@ struct StepAnswer {
     }
 
     static func flags<Settings>(_ path: WritableKeyPath<Settings, StepAnswer>) -> [Flag<Settings>] {
-        [actingAgentFlag(path.appending(path: \.agent))] + ClientOptions.flags(path.appending(path: \.options))
+        [actingAgentFlag(path.appending(path: \.agent)), questionDigestFlag(path.appending(path: \.digest))]
+            + ClientOptions.flags(path.appending(path: \.options))
     }
 
     /// Sends the answer, and shows the execution.
     func send(approves: Bool) async throws {
         let (client, path) = (options.client, "/api/executions/\(execution)" as Client.Path)
-        let body: JSONValue = ["approved": .bool(approves), "agent_id": .optional(agent)]
+        let body: JSONValue = [
+            "approved": .bool(approves), "agent_id": .optional(agent), "question_digest": .optional(digest),
+        ]
         try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
         await ExecutionText.show(try await client.request(.get, path), options)
     }
