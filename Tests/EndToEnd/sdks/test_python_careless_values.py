@@ -6,8 +6,10 @@ import contextvars
 import dataclasses
 import decimal
 import functools
+import hashlib
 import io
 import itertools
+import random
 import sqlite3
 import time
 from datetime import datetime, timedelta
@@ -191,6 +193,24 @@ async def a_buffer():
     await do("pay", buffer.getvalue())
 
 
+async def a_random_generator():
+    generator = random.Random(1)
+    await step(generator.random)
+    await do("pay", generator.random())
+
+
+async def a_hash():
+    checksum = hashlib.sha256()
+    await step(checksum.update, b"row")
+    await do("pay", checksum.hexdigest())
+
+
+async def a_queue():
+    prices = asyncio.Queue()
+    await step(prices.put, 5)
+    await do("pay", prices.qsize())
+
+
 async def a_login():
     def login(client):
         client.headers["Authorization"] = "token"
@@ -212,7 +232,8 @@ def a_transaction(commits=False):
         step(insert, connection, 5, name="pay").result()
 
 
-@pytest.mark.parametrize("function", [a_total, a_checkout, a_branch, a_list, a_buffer, a_login, a_transaction])
+@pytest.mark.parametrize("function", [a_total, a_checkout, a_branch, a_list, a_buffer, a_random_generator, a_hash, a_queue, a_login,
+                                      a_transaction])
 def test_a_change_that_a_replay_would_lose_stops_every_run(function):
     execution = Execution()
     for _ in range(2):
@@ -491,3 +512,26 @@ def test_an_attribute_that_was_not_recorded_is_explained(name):
             return getattr(error, name)
 
     assert f"charge#1 has no attribute `{name}`: it is rebuilt" in Execution().bug(function)
+
+
+def test_a_failure_keeps_the_attributes_of_a_class_that_its_step_has_defined():
+    classes = []
+
+    def refuse():
+        class Refusal(Exception):
+            status_code = 400
+
+        classes.append(Refusal)
+        raise Refusal
+
+    async def function():
+        try:
+            await step(refuse, compare=False)
+        except StepFailed as error:
+            return error.status_code
+
+    execution = Execution()
+    assert execution.value(function) == 400
+    # Another process, or this one after a garbage collection, does not find the class.
+    classes[0].__qualname__ = "Gone"
+    assert execution.value(function) == 400

@@ -388,10 +388,11 @@ def test_a_replay_restores_the_changes_of_tools_to_their_context(execution):
     assert execution.value(function) == first and first[0].number == 3 and len(first[1]) == 5 and not LEDGER
 
 
-def test_a_change_that_cannot_be_restored_stops_the_replay(execution):
+@pytest.mark.parametrize("change", [lambda it: it.update(user=object()), lambda it: it["user"].random()])
+def test_a_change_that_cannot_be_restored_stops_the_replay(execution, change):
     async def function():
-        context = {}
-        await tool(AgentRun.begin("a"), "t", lambda: context.update(user=object()), context=context)
+        context = {"user": random.Random(1)}
+        await tool(AgentRun.begin("a"), "t", lambda: change(context), context=context)
 
     execution.value(function)
     assert "`dict.user`, which a replay cannot restore" in execution.bug(function)

@@ -152,7 +152,7 @@ def test_waiting_does_not_count_toward_the_timeout(hypha_node):
     assert hypha_node.client.execute(patient, None) == 1
 
 
-def test_an_ordinary_agent_never_receives_the_answer_to_another_question(hypha_node):
+def test_an_ordinary_agent_never_receives_the_answer_to_another_question(hypha_node, caplog):
     @agent
     def clerk(_, task: Task) -> list[str]:
         if task.last_checkpoint is None:
@@ -169,6 +169,7 @@ def test_an_ordinary_agent_never_receives_the_answer_to_another_question(hypha_n
         assert client.wait_for_task(id, timeout=30).question == question
         client.answer(id, answer)
     assert client.wait_for_task(id, timeout=30).result == ["a", "b", "d"]
+    assert caplog.text.count("asks again") == 1
 
 
 def test_a_posted_task_receives_messages_across_restarts(hypha_node):

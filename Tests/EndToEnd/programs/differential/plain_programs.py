@@ -298,6 +298,29 @@ async def a_nested_step_is_cancelled_inside_a_context_manager(world):
         await world.step(migrate)
 
 
+async def failing_task_group(world):
+    async def fail(error):
+        raise error
+
+    async def fetch_all():
+        world.effect("fetched")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail(FileNotFoundError(2, "No such file", "a.txt")))
+            group.create_task(fail(ExceptionGroup("inner", [KeyError("b")])))
+
+    await world.step(fetch_all)
+
+
+@program
+async def a_handler_takes_apart_the_exception_group_of_a_step(world):
+    try:
+        await failing_task_group(world)
+    except* OSError as group:
+        await world.step(service(world, "create"), [it.filename for it in group.exceptions])
+    except* KeyError as group:
+        await world.step(service(world, "report"), group.message, group.exceptions[0].exceptions[0].args)
+
+
 @program
 async def a_handler_catches_the_cancellation(world):
     try:

@@ -13,11 +13,11 @@ import gc
 import inspect
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import GetSetDescriptorType, MemberDescriptorType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 from .._storable import class_name, find_class
 from .._values import dump, present, truncate
@@ -53,9 +53,14 @@ def origin_of(error: BaseException) -> Origin | None:
     return vars(error).get("_hypha_origin")
 
 
+def _is_group(kind: type) -> bool:
+    """Python 3.10 has groups only from a library."""
+    return any(base.__name__ == "BaseExceptionGroup" for base in kind.__mro__)
+
+
 def members(error: BaseException) -> list[BaseException]:
-    """The exceptions in a group, or the exception itself. Python 3.10 has groups only from a library."""
-    if not any(base.__name__ == "BaseExceptionGroup" for base in type(error).__mro__):
+    """The exceptions in a group, or the exception itself."""
+    if not _is_group(type(error)):
         return [error]
     return [member for it in getattr(error, "exceptions", ()) for member in members(it)]
 
@@ -147,9 +152,14 @@ def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     """The public attributes that have a small JSON form, and the metadata that restores their types."""
     message = _text(error)
     given = libraries.computed_attributes(error, message)
-    given |= {name: it for name, it in vars(error).items() if not name.startswith("_")}
+    # A class that a function has defined may be gone when the failure is rebuilt.
+    local_classes = [it for it in reversed(type(error).__mro__) if "<locals>" in it.__qualname__]
+    for holder in (*local_classes, error):
+        given |= {name: it for name, it in vars(holder).items() if not name.startswith("_")}
     if not all(type(it) is str and it == message for it in error.args):
         given["args"] = list(error.args)
+    if _is_group(type(error)):
+        given |= {"message": error.args[0], "exceptions": list(map(_member, getattr(error, "exceptions", ())))}
     fields, shapes = dict[str, Any](), dict[str, Any]()
     for name, value in given.items():
         with contextlib.suppress(Exception):
@@ -158,6 +168,13 @@ def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
                 fields[name] = plain
                 shapes |= {name: shape} if shape else {}
     return fields, shapes
+
+
+def _member(error: Exception) -> dict[str, Any]:
+    """The record of an exception in a group."""
+    described = describe(error, "failed")
+    del described["traceback"]
+    return {"error": described, "metadata": blueprint(error)}
 
 
 def _last_lines(text: str) -> str:
@@ -197,7 +214,21 @@ class _RecordedTraceback(Exception):
 
 
 def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> StepFailed:
-    failure = _instantiate(metadata.get("classes", ()), error.get("fields", {}))
+    origin = Origin(error, [step, *metadata.get("causes", ())], metadata.get("cleaned_up", False))
+    return _rebuild(step, error, metadata, origin)
+
+
+def _rebuild(step: str, error: dict[str, Any], metadata: dict[str, Any], origin: Origin) -> StepFailed:
+    """The members of a group have its origin, because `except*` raises them in another group."""
+
+    def allocate(kind: Any) -> StepFailed:
+        fields = error.get("fields", {})
+        if not _is_group(kind):
+            return cast(StepFailed, libraries.allocate(kind, fields))
+        exceptions = [_rebuild(step, it["error"], it["metadata"], origin) for it in fields["exceptions"]]
+        return cast(StepFailed, libraries.allocate(kind, fields, fields["message"], exceptions))
+
+    failure = _instantiate(metadata.get("classes", ()), allocate)
     vars(failure).update(vars(OperationFailed(step, error)))
     for hidden in metadata.get("hidden", ()) - vars(failure).keys():
         if not hidden.startswith("_"):
@@ -211,7 +242,7 @@ def step_failure(step: str, error: dict[str, Any], metadata: dict[str, Any]) -> 
                 shape = metadata.get("shapes", {}).get(field, {})
                 _set_attribute(failure, field, libraries.decode_attribute(plain, shape))
     object.__setattr__(failure, "__cause__", _RecordedTraceback(f"in {step}\n{error.get('traceback', message)}"))
-    return with_origin(failure, Origin(error, [step, *metadata.get("causes", ())], metadata.get("cleaned_up", False)))
+    return with_origin(failure, origin)
 
 
 def _set_attribute(failure: StepFailed, name: str, value: Any) -> None:
@@ -222,14 +253,13 @@ def _set_attribute(failure: StepFailed, name: str, value: Any) -> None:
     object.__setattr__(failure, name, value)
 
 
-def _instantiate(class_names: list[str], fields: dict[str, Any]) -> StepFailed:
+def _instantiate(class_names: list[str], allocate: Callable[[Any], StepFailed]) -> StepFailed:
     """Uses the most specific class that this process knows and can extend. No `__init__` runs."""
     for index, name in enumerate(class_names):
         first = _exception_classes(name)
         for bases in (_with_other_bases(first, class_names[index + 1 :]), first) if first else ():
             with contextlib.suppress(Exception):
-                failure: StepFailed = libraries.allocate(_failure_class(bases), fields)
-                return failure
+                return allocate(_failure_class(bases))
     return StepFailed.__new__(_failure_class(()))
 
 

@@ -42,11 +42,11 @@ def computed_attributes(error: BaseException, message: str) -> dict[str, Any]:
     return {"request": request} if class_name(type(request)) in _REQUESTS else {}
 
 
-def allocate(kind: Any, fields: dict[str, Any]) -> Any:
+def allocate(kind: Any, fields: dict[str, Any], *arguments: Any) -> Any:
     """Creates an instance of a new subclass of an exception's class, and runs neither its `__new__` nor its `__init__`."""
     if not issubclass(kind, pydantic.ValidationError):
         built_in = next(it for it in kind.__mro__ if inspect.isbuiltin(vars(it).get("__new__")))
-        return built_in.__new__(kind)
+        return built_in.__new__(kind, *arguments)
     if "problems" not in fields:
         # An empty list must not pass for one that was too large to record.
         kind.errors = kind.error_count = kind.json = property()

@@ -6,6 +6,7 @@ installed libraries and the attributes in a class's `__transient__` are exempt.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import enum
@@ -13,6 +14,8 @@ import functools
 import inspect
 import io
 import itertools
+import queue
+import random
 import re
 import sys
 import zlib
@@ -35,6 +38,7 @@ _TEXTS = (str, enum.Enum, *STANDARD_VALUES)
 _Opener = Callable[[Any], dict[str, Any] | None]
 #: The most parts that identify an object, or are searched for another one.
 _MAX_PARTS = 1000
+_HASH_MODULES = ("_hashlib", "_blake2", "hmac")
 #: Credentials and limits, which may change while a function runs.
 _SETTING = re.compile("(api|access|auth|refresh)_?(key|token)|secret|password|timeout|retries")
 
@@ -269,12 +273,12 @@ def identifying_parts(value: Any) -> dict[str, Any]:
 
 def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None, most: int = _MAX_PARTS) -> Iterator[Any]:
     """A value and its first parts, breadth first."""
-    queue, opened = [value], set()
-    for it in queue:
+    found, opened = [value], set()
+    for it in found:
         if skips is not None and skips(it):
             continue
         yield it
-        if type(it) in SCALARS or len(queue) == most or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
+        if type(it) in SCALARS or len(found) == most or isinstance(it, (set, frozenset, *_TEXTS)) or id(it) in opened:
             continue
         # Another thread may be changing it, and a jar of cookies may refuse to list them.
         with contextlib.suppress(Exception):
@@ -285,7 +289,7 @@ def _walk(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None, mo
                 parts = it.values() if isinstance(it, Mapping) else it
             else:
                 parts = [part for _, part in sorted((parts_of(it) or {}).items())]
-            queue += itertools.islice(parts, most - len(queue))
+            found += itertools.islice(parts, most - len(found))
 
 
 def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = None, most: int = _MAX_PARTS) -> list[Any]:
@@ -309,11 +313,28 @@ def sketch(value: Any, parts_of: _Opener, skips: Callable[[Any], bool] | None = 
     return forms
 
 
+def progress_of(value: Any) -> Any:
+    """Changes when a counter, a random generator, a hash or a queue of data is used. None for any other object."""
+    if type(value) is itertools.count:
+        return repr(value)
+    if type(value) is random.Random:
+        return hash(value.getstate()[1])
+    if type(value).__module__ == "numpy.random._generator":
+        return repr(value.bit_generator.state)
+    if type(value).__module__ in _HASH_MODULES and hasattr(value, "digest"):
+        return (value.digest() if value.digest_size else value.digest(16)).hex()
+    if isinstance(value, queue.Queue | asyncio.Queue):
+        # A queue of other objects is a pool of resources.
+        items = list(getattr(value, "queue", None) or getattr(value, "_queue", ()))
+        return [id(it) for it in items if type(it) in SCALARS or isinstance(it, COLLECTIONS) or fields_of(it) is not None]
+    return None
+
+
 def _unsaved_state(value: Any) -> dict[str, Any]:
     """The only state of a library's object that is watched."""
     state: dict[str, Any] = {"content": writes} if (writes := _unsaved_writes(value)) else {}
-    if type(value) is itertools.count:
-        state["content"] = repr(value)
+    if (progress := progress_of(value)) is not None:
+        state["content"] = progress
     if is_client(value) and inspect.getattr_static(value, "headers", None) is not None:
         state["headers"] = getattr(value, "headers", None)
     return state

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -27,6 +28,8 @@ from .scope import Scope
 from .sequencer import Patience
 from .signals import Signal, current_owner, running_loop, settle
 from .writer import Write
+
+logger = logging.getLogger("hypha_cluster")
 
 T = TypeVar("T")
 
@@ -179,6 +182,12 @@ class Pending:
                 del self.engine.history.records[self.name]
                 self.engine.turns[self.name] = None
         if (record := self.record) and self._is_another_question(record):
+            logger.warning(
+                "task %s asks again, because the question of %s has changed. If it changes in every replay, compute "
+                "its parts in steps, and a time with now()",
+                self.engine.settings.id,
+                self.name,
+            )
             self.engine.repeat(record)
         if (record := self.record) is not None:
             self.compare(record)

@@ -5,8 +5,8 @@ A *root* is the context object of a run, one of the function's `variables`, or a
 A *change* assigns or deletes a part, or replaces the end of a list. Parallel tools share one baseline, which each outcome
 advances. So the changes apply in the order of the journal, whichever tool has made them.
 
-As for other steps, global objects, clients, objects of libraries and `__transient__` attributes count as external services.
-So do the parts of global objects, which other executions may have changed since.
+As for other steps, global objects, clients, most objects of libraries and `__transient__` attributes count as external
+services. So do the parts of global objects, which other executions may have changed since.
 """
 
 from __future__ import annotations
@@ -116,7 +116,8 @@ def _snapshot(root: Any, package: str) -> _Node:
             return _Node(value, content=copy.copy(value))
         if id(value) not in nodes:
             if (parts := _parts(value, extent.package)) is None:
-                return _Node(value, content=array_checksum(value))
+                checksum = array_checksum(value)
+                return _Node(value, content=objects.progress_of(value) if checksum is None else checksum)
             nodes[id(value)] = _Node(value, children := dict[Any, _Node]())
             unopened.append((children, parts))
         return nodes[id(value)]
