@@ -3,7 +3,7 @@ import Gossip
 import JSON
 
 /// The nodes that must have stored a write.
-package enum Quorum: CaseIterable, Sendable {
+package enum Quorum: Int, CaseIterable, Sendable {
     /// Any peer, as for the acknowledgement level `peer`. If this node sees no live one, its own copy has to do.
     case peer
     /// A majority of the roster. Strict decisions wait for this (`FencedDecision`).
@@ -33,22 +33,22 @@ struct PeerWaits: Sendable {
         var probe: (sentAt: Instant, response: EntryName?)?
     }
 
-    private var copies = (peer: Copies(), majority: Copies())
+    private var copies = Quorum.allCases.map { _ in Copies() }
     var readings: [ReplicaID: Reading] = [:]
     /// The number of reports and changes of members when the copies were last counted.
     var counted: UInt64?
 
     subscript(quorum: Quorum) -> Copies {
-        _read { if quorum == .peer { yield copies.peer } else { yield copies.majority } }
-        _modify { if quorum == .peer { yield &copies.peer } else { yield &copies.majority } }
+        get { copies[quorum.rawValue] }
+        _modify { yield &copies[quorum.rawValue] }
     }
 
-    var awaitsCopies: Bool { !copies.peer.awaited.isEmpty || !copies.majority.awaited.isEmpty }
+    var awaitsCopies: Bool { copies.contains { !$0.awaited.isEmpty } }
 
     /// A probe may be lost with a link, and the only other copy of a write with its peer.
     mutating func noteLinkChange(to peer: ReplicaID) {
         readings[peer] = nil
-        copies.peer.stored = [:]
+        self[.peer].stored = [:]
     }
 }
 

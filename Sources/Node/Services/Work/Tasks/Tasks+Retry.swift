@@ -48,11 +48,13 @@ extension Tasks {
         if request.isForced { try tx.check(.manage, .task, task) }
         // A repeated request.
         if state.record.round > 0, !state.record.hasFailed { return .done(.ok(view(of: state, tx))) }
-        try Self.checkIsRetryable(state, isForced: request.isForced, tx)
-        var forced: ForcedRetry?
-        if request.isForced { forced = try ForcedRetry.requested(forRound: state.record.round + 1, &tx) }
+        let order = try RetryOrder(for: .task(task), round: state.record.round + 1, isForced: request.isForced, &tx)
+        try Self.checkIsRetryable(state, order, tx)
         if accepts { try Self.checkMayAcceptMismatch(of: state, tx) }
-        try workflows.checkDescendants(toRetry: state, forced: forced, tx)
+        // A request at a coordinator cannot wait for a child.
+        if let child = try workflows.checkDescendants(from: .init(posted: state), order, tx) {
+            throw Workflows.stopping(child)
+        }
         try decider.checkMajority()
         let (document, owner) = (state.address.document, Owner(tx.documents.owner(of: state.address.document)))
         try tx.checkCapacity(forDetailsOf: owner)
@@ -61,7 +63,7 @@ extension Tasks {
             return try Accounts.lacking(terms.reward, of: terms.createdBy, tx)
         }
         if !reward.isEmpty { try tx.put(document, reward, for: owner) }
-        let input = forced.map { TaskDecider.Input.forceRetry($0) } ?? .retry
+        let input = order.forced.map { TaskDecider.Input.forceRetry($0) } ?? .retry
         let stamp = try beginRound(with: input, &decider, accepts: accepts, &tx)
         if request.isForced { tx.audit("retry.forced", ["task_id": .name(task)] as JSONValue) }
         if accepts { tx.audit("mismatch.accepted", ["task_id": .name(task)] as JSONValue) }
@@ -71,7 +73,7 @@ extension Tasks {
         return .done(.ok(view(of: decider.state, tx), stamp: stamp))
     }
 
-    private static func checkIsRetryable(_ state: TaskState, isForced: Bool, _ tx: borrowing Transaction)
+    private static func checkIsRetryable(_ state: TaskState, _ order: RetryOrder, _ tx: borrowing Transaction)
         throws(NodeError)
     {
         let task = "task \(state.id.shown)"
@@ -81,10 +83,8 @@ extension Tasks {
         guard state.status == .failed, state.terms.deadlineMs ?? .max > tx.nowMs else {
             throw .conflict("the deadline of \(task) has passed; post another task")
         }
-        guard isForced || !state.record.hasCleanedUp else {
-            throw .conflict(
-                "\(task) has run its cleanup, which may have undone its recorded steps; post another task, or "
-                    + ForcedRetry.advice)
+        guard order.forced != nil || !state.record.hasCleanedUp else {
+            throw order.refusal(afterCleanup: "\(task) has run its cleanup, which may have undone its recorded steps")
         }
         guard try !holdsReward(state.id, tx) else {
             throw .unavailable("the reward of \(task) is not refunded yet; retry when all members are reachable")

@@ -39,26 +39,12 @@ struct ForcedRetry: Equatable, JSONRecord {
     /// The round of the task or execution that it has begun.
     var round = 0
     /// The stamp of the request, and its time in milliseconds since the Unix epoch.
-    private(set) var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
-    private(set) var atMs: UInt64 = 0
+    var stamp = HybridTimestamp(time: 0, replica: ReplicaID(0))
+    var atMs: UInt64 = 0
 
     static let fields: [JSONField<Self>] = [
         .required("round", \.round, .revision), .required("stamp", \.stamp, .stamp), .field("at", \.atMs, .moment),
     ]
-
-    init() {}
-
-    /// - Throws: 409 during an upgrade, because a node of release 0.3.0 would fail the new round.
-    static func requested(forRound round: Int, _ tx: inout Transaction) throws(NodeError) -> ForcedRetry {
-        try tx.cluster.checkVersion(12, for: "forcing a retry")
-        var forced = ForcedRetry()
-        (forced.round, forced.atMs) = (round, tx.nowMs)
-        forced.stamp = tx.cluster.uniqueStamp()
-        return forced
-    }
-
-    /// The next step after a refusal because of cleanup.
-    static let advice = #"check its effects, and retry with {"force": true} (--force)"#
 }
 
 extension TaskClaim {

@@ -68,10 +68,12 @@ struct NewMessage: JSONRecord {
 
     /// Messages go to the coordinator of the recipient's document, so that they have one order wherever they arrive.
     /// Another node may take over only if a second copy would be recognized.
-    func coordinator(of document: String, _ tx: borrowing Transaction) -> Coordinator {
+    func coordinator(of document: String, _ incarnation: WorkIncarnation?, _ tx: borrowing Transaction)
+        throws(NodeError) -> Coordinator
+    {
         var coordinator = Coordinator(tx.coordinator(of: document), of: "the messages of \(recipient.shown)")
         (coordinator.failsOver, coordinator.fallsBack) = (id != nil, id != nil)
-        return coordinator
+        return try coordinator.bound(to: incarnation, of: recipient, tx)
     }
 
     /// Stores the message, unless it was sent before.
@@ -124,8 +126,8 @@ extension Tasks {
         about: "It is kept until a `receive` takes it. A step can get messages before its execution has reached it.",
         tag: tag, needs: [.start(), .read(.task)], statuses: NewMessage.statuses, audit: .exempt(.work),
         coordinated: Coordination { (tasks: inout Self, message: NewMessage, tx) in
-            try message.coordinator(of: tasks.check([.start, .read], message.recipient, tx), tx)
-                .bound(to: tasks.incarnation(of: message.recipient, tx), of: message.recipient, tx)
+            let document = try tasks.check([.start, .read], message.recipient, tx)
+            return try message.coordinator(of: document, tasks.incarnation(of: message.recipient, tx), tx)
         }
     ) { try $0.accept(message: $1, &$2) }.example(#"{"data":"stop"}"#).idempotent(.byID)
 

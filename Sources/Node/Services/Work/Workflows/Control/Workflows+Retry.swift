@@ -10,10 +10,9 @@ extension Workflows {
     private static let maximumCheckedDescendants = 256
     /// How long a request waits for the children that the failure has cancelled.
     private static let stoppingWaitMs = 15_000
-    private static let adviceForTask = "post another task, because only an execution can be forked"
 
     /// The children that the retry of an execution or a posted task would continue.
-    private struct Family {
+    struct Family {
         let children: [Name]
         /// Whether the parent lets a child run although it has failed.
         let needs: (Name, ExecutionIndex.ParentLink) -> Bool
@@ -69,11 +68,10 @@ extension Workflows {
                 "execution \(id.shown) is a part of \(whole); retry that, or fork this one"
             )
         }
-        let advice = "choose the step to continue from with POST /api/executions/\(id)/fork"
-        var forced: ForcedRetry?
-        if request.isForced { forced = try ForcedRetry.requested(forRound: known.rounds.current + 1, &tx) }
-        try checkIsRetryable(known, forced: forced, advice: advice, tx)
-        if let child = try checkDescendants(from: Family(known), forced: forced, advice: advice, tx) {
+        let order = try RetryOrder(
+            for: .execution(id), round: known.rounds.current + 1, isForced: request.isForced, &tx)
+        try checkIsRetryable(known, order, tx)
+        if let child = try checkDescendants(from: Family(known), order, tx) {
             return .wait(for: Self.end(of: child), ms: Self.stoppingWaitMs, else: try .refused(Self.stopping(child)))
         }
         try checkCapacity(toStart: known.terms, tx)
@@ -85,7 +83,7 @@ extension Workflows {
         // A new round is parsed from scratch, and `known` may have outlived its blob in memory. A request can wait for
         // the blob only until it writes.
         try tx.prefetchDetails(of: [DocumentKind.execution.name(id)])
-        let stamp = try beginRound(of: known, forced: forced, &tx)
+        let stamp = try beginRound(of: known, forced: order.forced, &tx)
         if request.isForced {
             tx.audit("retry.forced", ["execution_id": .name(id), "workflow": .name(known.terms.workflow)] as JSONValue)
         }
@@ -126,65 +124,50 @@ extension Workflows {
         let child = try execution(id, for: .node, tx)
         if child.end == nil, child.isOrphan { throw Self.stopping(id) }
         guard child.end != nil, child.status != .completed else { return nil }
-        let advice = child.terms.isForPostedTask ? Self.adviceForTask : "fork the execution that was retried"
-        try checkIsRetryable(child, forced: forced, advice: advice, tx)
-        try Self.checkExist(child.childrenToRetry, advice: advice, tx)
+        let order = RetryOrder(reaching: child, forced: forced)
+        try checkIsRetryable(child, order, tx)
+        try Self.checkExist(child.childrenToRetry, order, tx)
         return child
     }
 
-    /// A request at a task's coordinator cannot wait, so a child that is still stopping causes a 503 at once.
-    mutating func checkDescendants(toRetry state: TaskState, forced: ForcedRetry?, _ tx: borrowing Transaction)
-        throws(NodeError)
-    {
-        if let child = try checkDescendants(from: Family(posted: state), forced: forced, advice: Self.adviceForTask, tx)
-        {
-            throw Self.stopping(child)
-        }
-    }
-
-    private static func stopping(_ child: Name) -> NodeError {
+    static func stopping(_ child: Name) -> NodeError {
         .unavailable("the child execution \(child.shown) is still stopping; retry when it has ended")
     }
 
-    private static func checkExist(_ children: [Name], advice: String, _ tx: borrowing Transaction) throws(NodeError) {
+    private static func checkExist(_ children: [Name], _ order: RetryOrder, _ tx: borrowing Transaction)
+        throws(NodeError)
+    {
         for child in children where !tx.documents.exists(DocumentKind.execution.name(child)) {
-            throw .conflict("the child execution \(child.shown) was deleted, so it cannot be retried; \(advice)")
+            throw order.refusal("the child execution \(child.shown) was deleted")
         }
     }
 
-    private mutating func checkIsRetryable(
-        _ execution: Execution, forced: ForcedRetry?, advice: String, _ tx: borrowing Transaction
-    )
+    private mutating func checkIsRetryable(_ execution: Execution, _ order: RetryOrder, _ tx: borrowing Transaction)
         throws(NodeError)
     {
-        func refusal(_ reason: String, _ advice: String) -> NodeError {
-            let kind = execution.parent == nil ? "execution" : "the child execution"
-            return .conflict("\(kind) \(execution.id.shown) \(reason), so it cannot be retried; \(advice)")
-        }
-        if let reason = execution.begunUndo { throw refusal(reason, advice) }
-        if execution.cancellation?.state == .cancelled { throw refusal("was cancelled", advice) }
-        if execution.covered(by: forced) == nil, let reason = execution.begunCleanup {
-            throw refusal(reason, "\(advice); or \(ForcedRetry.advice)")
+        let subject = "\(execution.parent == nil ? "execution" : "the child execution") \(execution.id.shown)"
+        if let reason = execution.begunUndo { throw order.refusal("\(subject) \(reason)") }
+        if execution.cancellation?.state == .cancelled { throw order.refusal("\(subject) was cancelled") }
+        if execution.covered(by: order.forced) == nil, let reason = execution.begunCleanup {
+            throw order.refusal(afterCleanup: "\(subject) \(reason)")
         }
         try execution.checkCapacity(for: [])
         let starter = execution.terms.author
         if try hasLostAccess(starter, tx) {
             throw .forbidden(
                 "the access of \(starter.name.shown), who started execution \(execution.id.shown), was revoked, so it "
-                    + "cannot be retried; \(advice)")
+                    + "cannot be retried; \(order.advice)")
         }
         _ = try mandate(of: execution.terms.applying(try replacements(for: execution, tx)), tx)
     }
 
     /// Refuses a retry that a descendant could not follow. Returns a descendant that has yet to stop, if there is one.
-    private mutating func checkDescendants(
-        from root: Family, forced: ForcedRetry?, advice: String, _ tx: borrowing Transaction
-    )
+    mutating func checkDescendants(from root: Family, _ order: RetryOrder, _ tx: borrowing Transaction)
         throws(NodeError) -> Name?
     {
         var (parents, remaining) = ([root], Self.maximumCheckedDescendants)
         while let parent = parents.popLast(), remaining > 0 {
-            try Self.checkExist(parent.children, advice: advice, tx)
+            try Self.checkExist(parent.children, order, tx)
             let ids = parent.children.filter { index.all[$0]?.status != .completed }.prefix(remaining)
             remaining -= ids.count
             for id in ids.prefix(try tx.prefetchDetails(of: ids.map(DocumentKind.execution.name))) {
@@ -192,10 +175,10 @@ extension Workflows {
                 if child.end == nil, child.parent.map({ parent.needs(id, $0) }) == false { return id }
                 guard child.end != nil, child.status != .completed else { continue }
                 // A call belongs to its caller's workflow, but a child workflow has its own definer.
-                if forced != nil, child.terms.call == nil, child.begunCleanup != nil {
+                if order.forced != nil, child.terms.call == nil, child.begunCleanup != nil {
                     try Self.checkMayForceRetry(of: child, tx)
                 }
-                try checkIsRetryable(child, forced: forced, advice: advice, tx)
+                try checkIsRetryable(child, order, tx)
                 parents.append(Family(child))
             }
         }

@@ -305,7 +305,7 @@ extension Workflows {
 
     /// Notifies a parent that a child has changed. For a moved parent, only a new ending of a step's child matters.
     mutating func wake(_ parent: ExecutionIndex.ParentLink, hasNewEnding: Bool, _ tx: borrowing Transaction) {
-        if Self.isMoved(parent.id, tx) {
+        if WorkID.execution(parent.id).isMoved(tx) {
             guard hasNewEnding, parent.call == nil else { return }
             underReview.insert(parent.id)
         }

@@ -23,8 +23,6 @@ extension Workflows {
 
     // MARK: - Reading
 
-    static func isMoved(_ id: Name, _ tx: borrowing Transaction) -> Bool { summary(ifMoved: id, tx) != nil }
-
     /// Takes constant time, however large a running execution is.
     static func summary(ifMoved id: Name, _ tx: borrowing Transaction) -> ExecutionSummary? {
         tx.documents.fieldCount(of: DocumentKind.execution.name(id)) == 1 ? lastSummary(of: id, tx) : nil
@@ -50,7 +48,7 @@ extension Workflows {
 
     /// Like `find`, for callers to whom a finished execution is as good as none. It does not read a moved one.
     mutating func findUnlessMoved(_ id: Name, _ tx: borrowing Transaction) throws(NodeError) -> Execution? {
-        Self.isMoved(id, tx) ? nil : try find(id, for: .node, tx)
+        WorkID.execution(id).isMoved(tx) ? nil : try find(id, for: .node, tx)
     }
 
     /// Whether the index has an execution as finished.

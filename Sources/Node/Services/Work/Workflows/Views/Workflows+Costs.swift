@@ -62,7 +62,7 @@ extension Workflows {
                 }
                 found.append((CostQuery.Position(created: created, part: call.part, number: call.number), call))
             }
-            let isNextOnDisk = (ready..<ids.count).contains(number + 1) && Self.isMoved(ids[number + 1], tx)
+            let isNextOnDisk = (ready..<ids.count).contains(number + 1) && WorkID.execution(ids[number + 1]).isMoved(tx)
             if number == Self.searchedExecutions - 1 || isNextOnDisk || tx.meter.isOver(slice) {
                 stop = .init(created: created)
             }

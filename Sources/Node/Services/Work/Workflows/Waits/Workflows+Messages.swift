@@ -89,7 +89,7 @@ extension Workflows {
         coordinated: Coordination { (service: inout Self, message: NewMessage, tx) in
             let document = DocumentKind.execution.name(try service.recipient(of: message, tx).id)
             let incarnation = try service.execution(message.recipient, for: tx.caller, tx).incarnation
-            return try message.coordinator(of: document, tx).bound(to: incarnation, of: message.recipient, tx)
+            return try message.coordinator(of: document, incarnation, tx)
         }
     ) { (service: inout Self, message: NewMessage, tx) in
         try service.store(message, for: nil, of: service.recipient(of: message, tx), &tx)

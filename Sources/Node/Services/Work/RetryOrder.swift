@@ -1,0 +1,42 @@
+import CRDT
+import Engine
+import JSON
+import ServiceKit
+
+/// The retry of a failed task or execution, on its way down the tree of its descendants.
+///
+/// `TaskDecider.retry` begins the new round of a task, and `ExecutionRetry` that of an execution.
+struct RetryOrder {
+    /// Set if a manager has accepted that cleanup may have undone recorded operations.
+    let forced: ForcedRetry?
+    /// The caller's next step if a member of the tree cannot follow.
+    let advice: String
+
+    private static let adviceForTask = "post another task, because only an execution can be forked"
+
+    /// A client's request to begin a round.
+    ///
+    /// - Throws: 409 if it is forced during an upgrade, because a node of release 0.3.0 would fail the new round.
+    init(for root: WorkID, round: Int, isForced: Bool, _ tx: inout Transaction) throws(NodeError) {
+        if isForced { try tx.cluster.checkVersion(12, for: "forcing a retry") }
+        forced = isForced ? ForcedRetry(round: round, stamp: tx.cluster.uniqueStamp(), atMs: tx.nowMs) : nil
+        let fork = "choose the step to continue from with POST /api/executions/\(root.key)/fork"
+        advice = root.kind == .task ? Self.adviceForTask : fork
+    }
+
+    /// The retry of a parent, which has reached a child.
+    init(reaching child: Execution, forced: ForcedRetry?) {
+        self.forced = forced
+        advice = child.terms.isForPostedTask ? Self.adviceForTask : "fork the execution that was retried"
+    }
+
+    /// The refusal of a member that has run cleanup.
+    func refusal(afterCleanup reason: String) -> NodeError {
+        refusal(reason, or: #"check its effects, and retry with {"force": true} (--force)"#)
+    }
+
+    /// `reason` names the member and what it has done.
+    func refusal(_ reason: String, or alternative: String? = nil) -> NodeError {
+        .conflict("\(reason), so it cannot be retried; \(advice)" + (alternative.map { "; or \($0)" } ?? ""))
+    }
+}
