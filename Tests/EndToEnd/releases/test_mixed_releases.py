@@ -10,6 +10,7 @@ from support.agents import places
 from support.callers import Client, Secured
 from support.cluster import poll
 from support.commands import hypha, succeeded
+from support.journal import Holder, step
 from support.nats_wire import Wire, with_nats
 from support.rankings import outcome
 from support.readers import EventStream
@@ -50,6 +51,18 @@ def test_the_previous_release_reads_events_and_messages_with_a_trace_context(mak
         assert new.post(path, body, headers={"traceparent": trace}).ok
         settle([old, new])
         assert [one["traceparent"] for one in call(old, "GET", listed)] == [trace]
+
+
+def test_each_release_confirms_the_commits_of_the_other(make_cluster):
+    old, new = cluster = make_cluster(2, profile="lan")
+    old.command[0] = releases.previous_binary()
+    cluster.start()
+    for coordinator in (old, new):
+        holder = Holder.of_task(coordinator)
+        settle([old, new])
+        # The coordinator asks its peer for a copy, unless that has forwarded the request.
+        for number, holder.node in enumerate((old, new, old, new)):
+            holder.append(step(f"pay#{number}"))
 
 
 def test_the_previous_release_gets_no_import(make_cluster, tmp_path):

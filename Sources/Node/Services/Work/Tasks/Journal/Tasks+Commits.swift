@@ -22,13 +22,14 @@ extension Tasks {
     /// The proposal for a strict task whose claim or commit a majority has yet to store.
     static let awaitsMajority: JSONValue = "majority"
 
-    /// The proposal for any other task: the response, the coordinator, and the field that a second node must have.
+    /// The proposal for any other task: the response, which waits until a second node has the commit.
     struct UncopiedCommit: JSONRecord {
         var page = JournalPage()
-        var node = ReplicaID(0), field = ""
+        /// The commit's field, if the coordinator has received the request itself.
+        var field: String?
 
         static let fields: [JSONField<Self>] = [
-            .inline(\.page), .field("node", \.node, .replica), .field("field", \.field, .text),
+            .inline(\.page), .ifSet("field", \.field, .text),
         ]
     }
 
@@ -60,8 +61,12 @@ extension Tasks {
             let isStored = tx.cluster.isStored(field, of: address.kind, address.key, by: .majority)
             return isStored ? .ok(page) : .proposed(Self.awaitsMajority)
         }
-        guard tx.cluster.hasLivePeer, tx.documents.field(field, of: address.document) != nil else { return .ok(page) }
-        return .proposed(UncopiedCommit(page: page, node: tx.cluster.me, field: field).json)
+        // A node that has forwarded the request is the second one, once it has applied the commit.
+        if case .peer = tx.call.client { return .proposed(UncopiedCommit(page: page).json) }
+        guard tx.documents.field(field, of: address.document) != nil,
+            !tx.cluster.isStored(field, of: address.kind, address.key, by: .peer)
+        else { return .ok(page) }
+        return .proposed(UncopiedCommit(page: page, field: field).json)
     }
 
     /// The request's claim, once this node has granted or renewed it, so that its commits outrank those of earlier

@@ -86,11 +86,11 @@ extension Tasks {
         throws(NodeError) -> Response<JournalPage>?
     {
         guard proposal == Self.awaitsMajority else {
-            let pending = try UncopiedCommit(json: proposal)
-            // Two nodes have a forwarded commit by now.
-            guard pending.node == tx.cluster.me else { return .ok(pending.page) }
+            // Release 0.3.0 sends further fields.
+            let pending = try UncopiedCommit(json: proposal, .ignoringUnknownFields)
+            guard let field = pending.field else { return .ok(pending.page) }
             let work = WorkID(holding: request.task)
-            return tx.cluster.isStored(pending.field, of: work.kind, work.key, by: .peer) ? .ok(pending.page) : nil
+            return tx.cluster.isStored(field, of: work.kind, work.key, by: .peer) ? .ok(pending.page) : nil
         }
         // Only the coordinator can acknowledge a strict commit, as the response to a repetition.
         if try coordinator(of: request.task, needing: [.work], tx).node == tx.cluster.me,
