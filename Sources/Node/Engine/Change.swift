@@ -62,6 +62,8 @@ package enum Occurrence: Sendable {
     /// A majority has stored a field of this document that a service is waiting for
     /// (`ClusterState.isStored`).
     case stored(DocumentKind, Name)
+    /// A peer has stored a field or responded to a probe, so the requests that wait for that can continue (`PeerWaits`).
+    case peerResponded
     /// The log has a block to evict (`RetentionView.evictableBlock`).
     case evictionDue
     /// A retention policy has deleted events in memory, or there is a new purge or erasure.

@@ -37,6 +37,8 @@ extension Occurrence {
         case history
         case blobs
         case liveEvents
+        /// A request that waits for peers can continue.
+        case peers
     }
 
     /// The services that get an occurrence.
@@ -55,6 +57,7 @@ extension Occurrence {
         case .evictionDue, .eventsDeleted, .eventsDropped, .backlogRead, .backlogsDropped: .group(.history)
         case .archiveSearched, .archiveConfirmed, .historyCopied, .peerArchivesChanged: .group(.history)
         case .blobs: .group(.blobs)
+        case .peerResponded: .group(.peers)
         case .stored(let kind, _): .document(kind)
         case .frame(let type, _, _): .frame(type)
         case .liveEvent: .group(.liveEvents)

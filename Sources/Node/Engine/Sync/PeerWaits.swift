@@ -55,7 +55,9 @@ struct PeerWaits: Sendable {
 // MARK: - Copies at peers
 
 extension Engine {
-    var hasLivePeer: Bool { cluster.membership.members.contains { $0.state == .alive && $0.replica != replica } }
+    private var hasLivePeer: Bool {
+        cluster.membership.members.contains { $0.state == .alive && $0.replica != replica }
+    }
 
     /// See `ClusterState.isStored`.
     mutating func isStored(
@@ -96,7 +98,7 @@ extension Engine {
                 }
                 peerWaits[quorum].stored[stamp.replica] = max(stamp.time, peerWaits[quorum].stored[stamp.replica] ?? 0)
                 peerWaits[quorum].awaited[stamp] = nil
-                if quorum == .majority { notifications.occurrences.append(.stored(wait.kind, wait.key)) }
+                notifications.occurrences.append(quorum == .peer ? .peerResponded : .stored(wait.kind, wait.key))
             }
         }
         stopRequestingIfIdle()
@@ -148,6 +150,7 @@ extension Engine {
         var cursor = ByteCursor(bytes)
         peerWaits.readings[peer]?.probe?.response = try cursor.entryName(bytes)
         notifications.wakeups.append(.peers)
+        notifications.occurrences.append(.peerResponded)
     }
 }
 

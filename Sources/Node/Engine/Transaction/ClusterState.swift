@@ -237,9 +237,6 @@ package struct ClusterState: ~Copyable, EngineView {
 
     // MARK: - Waiting for peers
 
-    /// Whether another member is alive, according to the failure detector.
-    package var hasLivePeer: Bool { engine.hasLivePeer }
-
     /// Whether a quorum has stored the current value of a field. If not, the peers are asked to report it at once.
     ///
     /// Ask for a majority only with the lease (`leasedMajority`); `Occurrence.stored` follows. For a peer, ask again in
