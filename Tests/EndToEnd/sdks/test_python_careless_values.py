@@ -514,6 +514,21 @@ def test_an_attribute_that_was_not_recorded_is_explained(name):
     assert f"charge#1 has no attribute `{name}`: it is rebuilt" in Execution().bug(function)
 
 
+def test_a_large_exception_group_stays_a_group_and_shows_its_gap():
+    def check_all():
+        raise ExceptionGroup("invalid rows", [ValueError(f"row {number}") for number in range(500)])
+
+    async def function():
+        try:
+            await step(check_all)
+        except ExceptionGroup as group:
+            known, others = group.split(ValueError)
+            return len(known.exceptions), str(others.exceptions[0])
+
+    count, gap = Execution().value(function)
+    assert count > 30 and gap.startswith(f"{500 - count} more exceptions were not recorded")
+
+
 def test_a_failure_keeps_the_attributes_of_a_class_that_its_step_has_defined():
     classes = []
 

@@ -13,7 +13,7 @@ import gc
 import inspect
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import GetSetDescriptorType, MemberDescriptorType
@@ -30,6 +30,7 @@ _PACKAGE = str(Path(__file__).parent.parent)
 #: The node's limits are twice as high. The shapes and the arguments are a part of an entry's 4 KiB of metadata.
 _MAX_MESSAGE_BYTES, _MAX_TRACEBACK_BYTES, _MAX_FIELD_BYTES, _MAX_SHAPE_BYTES = 4000, 8000, 8000, 500
 _MAX_CLASSES = 5
+_MAX_GROUP_BYTES = _MAX_FIELD_BYTES - 1000
 _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _MAX_HIDDEN = 8
 
@@ -159,7 +160,7 @@ def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     if not all(type(it) is str and it == message for it in error.args):
         given["args"] = list(error.args)
     if _is_group(type(error)):
-        given |= {"message": error.args[0], "exceptions": list(map(_member, getattr(error, "exceptions", ())))}
+        given |= {"message": error.args[0], "exceptions": _member_records(getattr(error, "exceptions", ()))}
     fields, shapes = dict[str, Any](), dict[str, Any]()
     for name, value in given.items():
         with contextlib.suppress(Exception):
@@ -170,11 +171,17 @@ def _attributes(error: BaseException) -> tuple[dict[str, Any], dict[str, Any]]:
     return fields, shapes
 
 
-def _member(error: Exception) -> dict[str, Any]:
-    """The record of an exception in a group."""
-    described = describe(error, "failed")
-    del described["traceback"]
-    return {"error": described, "metadata": blueprint(error)}
+def _member_records(errors: Sequence[Exception]) -> list[dict[str, Any]]:
+    """A last member stands for those that do not fit. It has none of their classes, so `except*` does not hide the gap."""
+    records: list[dict[str, Any]] = []
+    for error in errors:
+        record = {"error": describe(error, "failed"), "metadata": blueprint(error)}
+        del record["error"]["traceback"]
+        if len(dump([*records, record])) > _MAX_GROUP_BYTES:
+            message = f"{len(errors) - len(records)} more exceptions were not recorded; handle them inside the step"
+            return [*records, {"error": {"code": "failed", "message": message}, "metadata": {}}]
+        records.append(record)
+    return records
 
 
 def _last_lines(text: str) -> str:

@@ -14,6 +14,7 @@ import functools
 import inspect
 import io
 import itertools
+import pickle
 import queue
 import random
 import re
@@ -317,10 +318,10 @@ def progress_of(value: Any) -> Any:
     """Changes when a counter, a random generator, a hash or a queue of data is used. None for any other object."""
     if type(value) is itertools.count:
         return repr(value)
-    if type(value) is random.Random:
-        return hash(value.getstate()[1])
-    if type(value).__module__ == "numpy.random._generator":
-        return repr(value.bit_generator.state)
+    if type(value) is random.Random or (type(value).__module__.startswith("numpy.random.") and not callable(value)):
+        return zlib.crc32(pickle.dumps(value))
+    if isinstance(value, queue.SimpleQueue):
+        return value.qsize()
     if type(value).__module__ in _HASH_MODULES and hasattr(value, "digest"):
         return (value.digest() if value.digest_size else value.digest(16)).hex()
     if isinstance(value, queue.Queue | asyncio.Queue):
