@@ -132,10 +132,8 @@ extension Workflows {
 
     /// The deepest first.
     private func executions(in root: WorkID) -> [WorkID] {
-        index.family(of: root.treeKey).compactMap { id in index.all[id].map { (depth: $0.depth, id: id) } }.sorted(
-            by: >
-        )
-        .map { .execution($0.id) }
+        let members = index.family(of: root.treeKey).compactMap { id in index.all[id].map { ($0.depth, id) } }
+        return members.sorted(by: >).map { _, id in .execution(id) }
     }
 
     /// The records that delete the events of a document. The agents of its calls send messages under its id too.
