@@ -42,6 +42,8 @@ _CACHED_FUNCTION = type(functools.cache(len))
 _CONTENTS = "cell_contents"
 #: The most objects that are searched for those that outlast a run.
 _MAX_SHARED = 100_000
+#: The elements of a larger collection, such as an index of documents, are not searched in turn.
+_MAX_OPENED_PARTS = 1000
 
 
 class _Node(NamedTuple):
@@ -134,14 +136,17 @@ def _shared_objects(settings: Settings) -> set[int]:
     if inspect.isfunction(function := getattr(settings.function, "__func__", settings.function)):
         queue += [*objects.closure_of(function).values(), *list(function.__globals__.values())]
     queue.append(getattr(settings.function, "__self__", None))
-    found: set[int] = set()
+    opened, elements = set[int](), set[int]()
     for value in queue:
-        if id(value) not in found and len(found) < _MAX_SHARED:
-            found.add(id(value))
+        if id(value) not in opened and len(opened) < _MAX_SHARED:
+            opened.add(id(value))
             # Another thread may be resizing it.
             with contextlib.suppress(RuntimeError):
-                queue += [it for it in _kept_by(value, settings.package) if type(it) not in results.SCALARS]
-    return found
+                if len(parts := _kept_by(value, settings.package)) > _MAX_OPENED_PARTS:
+                    elements.update(map(id, parts))
+                else:
+                    queue += [it for it in parts if type(it) not in results.SCALARS]
+    return opened | elements
 
 
 def _kept_by(value: Any, package: str) -> list[Any]:
