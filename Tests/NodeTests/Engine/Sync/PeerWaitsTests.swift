@@ -1,6 +1,7 @@
 import Testing
 
 @testable import Engine
+@testable import JSON
 @testable import NodeCore
 
 /// No time passes in these tests, so a request continues only if the peer's frame wakes it.
