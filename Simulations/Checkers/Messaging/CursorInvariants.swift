@@ -60,7 +60,9 @@ extension Cluster {
         let isSetBack =
             client.session.map { mayMissRetirements(nodes[$0.node]) } == true
             && !client.resumedFrom.missing(from: VersionVector(read)).isEmpty
-        if isLost || isSetBack || hadHoles, !client.resumedFrom.names(name) { return true }
+        // A node that joins later has not confirmed the retirement, whose log may be destroyed before it has a copy.
+        let hasMissedIt = isDestroyed && client.session.map { nodes[$0.node].joinedAt > since } == true
+        if isLost || isSetBack || hasMissedIt || hadHoles, !client.resumedFrom.names(name) { return true }
         // A node that finds a log at no member still waits for as long as it would remember a dead one. It then omits
         // the log from the cursors that it issues.
         guard mayRegainLostEntries else { return false }
