@@ -39,7 +39,7 @@ struct ApprovalListCommand: AsyncCommand {
 /// Binds an answer to the question that `hypha approval list` has shown.
 func questionDigestFlag<Settings>(_ path: WritableKeyPath<Settings, String?>) -> Flag<Settings> {
     .value(
-        "digest", "DIGEST", path, "Refuse unless the question is still the one that hypha approval list has shown",
+        "digest", "DIGEST", path, "Only if the question still has this digest",
         default: "any", variable: false, Read.text)
 }
 
