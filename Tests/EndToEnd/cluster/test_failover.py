@@ -10,7 +10,6 @@ import random
 import time
 
 from programs.failover_clients import ClientProcesses, Posted, ProcessConfig, matches
-from support.cluster import poll
 from support.durable import seed_of
 
 SECONDS = float(os.environ.get("HYPHA_FAILOVER_SECONDS", "25"))
@@ -108,12 +107,10 @@ def test_clients_that_switch_nodes_get_every_event_once_in_causal_order(hosts, m
         posted = {posted["event"]["id"]: Posted(**posted) for posted in running.command("rest")}
         wanted = [{id for id, p in posted.items() if matches(client["filter"], p.event)} for client in clients]
 
-        def complete():
-            counts = running.command("count")
-            assert all(count >= len(ids) for count, ids in zip(counts, wanted)), (counts, [len(ids) for ids in wanted])
-            return True
-
-        poll(complete, 60, "every client has every event", every=0.25)
+        # After a timeout, the checks below name the client, its errors and the events that it lacks.
+        deadline = time.monotonic() + 60
+        while time.monotonic() < deadline and any(count < len(ids) for count, ids in zip(running.command("count"), wanted)):
+            time.sleep(0.25)
         # Let the clients switch nodes a few more times, which must not repeat any event.
         time.sleep(3)
         found = running.command("dump")
@@ -144,7 +141,8 @@ def check(client: dict, wanted: set[str], received: list, posted: dict[str, Post
     received = [delivery for delivery in received if delivery[0] in posted]
     times = collections.Counter(id for id, _, _ in received)
     missing, beyond = wanted - times.keys(), times.keys() - wanted
-    assert not missing and not beyond, f"{client}: {len(missing)} missing, {len(beyond)} beyond, of {len(wanted)}"
+    assert not missing and not beyond, f"{client}: {len(missing)} missing, {len(beyond)} beyond, of {len(wanted)}: " + str(
+        [posted[id] for id in sorted(missing | beyond)[:3]])
     again = [id for id, count in times.items() if count > 1]
     assert all(posted[id].tries > 1 for id in again), f"{client} got an event twice that was accepted once"
     place: dict[str, int] = {}
