@@ -148,7 +148,8 @@ extension Engine {
             return
         }
         var cursor = ByteCursor(bytes)
-        peerWaits.readings[peer]?.probe?.response = try cursor.entryName(bytes)
+        let last = try cursor.entryName(bytes)
+        peerWaits.readings[peer]?.probe?.response = last
         notifications.wakeups.append(.peers)
         notifications.occurrences.append(.peerResponded)
     }
