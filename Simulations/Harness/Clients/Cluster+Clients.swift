@@ -220,7 +220,7 @@ extension Cluster {
             if let broken = resumed(client, recovered, gaps) { fail(broken.invariant, broken.detail) }
         case .drain(let cursor, let addresses):
             statistics.add(.drains)
-            keep(cursor, client)
+            if let cursor { keep(cursor, client) }
             client.suggestedNodes = nodes.indices.filter { addresses.contains("http://10.0.0.\($0 + 1):5000") }
         case .overrun(let cursor): if let cursor { keep(cursor, client) }
         case .error(let text):

@@ -10,7 +10,7 @@ enum Message {
     /// The first message after a client resumes.
     case resumed(recovered: Bool, gaps: [Client.Gap])
     /// The node is leaving. The client should resume at one of `nodes` with this cursor.
-    case drain(cursor: String, nodes: [String])
+    case drain(cursor: String?, nodes: [String])
     /// The client has read too slowly.
     case overrun(cursor: String?)
     /// A message that the checkers ignore.
@@ -54,7 +54,7 @@ enum Message {
             guard gaps.count == list.count else { return nil }
             self = .resumed(recovered: recovered, gaps: gaps)
         case "drain":
-            guard let cursor, let nodes = rest["nodes"]?.array else { return nil }
+            guard let nodes = rest["nodes"]?.array else { return nil }
             self = .drain(cursor: cursor, nodes: nodes.compactMap(\.text))
         case "overrun": self = .overrun(cursor: cursor)
         default: self = .other

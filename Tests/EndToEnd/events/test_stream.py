@@ -505,6 +505,15 @@ def test_a_leaving_node_names_other_nodes(make_cluster, form, durable):
         assert resumed.through(sent[-1]) == sent[1:]
 
 
+def test_a_leaving_node_gives_no_cursor_to_a_socket_that_has_not_subscribed(make_cluster):
+    """Its `subscribe` may be on the way, with an older cursor. The client would replace that, and skip the events between."""
+    node = make_cluster(1).start()[0]
+    node.emit(bus(topic()))
+    with Socket(node) as socket:
+        node.child.send_signal(signal.SIGTERM)
+        assert "cursor" not in socket.next("drain")
+
+
 def test_readers_of_a_node_that_leaves_under_load_lose_nothing(make_cluster):
     """When a node leaves under load, its readers resume at the nodes that it names, with the cursor that it sent."""
     cluster = make_cluster(3, durable=True).start()

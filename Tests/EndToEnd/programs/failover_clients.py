@@ -208,7 +208,7 @@ class Program:
                 # Ignore events without a cursor: the node sent them before it processed the subscription.
                 pass
             case "cursor" | "drain":
-                client.cursor = message["cursor"]
+                client.cursor = message.get("cursor", client.cursor)
             case "resumed" if message["recovered"]:
                 pass
             case _:

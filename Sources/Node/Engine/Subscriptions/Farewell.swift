@@ -6,7 +6,7 @@ enum Farewell {
     /// The client reads too slowly. The cursor is empty if its progress is unknown.
     case overrun(cursor: [UInt8])
     /// The node leaves the cluster. `nodes` has the URLs of the other live members that clients can reach, and
-    /// `hasOthers` is whether there are any live members at all.
+    /// `hasOthers` is whether there are any live members at all. The cursor is empty before the first subscription.
     case drain(cursor: [UInt8], nodes: [String], hasOthers: Bool)
 
     /// The message for clients when all other nodes serve only their own machines.
@@ -37,7 +37,7 @@ enum Farewell {
             }
             out.append(constant: "]")
             if nodes.isEmpty, hasOthers { out.append(constant: Self.noReachableNode) }
-            EventFrame.append(cursorField: cursor, into: &out)
+            if !cursor.isEmpty { EventFrame.append(cursorField: cursor, into: &out) }
         }
     }
 }

@@ -365,7 +365,7 @@ struct DismissalTests {
             let message = try #require(world.messages(session, at: 0).last)
             #expect(message["type"] as? String == "drain")
             #expect(message["nodes"] as? [String] == ["http://127.0.0.1:5001"])
-            #expect((message["cursor"] as? String)?.isEmpty == false)
+            #expect((message["cursor"] is String) == (session == 9), "only the stream has a subscription")
         }
         #expect(world.closedSessions[0].map(\.code) == [1_001, 1_001])
         #expect(world.feed(.request(RequestID(10), .get("/api/stream"), by: .local), [], to: 0) == nil)
