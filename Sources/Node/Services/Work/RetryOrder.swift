@@ -35,7 +35,7 @@ struct RetryOrder {
         refusal(reason, or: #"check its effects, and retry with {"force": true} (--force)"#)
     }
 
-    /// `reason` names the member and what it has done.
+    /// `reason` is a clause such as "execution x was cancelled".
     func refusal(_ reason: String, or alternative: String? = nil) -> NodeError {
         .conflict("\(reason), so it cannot be retried; \(advice)" + (alternative.map { "; or \($0)" } ?? ""))
     }

@@ -3,7 +3,7 @@ import Engine
 import JSON
 import ServiceKit
 
-/// What a node knows about tasks and their workers. `Tasks` keeps it up to date, and other services read it.
+/// The index of tasks, claims and workers at this node. `Tasks` keeps it up to date, and other services read it.
 ///
 ///     Tasks ──► Workflows ──► TaskBoard
 ///       └───────────────────────▲

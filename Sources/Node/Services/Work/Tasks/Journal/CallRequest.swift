@@ -6,7 +6,7 @@ struct CallRequest: Equatable, JSONRecord {
     var steps: [JSONValue]?
     var delayMs: UInt64?
     var concurrencyKey: Name?
-    /// The calling agent, from `WorkSource.author`. The node sets it, so it is not among the fields.
+    /// The calling agent, as an `Author`. The node sets it, so it is not among the fields.
     var author = JSONValue.null
 
     static let fields: [JSONField<Self>] = [

@@ -7,7 +7,7 @@ import ServiceKit
 struct TaskAddress: Equatable, Sendable {
     let kind: DocumentKind
     let key: Name
-    /// The prefix of its field names; empty for a posted task, unless it has an `WorkIncarnation`.
+    /// The prefix of its field names; empty for a posted task, unless it has a `WorkIncarnation`.
     let prefix: String
     /// The name of the document.
     let document: String

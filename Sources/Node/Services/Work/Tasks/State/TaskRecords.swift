@@ -121,7 +121,7 @@ struct TaskClaim: Equatable, FencedDecision, JSONRecord {
     var waiting = WaitingTime()
     /// Set if this decision has ended the cleanup after a cancellation.
     var cleanup: Cleanup?
-    /// The `WorkSource.author` who has cancelled the task with `force`.
+    /// The `Author` who has cancelled the task with `force`.
     var forcedBy: JSONValue?
     /// Whether the execution has dispatched this attempt under a correlation id that differs from those of void work.
     var namesBasis = false

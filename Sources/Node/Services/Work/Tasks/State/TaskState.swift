@@ -3,7 +3,7 @@ import Engine
 import JSON
 import ServiceKit
 
-/// A task: its terms, the decisions about it, and for a step the conditions of its `WorkSource`.
+/// A task: its terms, the decisions about it, and for a step the conditions of its `Offer`.
 ///
 /// A request copies it dozens of times, so its large parts are boxed. Changing `record` copies that part.
 struct TaskState: Equatable, Sendable {

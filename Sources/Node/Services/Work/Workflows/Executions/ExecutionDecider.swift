@@ -6,7 +6,7 @@ import ServiceKit
 /// The coordinator's decisions about one execution: its children, approvals and waits, its deadline and its end. It
 /// takes the execution and facts from outside its document, and returns the writes that follow.
 ///
-/// The parts that agents do are tasks, about which `Tasks` decides (`StepSource`).
+/// The parts that agents do are tasks, about which `Tasks` decides (`Offer`).
 struct ExecutionDecider: Sendable {
     struct ChildOutcome: Sendable {
         let end: ExecutionEnd, output: JSONValue

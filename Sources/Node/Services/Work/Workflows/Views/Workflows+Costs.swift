@@ -72,7 +72,7 @@ extension Workflows {
 
     private static let searchedExecutions = 1_000
 
-    /// See `WorkSource.ancestry`.
+    /// An execution and its ancestors, whose budgets all cover its model calls. The root comes last.
     package func ancestry(of execution: Name?) -> [ExecutionReference] {
         var (found, next) = ([ExecutionReference](), execution)
         while let id = next, let entry = index.all[id], found.count < 1_000 {

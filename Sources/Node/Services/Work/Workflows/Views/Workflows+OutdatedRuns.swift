@@ -41,7 +41,7 @@ enum RunVerdict: Equatable {
 /// Cancels the runs that a node has started before it learned of a change of their schedule.
 ///
 /// Every node derives the `RunVerdict` from the documents that it has, and withholds the steps of such a run at once
-/// (`StepSource`). The run's coordinator then cancels it.
+/// (`Offer.Demand.blocked`). The run's coordinator then cancels it.
 extension Workflows {
     /// `proceed` for any execution that no schedule has started.
     mutating func verdict(on execution: Execution, _ tx: borrowing Transaction) -> RunVerdict {
