@@ -505,11 +505,14 @@ def test_a_leaving_node_names_other_nodes(make_cluster, form, durable):
         assert resumed.through(sent[-1]) == sent[1:]
 
 
-def test_a_leaving_node_gives_no_cursor_to_a_socket_that_has_not_subscribed(make_cluster):
+@pytest.mark.parametrize("command", ["ping", "unsubscribe"])
+def test_a_leaving_node_gives_no_cursor_to_a_socket_that_has_not_subscribed(make_cluster, command):
     """Its `subscribe` may be on the way, with an older cursor. The client would replace that, and skip the events between."""
     node = make_cluster(1).start()[0]
     node.emit(bus(topic()))
-    with Socket(node) as socket:
+    with Client(node) as socket:
+        socket.send({"type": command})
+        socket.read()
         node.child.send_signal(signal.SIGTERM)
         assert "cursor" not in socket.next("drain")
 

@@ -127,8 +127,8 @@ extension Engine {
         let others = cluster.membership.members.filter { $0.state == .alive && $0.replica != settings.replica }
         let (nodes, hasOthers) = (others.compactMap(\.url), !others.isEmpty)
         for session in sessions.ids {
-            // The first subscription may still be on its way, with an older cursor that the client must keep.
-            let cursor = sessions[session]?.filters == nil ? [] : cursorText(of: session)
+            // A subscription may still be on its way, with an older cursor that the client must keep.
+            let cursor = sessions[session]?.filters?.isEmpty == false ? cursorText(of: session) : []
             let farewell = Farewell.drain(cursor: cursor, nodes: nodes, hasOthers: hasOthers)
             // Take the session off its broadcast channel first. Otherwise the `drain` message could overtake events
             // that are still queued there, although its cursor already covers them.

@@ -6,7 +6,7 @@ enum Farewell {
     /// The client reads too slowly. The cursor is empty if its progress is unknown.
     case overrun(cursor: [UInt8])
     /// The node leaves the cluster. `nodes` has the URLs of the other live members that clients can reach, and
-    /// `hasOthers` is whether there are any live members at all. The cursor is empty before the first subscription.
+    /// `hasOthers` is whether there are any live members at all. The cursor is empty without a subscription.
     case drain(cursor: [UInt8], nodes: [String], hasOthers: Bool)
 
     /// The message for clients when all other nodes serve only their own machines.
