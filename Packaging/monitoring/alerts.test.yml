@@ -20,6 +20,8 @@ tests:
       - {series: 'hypha_warnings{job="hypha", instance="a", code="near_share"}', values: '0x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="at_share"}', values: '0x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="disk_low"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="history_shortened"}', values: '0x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="system_time"}', values: '0x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="not_voter"}', values: '0x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="no_majority"}', values: '0x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="certificate_expiring"}', values: '0x30'}
@@ -59,6 +61,8 @@ tests:
       - {series: 'hypha_warnings{job="hypha", instance="a", code="near_share"}', values: '1x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="at_share"}', values: '1x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="disk_low"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="history_shortened"}', values: '1x30'}
+      - {series: 'hypha_warnings{job="hypha", instance="a", code="system_time"}', values: '1x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="not_voter"}', values: '1x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="no_majority"}', values: '1x30'}
       - {series: 'hypha_warnings{job="hypha", instance="a", code="certificate_expiring"}', values: '1x30'}
@@ -101,6 +105,8 @@ tests:
           - {labels: '{alertname="HyphaCallerNearShare"}', value: 1}
           - {labels: '{alertname="HyphaCallerAtShare"}', value: 1}
           - {labels: '{alertname="HyphaDiskLow"}', value: 1}
+          - {labels: '{alertname="HyphaHistoryShortened"}', value: 1}
+          - {labels: '{alertname="HyphaMachineChanged"}', value: 1}
           - {labels: '{alertname="HyphaMemoryFillingUp"}', value: 1}
           - {labels: '{alertname="HyphaDiskFillingUp"}', value: 1}
           - {labels: '{alertname="HyphaNotVoter"}', value: 1}

@@ -71,7 +71,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.instance }} is almost full"
-          description: "Free some space, or lower --history-bytes."
+          description: "Free some space, or delete data."
+      - alert: HyphaHistoryShortened
+        expr: hypha_warnings{code="history_shortened"} > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} drops old events for lack of disk space"
+          description: "Free some space, or accept that with a lower --history-bytes."
+      - alert: HyphaMachineChanged
+        expr: max by (job, instance) (hypha_warnings{code=~"address_lost|peer_unreachable|system_time"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot follow a change of an address or of the system time"
+          description: "As the operator, run `hypha health` for the change and its remedy."
       - alert: HyphaMemoryFillingUp
         expr: predict_linear(hypha_documents_bytes[1h], 4 * 3600) > hypha_documents_bytes_limit and hypha_documents_bytes > hypha_documents_bytes_limit / 4
         for: 15m
@@ -85,7 +99,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The disk of {{ $labels.instance }} will be full within four hours at this rate"
-          description: "The node then refuses writes. Enlarge the disk, or check that --history-bytes and --blob-bytes fit on it."
+          description: "The node drops old events, and then refuses writes. Enlarge the disk, or find out what fills it."
       - alert: HyphaNotVoter
         expr: hypha_warnings{code="not_voter"} > 0 and on (job, instance) hypha_disk_busy_seconds
         for: 20m

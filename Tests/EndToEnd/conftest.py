@@ -12,8 +12,8 @@ from support.cluster import SOAK, SUITE, Cluster
 
 # The helpers that define fixtures. Tests use these fixtures by name, without an import.
 pytest_plugins = [
-    "support.access", "support.callers", "support.console", "support.gateways", "support.javascript", "support.llama",
-    "support.machines", "support.tenants", "support.world",
+    "support.access", "support.callers", "support.console", "support.disks", "support.gateways", "support.javascript",
+    "support.llama", "support.machines", "support.tenants", "support.world",
 ]
 
 # Collect less often: tests hold thousands of parsed events, which the garbage collector would scan repeatedly.

@@ -57,6 +57,7 @@ extension DiskResult {
         case .snapshotSaved(let number): "saved \(number)"
         case .snapshotLost(let number, _): "lost \(number)"
         case .failed: "failed"
+        case .measured, .fileMissing: "\(self)"
         }
     }
 }

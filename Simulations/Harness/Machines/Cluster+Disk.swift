@@ -74,7 +74,7 @@ extension Cluster {
             statistics.add(.commits)
             if !hasCapacity { statistics.add(.commitsLowOnSpace) }
         case .full: statistics.add(.commitsFull)
-        case .room, .snapshotSaved, .snapshotLost, .failed: break
+        case .room, .snapshotSaved, .snapshotLost, .measured, .fileMissing, .failed: break
         }
         feed(node, .disk(result))
         guard node.isRunning, node.life == life else { return }

@@ -16,7 +16,9 @@ extension NodeCore.Input {
         case .sessionClosed(let id): 5 ^ id.rawValue << 32
         case .datagram(let from): 6 ^ from.low << 32
         case .linkOpened(let id, let dialled, _): 7 ^ id.rawValue << 32 ^ (dialled == nil ? 0 : 1 << 31)
-        case .reached(let address): 20 ^ address.low << 32
+        case .reached(let address, _): 20 ^ address.low << 32
+        case .networkChanged: 67
+        case .systemTime: 68
         case .dialFailed(let address, _): 8 ^ address.low << 32
         case .linkFrame(let id): 9 ^ id.rawValue << 32
         case .linkDrained(let id): 10 ^ id.rawValue << 32
@@ -57,7 +59,9 @@ extension NodeCore.Input {
         case .sessionEmptied(let id): "session \(id.rawValue) has drained"
         case .sessionOverran(let id, _): "session \(id.rawValue) reads too slowly"
         case .datagram(let from): "datagram from \(from)"
-        case .reached(let address): "reached at \(address)"
+        case .reached(let address, _): "reached at \(address)"
+        case .networkChanged: "the machine's addresses have changed"
+        case .systemTime: "the system time was set"
         case .linkOpened(let id, let dialled, _): "link \(id.rawValue) \(dialled.map { "to \($0) " } ?? "")is open"
         case .dialFailed(let address, _): "no link to \(address)"
         case .linkFrame(let id): "frame on link \(id.rawValue)"

@@ -1,6 +1,6 @@
 /// The source of physical time for stamps: the monotonic clock plus an offset, corrected by the clocks of peers.
 ///
-/// The offset is taken from the wall clock at startup, so later steps of the wall clock have no effect. If at least two
+/// The offset is taken from the wall clock at startup, and later steps of it have no effect until `reset`. If at least two
 /// peers, forming a majority of the sampled nodes, agree that this clock is off by more than `maxSkewMs`, the node
 /// adopts their median and becomes a *follower*. A single broken clock therefore affects no other node.
 ///
@@ -32,8 +32,8 @@ package struct DisciplinedClock: Equatable, Sendable {
     package private(set) var medianAheadMs: Int64 = 0
     /// Whether most peers were more than a minute behind this clock at the last comparison; nil before the first.
     package private(set) var isFarAhead: Bool?
-    /// The offset taken from this machine's wall clock at startup.
-    private let ownOffsetMs: Int64
+    /// The offset taken from this machine's wall clock, at startup or by `reset`.
+    package private(set) var ownOffsetMs: Int64
     private let maxSkewMs: Int64
     private var readings: [Reading] = []
 
@@ -97,6 +97,15 @@ package struct DisciplinedClock: Equatable, Sendable {
         if own != 0, agreeing(with: own) > 0, agreeing(with: own) + 1 > agreeing(with: 0) { return own }
         let isMajority = agreeing(with: median) >= 2 && agreeing(with: median) * 2 > votes.count + 1
         return isMajority && abs(median) > maxSkewMs && abs(median - own) > maxSkewMs ? median : nil
+    }
+
+    /// Takes a new offset from this machine's wall clock, and returns the correction in milliseconds.
+    package mutating func reset(offsetMs new: Int64) -> Int64 {
+        let correction = new - offsetMs
+        (offsetMs, ownOffsetMs) = (new, new)
+        corrections += 1
+        (medianAheadMs, isFarAhead, readings) = (0, false, [])
+        return correction
     }
 
     /// The peers whose clocks differ from this one by more than `maxSkewMs`. `aheadMs` is negative for a slow clock.

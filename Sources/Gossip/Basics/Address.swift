@@ -33,6 +33,9 @@ public struct Address: Hashable, Comparable, Sendable, CustomStringConvertible {
     /// Whether this names one endpoint: it is not 0.0.0.0, `::` or multicast, and the port is not 0.
     package var isSpecific: Bool { port != 0 && !isGroup && (high != 0 || (low != 0 && low != 0xffff_0000_0000)) }
 
+    /// Whether the two differ at most in their ports.
+    package func hasHost(of other: Address) -> Bool { high == other.high && low == other.low }
+
     /// Orders by IP address, then by port.
     public static func < (a: Self, b: Self) -> Bool { (a.high, a.low, a.port) < (b.high, b.low, b.port) }
 

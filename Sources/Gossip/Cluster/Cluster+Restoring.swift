@@ -108,6 +108,9 @@ extension Cluster {
     /// Pauses or resumes applying entries from peers. Pause it while the disk is not accepting writes.
     package mutating func setReading(_ isReading: Bool) { replication.isReading = isReading }
 
+    /// Replaces the size limit of the log in memory.
+    package mutating func limitLog(toBytes bytes: Int) { replication.log.limit(toBytes: bytes) }
+
     /// Switches this node to a new log, which is created by its first write. The old log is then treated like any other
     /// node's.
     package mutating func beginLog(_ replica: ReplicaID) {

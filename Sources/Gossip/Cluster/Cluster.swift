@@ -18,7 +18,9 @@ package struct Cluster: Sendable {
         case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
         /// Reports an address at which peers reach this node. Needed if it listens on all interfaces and does not know
         /// its own address.
-        case reached(at: Address)
+        case reached(at: Address, from: Address)
+        /// See `Membership.Input.networkChanged`.
+        case networkChanged(lost: [Address])
         /// A dial has failed. `isRefused` means that a node listens there but shares no key with this one.
         case dialFailed(Address, isRefused: Bool = false)
         /// One whole frame has arrived.
@@ -333,8 +335,10 @@ package struct Cluster: Sendable {
             reportSkew(now: now, into: &effects)
             dropOldKeys(now: now, into: &effects, &out)
         case .datagram(let from): receiveDatagram(bytes, from: from, now: now, into: &effects, &out)
-        case .reached(let address):
-            forwardToMembership(.reached(at: address), bytes, now: now, into: &effects, &out)
+        case .reached(let address, let peer):
+            forwardToMembership(.reached(at: address, from: peer), bytes, now: now, into: &effects, &out)
+        case .networkChanged(let lost):
+            forwardToMembership(.networkChanged(lost: lost), bytes, now: now, into: &effects, &out)
         case .linkOpened(let link, let dialled, let key) where isDropped(key):
             // Refuse a link that was authenticated with a revoked key. The transport can still accept such a key,
             // because a durable node passes key changes to it only after the next disk commit.
@@ -427,7 +431,7 @@ package struct Cluster: Sendable {
                 effects.append(.state(link, type, cursor.offset..<cursor.end))
             case .presence, .groups, .forward, .handover, .view, .creditShares, .subjects, .lease, .history,
                 .budgetShares, .search, .blobCopies, .idReservation, .readBarrier, .journalCopies, .heartbeats, .pace,
-                .topicInterests, .liveEvent:
+                .topicInterests, .liveEvent, .systemTime:
                 effects.append(.frame(peer, type, cursor.offset..<cursor.end))
             case .reservedPrune, .reservedAnswers, .reservedPurpose, .reservedNoticeCounts: break
             }
@@ -519,14 +523,24 @@ package struct Cluster: Sendable {
     ) {
         guard let correction = clock.observe(peer, clockMs: clockMs, ageMs: ageMs, monotonicMs: now.milliseconds)
         else { return }
-        setLead(log.leadMs - min(log.leadMs, UInt64(clamping: correction)))
-        observe(hybrid.last, now: now)
+        follow(correction, now: now)
         effects.append(
             .log(
                 .warning,
                 clock.isFollowing
                     ? "this machine's clock is off by \(-correction) ms relative to most peers; using their time instead"
                     : "most peers agree with this machine's clock again; using it"))
+    }
+
+    /// Makes the machine's current system time this node's own clock, as a restart would.
+    package mutating func adoptSystemTime(offsetMs: Int64, now: Instant) {
+        follow(clock.reset(offsetMs: offsetMs), now: now)
+    }
+
+    /// Keeps the stamp clock from jumping with a correction of the wall clock, as far as the lead allows.
+    private mutating func follow(_ correctionMs: Int64, now: Instant) {
+        setLead(log.leadMs - min(log.leadMs, UInt64(clamping: correctionMs)))
+        observe(hybrid.last, now: now)
     }
 
     private mutating func reportSkew(now: Instant, into effects: inout [Effect]) {

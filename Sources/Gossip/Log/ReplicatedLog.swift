@@ -148,11 +148,13 @@ import CRDT
     package private(set) var me: ReplicaID
     /// The index of this node's own log in `logs`.
     package private(set) var mine = 0
-    package let retention: Retention
+    package private(set) var retention: Retention
     /// The position of the oldest entry still stored.
     @usableFromInline package private(set) var start = 0
     /// The total size of the stored entries, in bytes.
     package private(set) var heldBytes = 0
+    /// The total size of the kept entries, in bytes. They are not in `heldBytes`.
+    package private(set) var keptBytes = 0
     /// Increases when a log is added to or removed from `logs`, or receives its first entry.
     package private(set) var logChanges = 0
     package private(set) var heldEntries = 0
@@ -540,6 +542,12 @@ import CRDT
     /// Makes the next call of `applyRetention` check the limits, with `clockMs` as the current time.
     mutating func scheduleRetention(clockMs: UInt64) { retentionDueMs = max(retentionDueMs ?? 0, clockMs) }
 
+    /// Changes `Retention.bytes`, from the next call of `applyRetention` on.
+    mutating func limit(toBytes bytes: Int) {
+        if bytes < heldBytes { scheduleRetention(clockMs: checked.clockMs) }
+        retention.bytes = bytes
+    }
+
     /// Applies the retention limits if a new storage block was opened or `scheduleRetention` was called since the last
     /// time. Call it only between inputs, because the caller may still be reading the entries of the current one.
     mutating func applyRetention() {
@@ -571,6 +579,7 @@ import CRDT
         for position in positions {
             let record = records[position]
             kept[position] = Kept(record: record, bytes: read(position) { $0.withUnsafeBytes { Array($0) } })
+            keptBytes += Int(record.length)
             unserved[name(of: record)] = position
             logs[Int(record.slot)].records += 1
         }
@@ -592,6 +601,7 @@ import CRDT
     mutating func release(_ positions: [Int]) {
         for position in positions {
             guard let record = kept.removeValue(forKey: position)?.record else { continue }
+            keptBytes -= Int(record.length)
             unserved[name(of: record)] = nil
             dropped += 1
             logs[Int(record.slot)].records -= 1

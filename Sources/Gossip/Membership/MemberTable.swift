@@ -15,6 +15,8 @@ struct MemberTable: RandomAccessCollection, Sendable {
         var forgetAt: Instant
         /// Whether the last probe succeeded only over the TCP link.
         var isUDPBlocked = false
+        /// The probes since the member's last own ack, its return, or its move to another address.
+        var unansweredPings = 0
         /// The secret token that datagrams to this member must carry (`Membership.cookie`), learned from a handshake or
         /// a rumor; 0 if it is unknown for the member's current process.
         var cookie: UInt64 = 0

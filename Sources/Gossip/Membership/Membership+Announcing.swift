@@ -128,20 +128,37 @@ extension Membership {
         } while !rumors.isEmpty && datagrams < limits.welcomeDatagrams
     }
 
-    /// Adopts the address at which a peer sees this node, if this node listens on a wildcard address. Returns whether
-    /// its advertised address changed.
+    /// Adopts the address at which a peer sees this node, unless the current one has a better `AddressSource`. Returns
+    /// whether the advertised address has changed.
     @discardableResult
-    mutating func adoptAddress(_ seen: Address, now: Instant, into effects: inout Effects) -> Bool {
-        guard !me.gossip.isSpecific, seen.isSpecific else { return false }
-        let hasHost = Address(high: me.gossip.high, low: me.gossip.low, port: 1).isSpecific
-        me.gossip = Address(
-            high: hasHost ? me.gossip.high : seen.high, low: hasHost ? me.gossip.low : seen.low,
-            port: me.gossip.port != 0 ? me.gossip.port : seen.port)
+    mutating func adoptAddress(_ seen: Address, seenFrom peer: Address, into effects: inout Effects) -> Bool {
+        guard seen.isSpecific else { return false }
+        let (old, source) = (me.gossip, seen.hasHost(of: peer) ? AddressSource.thisMachine : .otherMachine)
+        switch (addressSource, source) {
+        case (.unknown, _), (.lost, _), (.thisMachine, .otherMachine): break
+        case (.configured, _), (.otherMachine, _), (.thisMachine, _): return false
+        }
+        let lacksOnlyPort = old.port == 0 && Address(high: old.high, low: old.low, port: 1).isSpecific
+        let host = lacksOnlyPort ? old : seen
+        me.gossip = Address(high: host.high, low: host.low, port: old.port != 0 ? old.port : seen.port)
+        addressSource = lacksOnlyPort ? .configured : source
+        guard me.gossip != old else { return false }
+        // Peers replace the attributes of a member only for a later incarnation.
+        if old.isSpecific, me.incarnation.counter < .max { me.incarnation.counter += 1 }
         gossipSelf()
         effects.list.append(.changed(me, was: me.state))
         effects.list.append(.log(.info, "peers reach this node at \(me.gossip); advertising that address"))
         return true
     }
+
+    /// Looks for peers again at once, because a new address may reach them, and they will show the new one to advertise.
+    mutating func noteNetworkChange(lost: [Address], now: Instant) {
+        if addressSource != .configured, lost.contains(where: me.gossip.hasHost) { addressSource = .lost }
+        (searches, announceRounds, nextAnnounce) = (0, 0, now)
+    }
+
+    /// Whether this node advertises an address that its machine has lost, because no peer has shown it another one yet.
+    package var hasLostAddress: Bool { addressSource == .lost }
 
     /// The rumor about this node; empty while it does not know its own address.
     var myRumor: [Rumor] { me.gossip.isSpecific ? [Rumor(member: me, accuser: me.replica, cookie: cookie)] : [] }

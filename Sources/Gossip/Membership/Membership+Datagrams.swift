@@ -141,6 +141,7 @@ extension Membership {
             case .ping, .ack, .pingRequest, .nack, .gossip: break
             }
         case .datagram(let datagram):
+            if case .ack(_, datagram.sender, _, _) = datagram.message { noteAck(from: datagram.sender) }
             let sender = index(of: datagram.sender).map { records[$0] }
             let isSameStart = sender?.member.nonce == datagram.start
             let isAuthenticated = datagram.cookie == cookie
@@ -248,12 +249,12 @@ extension Membership {
         case .nack(let theirs):
             receiveNack(theirs, from: sender)
         case .announce(let you, let wantsTable, _):
-            if isTrusted(sender, at: from) { adoptAddress(you, now: now, into: &effects) }
+            if isTrusted(sender, at: from) { adoptAddress(you, seenFrom: from, into: &effects) }
             welcome(from, first: correction, includesTable: wantsTable && isVerified(sender), now: now, into: &effects)
             isCorrected = true
         case .welcome(let you, _):
             for i in seeds.indices where seeds[i].address == from { seeds[i].respondedBy = sender }
-            if isTrusted(sender, at: from), adoptAddress(you, now: now, into: &effects) {
+            if isTrusted(sender, at: from), adoptAddress(you, seenFrom: from, into: &effects) {
                 announce(to: from, now: now, into: &effects)
             }
         case .gossip:
@@ -341,7 +342,7 @@ extension Membership {
         // One of the seeds is this node itself.
         guard datagram.cookie == echo, case .announce(let you, _, _) = datagram.message else { return }
         for i in seeds.indices where seeds[i].address == you { seeds[i].isMe = true }
-        adoptAddress(you, now: now, into: &effects)
+        adoptAddress(you, seenFrom: from, into: &effects)
     }
 }
 

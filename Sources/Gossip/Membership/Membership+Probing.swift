@@ -105,6 +105,7 @@ extension Membership {
             return
         }
         counters.probes += 1
+        if let at = index(of: target) { records[at].unansweredPings += 1 }
         let sequence = nextSequence()
         probe = Probe(
             target: target, sequence: sequence, sentAt: now,
@@ -112,6 +113,16 @@ extension Membership {
         send(
             .ping(sequence: sequence, target: target, table: tableHash, summary), to: record.member.gossip,
             now: now, into: &effects)
+    }
+
+    /// Any ack counts, even a late one: all pings go to the member's advertised address.
+    mutating func noteAck(from replica: ReplicaID) {
+        if let at = index(of: replica) { records[at].unansweredPings = 0 }
+    }
+
+    /// The members that are alive, although many pings in a row have not reached them at their advertised addresses.
+    package var silentMembers: [Member] {
+        records.filter { $0.member.state == .alive && $0.unansweredPings > 6 }.map(\.member)
     }
 
     /// Resends the current ping, if its target is at this address.
@@ -193,7 +204,7 @@ extension Membership {
             guard sender == replica, member(replica)?.gossip == from else { return }
             verify(replica, now: now, into: &effects)
             responding = nil
-            if let you = check.you, adoptAddress(you, now: now, into: &effects) {
+            if let you = check.you, adoptAddress(you, seenFrom: from, into: &effects) {
                 announce(to: from, now: now, into: &effects)
             }
             if check.wantsTable { welcome(from, includesTable: true, now: now, into: &effects) }

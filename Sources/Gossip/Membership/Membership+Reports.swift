@@ -142,7 +142,7 @@ extension Membership {
         var updated = report
         updated.since = report.state == was.state ? was.since : now
         records[at].member = updated
-        if report.gossip != was.gossip { records[at].isVerified = false }
+        if report.gossip != was.gossip { (records[at].isVerified, records[at].unansweredPings) = (false, 0) }
         if report.nonce != was.nonce { records[at].cookie = 0 }
         records[at].accuser = accuser
         applyState(report.replica, wasPresent: was.isPresent, ageMs: ageMs, now: now)
@@ -178,7 +178,7 @@ extension Membership {
             if probe?.target == replica { probe = nil }
             let lifetime = lifetimeMs(of: member)
             records[at].forgetAt = now.advanced(milliseconds: lifetime - min(ageMs, lifetime))
-            records[at].isUDPBlocked = false
+            (records[at].isUDPBlocked, records[at].unansweredPings) = (false, 0)
         }
     }
 

@@ -34,8 +34,10 @@ package struct Membership: Sendable {
         case frame(from: ReplicaID, nonce: UInt64)
         /// A member table has arrived over a link, in the format of `encodeTable`.
         case table
-        /// Reports the local address of a link, at which peers can evidently reach this node.
-        case reached(at: Address)
+        /// Reports the local address of a link, at which peers can evidently reach this node, and the remote one.
+        case reached(at: Address, from: Address)
+        /// The machine's addresses have changed. It no longer has those in `lost`, whose ports are ignored.
+        case networkChanged(lost: [Address])
         /// The node at this address discarded the last datagram and sent a challenge (`DatagramSeal`), so a pending
         /// ping must be repeated.
         case unread(at: Address)
@@ -199,6 +201,18 @@ package struct Membership: Sendable {
         var isMe = false
     }
 
+    /// Why this node advertises its address, which decides whether a peer's observation replaces it.
+    enum AddressSource: Sendable {
+        case configured
+        /// The node listens on a wildcard address, and has none to advertise yet.
+        case unknown
+        /// Only a process on this machine has seen it, maybe on a private bridge. Another machine knows better.
+        case thisMachine
+        case otherMachine
+        /// The machine no longer has it.
+        case lost
+    }
+
     enum Phase: Equatable, Sendable {
         case present
         case leaving(rounds: Int)
@@ -207,6 +221,7 @@ package struct Membership: Sendable {
 
     /// This node.
     package internal(set) var me: Member
+    var addressSource: AddressSource
     package let profile: Profile
     package let limits: Limits
     package internal(set) var localHealth = LocalHealth()
@@ -295,6 +310,7 @@ package struct Membership: Sendable {
         self.me = me
         self.me.state = .alive
         self.me.since = now
+        addressSource = me.gossip.isSpecific ? .configured : .unknown
         if me.nonce == 0 { self.me.nonce = self.rng.next() | 1 }
         records = MemberTable(me: me)
         self.profile = profile
@@ -334,7 +350,8 @@ package struct Membership: Sendable {
             completeProbe(viaLink: true, now: now, into: &effects)
         case .table:
             learnTable(bytes, now: now, into: &effects)
-        case .reached(let address): adoptAddress(address, now: now, into: &effects)
+        case .reached(let address, let peer): adoptAddress(address, seenFrom: peer, into: &effects)
+        case .networkChanged(let lost): noteNetworkChange(lost: lost, now: now)
         case .linked(let member, let cookie):
             meet(member, now: now, into: &effects)
             if let at = index(of: member.replica) { records[at].cookie = cookie }

@@ -77,6 +77,8 @@ extension Frame {
         case topicInterests = 46
         /// An event that is not stored (`LiveTopics`).
         case liveEvent = 47
+        /// The system time of the sender's machine (`SystemTime`).
+        case systemTime = 48
 
         // MARK: Sent only by release 0.3.0
 

@@ -86,6 +86,7 @@ package struct Engine: ~Copyable, Sendable {
     var diskWatch = DiskWatch()
     var lease = MajorityLease()
     var peerWaits = PeerWaits()
+    var systemTime = SystemTime()
     var handover: Handover
     /// Set when a put changes a roster document, so that the list of removed nodes is reloaded afterwards.
     var hasNewRemovals = false
@@ -143,6 +144,14 @@ package struct Engine: ~Copyable, Sendable {
 
     /// This node's member id. Its first log has the same id; later logs have their own (`cluster.log.me`).
     package var replica: ReplicaID { settings.replica }
+    /// `NodeSettings.pubSubAddress`, with the host at which peers reach this node in place of a wildcard.
+    package var pubSubAddress: String {
+        let (address, gossip) = (settings.pubSubAddress, cluster.membership.me.gossip)
+        guard let port = address.dropping(prefix: "0.0.0.0:") ?? address.dropping(prefix: "[::]:") else {
+            return address
+        }
+        return "\(gossip.isSpecific ? gossip.host : "127.0.0.1"):\(port)"
+    }
     /// The number of peer snapshots that were received completely.
     package var snapshotsRead: Int { cluster.replication.counters.adoptions }
     /// The number of entries held here, across all logs.
@@ -206,6 +215,7 @@ package struct Engine: ~Copyable, Sendable {
         tickSearches(&reaction)
         renewLease(&reaction)
         measurePace(&reaction)
+        compareSystemTime(&reaction)
         confirmDroppedKeys()
         createKeysetIfNeeded(&reaction)
         announceStatus(&reaction)
@@ -278,7 +288,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(blobs.wake)
         consider(storeWake)
         if settings.isDurable { consider(history.archive?.wake) }
-        if transfers.merge != nil, wal?.takesMore ?? true { consider(reaction.now.advanced(milliseconds: 1)) }
+        if transfers.merge != nil, storesEntries { consider(reaction.now.advanced(milliseconds: 1)) }
         if staleness.isStale, let until = staleness.wake, until > reaction.now {
             consider(until)
         }

@@ -9,7 +9,7 @@ import JSON
 ///                                              │            └────────── a long pause ──────────────┘  │           ▼
 ///                                              └─────────────────────── a peer's snapshot ────────────┘        diskFull
 ///
-///     any mode ──► leaving, removed, lockedOut or outdated
+///     any mode ──► leaving, removed, lockedOut, outdated or filesMissing
 ///
 /// A start skips the modes that do not apply, and `safe` lasts as long as the process. The causes are independent: a node
 /// in safe mode can fill its disk. The node may then do only what each of those modes allows, and shows the first.
@@ -22,16 +22,19 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case lockedOut = "locked_out"
     /// The cluster has finished an upgrade that this release does not support, and the node reaches no majority.
     case outdated
+    /// A file of the data directory has disappeared, so the next start would lose writes.
+    case filesMissing = "files_missing"
     /// The disk has lost entries, which a peer may still have.
     case recovering
     /// The node is new, wiped or restored, and has not merged with a member yet (`Admission`).
     case joining
     /// The node's state is incomplete: it merges a snapshot, or has just started after a long absence.
     case catchingUp = "catching_up"
+    /// Not even a commit fits on the disk. A node refuses new content long before that (`DiskBudget`).
     case diskFull = "disk_full"
     /// The disk is slower than the writes.
     case throttled
-    /// The node runs with `--safe-mode`.
+    /// The node runs with `--safe-mode`, or has yet to pause the work that it has restored.
     case safe
     /// The node has just started or resumed, and may lack the entries written meanwhile (`Staleness`).
     case stale
@@ -106,10 +109,10 @@ extension Engine {
     /// the writes that it cannot apply may include revocations.
     package func checkReadable() throws(NodeError) {
         if let mode = mode(forbidding: .read) { throw refusal(in: mode) }
-        guard isIn(.diskFull), cluster.replication.isBehindPeer else { return }
+        guard isStuckBehindPeer else { return }
         throw .unavailable(
-            "the disk of this node is full, so it cannot apply the writes of its peers; free some space, or use "
-                + "another node")
+            "the disk of this node is full, so it cannot apply the writes of its peers; use another node, or free "
+                + "some space. To delete data here, log in with the cluster key")
     }
 
     /// Throws 503 if this node is joining. It then knows no token, and must not call a valid one invalid.
@@ -122,6 +125,7 @@ extension Engine {
         if forbids(.removed) { return .removed }
         if forbids(.lockedOut) { return .lockedOut }
         if forbids(.outdated) { return .outdated }
+        if forbids(.filesMissing) { return .filesMissing }
         if forbids(.recovering) { return .recovering }
         if forbids(.joining) { return .joining }
         if forbids(.catchingUp) { return .catchingUp }
@@ -140,12 +144,13 @@ extension Engine {
         case .removed: isRemoved
         case .lockedOut: cluster.isLockedOut && !outvotesLockout()
         case .outdated: cluster.isOutdated && !outvotesUpgrade()
+        case .filesMissing: store.missingFile != nil
         case .recovering: recovering != nil
         case .joining: !admission.hasState
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
         case .diskFull: settings.isDurable && wal?.hasCapacity == false
         case .throttled: settings.isDurable && (isArchiveBehind || wal?.isBehind == true)
-        case .safe: settings.isSafeMode
+        case .safe: settings.isSafeMode || settings.pausesWork
         case .stale: staleness.isStale
         case .copying: if case .copying = admission { true } else { false }
         case .clockInDoubt: !cluster.trustsClock
@@ -164,6 +169,7 @@ extension Engine {
                 "the disk of this node is full, so it is read-only; free some space, or send the request to another node"
             )
         case .outdated: .unavailable(HealthProblem.outdated.reason)
+        case .filesMissing: .unavailable(HealthProblem.filesMissing.reason)
         case .throttled: throttling
         case .joining: NodeError(.catchingUp, joiningProblem.reason)
         case .recovering where recovering?.needsPeer == true: NodeError(.catchingUp, HealthProblem.recovering.reason)

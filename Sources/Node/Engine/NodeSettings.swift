@@ -73,6 +73,8 @@ package struct NodeSettings: Sendable {
     package var signers: [SignerSource: Set<String>] = [:]
     /// In safe mode, the node serves requests and replicates, but its services make no decisions in the background.
     package var isSafeMode = false
+    /// Set by `hypha data restore --paused`, until all executions and schedules are paused.
+    package var pausesWork = false
     /// Records which document is being processed, to detect documents that crash the node. Nil if the server has no
     /// storage for it.
     package var marker: (any DecisionMarker)?
@@ -82,7 +84,7 @@ package struct NodeSettings: Sendable {
     package var documentsBytes = 1 << 30
     /// The values of `--limit`, by the name of a `CountLimit`.
     package var countLimits: [String: Int] = [:]
-    /// The size limit of a durable node's archive; zero for no archive.
+    /// The size limit of a durable node's archive, unless its disk has less room (`DiskBudget`); zero for no archive.
     package var archiveBytes = 0
     package var blobs = BlobSettings()
     /// How long finished tasks and executions are kept, in milliseconds.

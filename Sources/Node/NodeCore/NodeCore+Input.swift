@@ -39,8 +39,12 @@ extension NodeCore {
         /// A TCP connection to a peer is established. `dialled` is the address of its `Effect.dial`; nil if the peer
         /// dialled. `key` is the cluster key that authenticated both ends; nil for a link without one.
         case linkOpened(LinkID, dialled: Address?, key: ClusterKey.ID? = nil)
-        /// The address at which peers reach this node. A node that listens on all interfaces cannot know it otherwise.
-        case reached(at: Address)
+        /// The two ends of a link. A node that listens on all interfaces cannot know its address otherwise.
+        indirect case reached(at: Address, from: Address)
+        /// The machine's addresses have changed, and it no longer has those in `lost`.
+        case networkChanged(lost: [Address])
+        /// The system time was set, and is now this many milliseconds since the Unix epoch.
+        case systemTime(wallMs: UInt64)
         /// `Effect.dial` failed. `isRefused` means that the listener there has none of this node's keys.
         case dialFailed(Address, isRefused: Bool = false)
         /// A complete frame arrived on a link; the bytes are its body without the length.

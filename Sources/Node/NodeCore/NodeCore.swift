@@ -104,7 +104,7 @@ package struct NodeCore: ~Copyable, Sendable {
 
     /// The NATS client addresses of the cluster's nodes, this one first.
     package var natsAddresses: [String] {
-        let own = engine.settings.pubSubAddress
+        let own = engine.pubSubAddress
         func isLocal(_ address: String) -> Bool { address.hasPrefix("127.") || address.hasPrefix("[::1]") }
         // Omit other nodes' loopback addresses, unless this node listens on loopback too.
         let others = self[Subjects.self].addresses.values.filter { !$0.isEmpty && (isLocal(own) || !isLocal($0)) }
@@ -216,7 +216,9 @@ package struct NodeCore: ~Copyable, Sendable {
         case .sessionOverran(let session, let mark): engine.overran(session, mark: mark, &reaction)
         case .tick: engine.tick(&reaction)
         case .datagram(let from): engine.receive(.datagram(from: from), bytes, &reaction)
-        case .reached(let address): engine.receive(.reached(at: address), bytes, &reaction)
+        case .reached(let address, let peer): engine.receive(.reached(at: address, from: peer), bytes, &reaction)
+        case .networkChanged(let lost): engine.receive(.networkChanged(lost: lost), bytes, &reaction)
+        case .systemTime(let wallMs): engine.noteSystemTime(wallMs: wallMs, &reaction)
         case .linkOpened(let link, let dialled, let key):
             engine.receive(.linkOpened(link, dialled: dialled, key: key), bytes, &reaction)
         case .dialFailed(let address, let isRefused):

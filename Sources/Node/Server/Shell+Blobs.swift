@@ -7,7 +7,7 @@ extension Shell {
     /// Applies the limits for blobs, and starts to serve them to peers. Call it before the first core starts.
     func prepareBlobs(_ options: ServeCommand) {
         (settings.blobs.maximumBytes, settings.blobs.graceMs) = (options.blobSize, options.blobGraceMs)
-        let capacity = ArchiveDirectory.capacity(at: directory.isEmpty ? TemporaryFolders.system.parent : directory)
+        let capacity = DiskSpace(at: directory.isEmpty ? TemporaryFolders.system.parent : directory)?.capacity
         if let total = options.blobBytes ?? capacity.map({ $0 / 4 }) { settings.blobs.totalBytes = total }
         if directory.isEmpty { TemporaryFolders.system.removeLeftovers(on: blobResources.maintenance) }
         links.onBulkConnection = { [unowned self] connection in

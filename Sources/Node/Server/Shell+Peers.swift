@@ -11,8 +11,8 @@ extension Shell: LinksHandler, DatagramHandler {
         // node's own core.
         guard tenant != nil || (key?.realm ?? "").isEmpty else { return links.hangUp(link, flush: false) }
         if let tenant { tenants[link] = tenant }
-        if !(tenant ?? own).core.engine.cluster.membership.me.gossip.isSpecific, let local = links.localAddress(link) {
-            feed(.reached(at: Address(local)), to: tenant)
+        if let (local, remote) = links.addresses(of: link) {
+            feed(.reached(at: Address(local), from: Address(remote)), to: tenant)
         }
         let id = key.flatMap(Self.clusterKeyID)
         feed(.linkOpened(LinkID(link.rawValue), dialled: dialled.map { Address($0) }, key: id), to: tenant)

@@ -40,8 +40,9 @@ extension Shell {
                     throw Problem("too many removed tenants are still stopping; restart this node")
                 }
                 let path = TenantDirectories.path(of: identity.id, in: directory)
-                let store =
-                    try directory.isEmpty ? nil : DurableStore(path, supporting: settings.supportedVersions, log: log)
+                let store = try own.store.map {
+                    try DurableStore(path, supporting: settings.supportedVersions, sharingDiskWith: $0, log: log)
+                }
                 settings.archiveBytes = (settings.archiveBytes + 15) / 16
                 let tenant = try start(settings, store, realm: identity.id, number: number)
                 tenants.add(tenant)
@@ -64,7 +65,7 @@ extension Shell {
     /// was running is none, or each new tenant would take all other nodes out of service for a moment.
     var tenantProblem: HealthProblem? {
         let problems = tenants.instances.values.compactMap { $0.core.engine.problem }
-        if let fault = [.diskFull, .diskStuck].first(where: problems.contains) { return fault }
+        if let fault = [.filesMissing, .diskFull, .diskStuck].first(where: problems.contains) { return fault }
         if tenants.current.values.contains(where: { tenants.instances[$0.id] == nil }) { return .tenantFailed }
         if problems.contains(.copyingMissed) { return .copyingTenant }
         // The list is the core's, because a durable node starts the tenants only after its next commit.

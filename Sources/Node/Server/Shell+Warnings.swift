@@ -11,8 +11,6 @@ struct WarningChecks {
     var due: UInt64 = 0
     /// From when on a request for `/health` or `/metrics` causes an additional check.
     var allowed: UInt64 = 0
-    /// The size of the data directory's file system.
-    var diskCapacity: Int?
 }
 
 extension Shell {
@@ -26,10 +24,9 @@ extension Shell {
         var node = own.core.readings
         node.levels += clients.levels
         node.certificateLeftMs = certificates.expiryMs.map { Int(clamping: $0) - Int(WallClock.milliseconds()) }
-        if let free = own.store?.health?.freeBytes, let capacity = warnings.diskCapacity {
-            node.disk = (free, capacity)
+        if let warning = machine.warning {
+            node.conditions = [warning] + node.conditions.filter { $0.code != warning.code }
         }
-        own.store?.measureFreeSpace()
         let others = tenants.instances.values.sorted { $0.tenant < $1.tenant }.map { $0.core.readings }
         for line in warnings.monitor.update(node: node, tenants: others, now: Instant(microseconds: loop.now)) {
             log(line.level, line.text)

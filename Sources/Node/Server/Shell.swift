@@ -52,6 +52,7 @@ final class Shell {
     let certificates: Certificates
     var presence: LoopbackPresence?
     var warnings = WarningChecks()
+    var machine: MachineFacts
     private var turns = Histogram(.seconds)
     private var orders: StandardInputCommands?
     var knownSeeds = SeedResolver.Found()
@@ -83,6 +84,7 @@ final class Shell {
         seeds.seeds = options.join
         let gossip = try Self.address(of: options.gossip)
         let advertise = try options.advertise.map { try Self.address(of: $0) }
+        machine = MachineFacts(options)
 
         settings = NodeSettings(name: options.name, replica: Self.freshReplica(), advertise: Address(gossip))
 
@@ -135,8 +137,7 @@ final class Shell {
         settings.documentsBytes = options.documentsBytes
         settings.countLimits = Dictionary(options.limits.map { ($0.name, $0.count) }) { $1 }
         if let store {
-            warnings.diskCapacity = ArchiveDirectory.capacity(at: store.path)
-            settings.archiveBytes = options.historyBytes ?? (warnings.diskCapacity ?? .max) / 2
+            settings.archiveBytes = options.historyBytes ?? (DiskSpace(at: store.path)?.capacity ?? .max) / 2
         }
         settings.limits.forgetAfterMs = options.forgetAfterMs
         (settings.keepFinishedMs, clients.keepFinishedMs) = (options.keepFinishedMs, options.keepFinishedMs)
@@ -172,6 +173,7 @@ final class Shell {
             if keyBarrier.held != nil { saveKeys() }
             if certificates.isDue(now: now) { renewCertificate() }
             blobResources.connections.expire(now: now)
+            if now >= machine.due { checkMachine() }
             if now >= warnings.due { checkWarnings() }
             setDeadline()
         }
@@ -215,14 +217,11 @@ final class Shell {
         let rng = SeededRandom(seed: (Entropy.next(), Entropy.next(), Entropy.next(), Entropy.next()))
         var settings = settings
         openMarker(&settings, directory: store?.path)
-        // Compute the wall time at the start of this event loop iteration. The core derives all later wall times from
-        // it and `loop.now`, so both must describe the same moment.
-        let wall = WallClock.milliseconds() - (MonotonicClock.now() - loop.now) / 1_000
         let core =
             if let store {
                 try store.open(settings, acceptsLoss: acceptsLoss, rng: rng, waker: loop.waker)
             } else {
-                NodeCore(settings, wallMilliseconds: wall, now: Instant(microseconds: loop.now), rng: rng)
+                NodeCore(settings, wallMilliseconds: wallMsOfTurn, now: Instant(microseconds: loop.now), rng: rng)
             }
         let blobs = makeBlobExecutor(store, realm: realm, secrets: settings.secrets)
         return Instance(tenant: settings.tenant ?? "", realm: realm, number: number, store: store, blobs: blobs, core)
@@ -339,15 +338,15 @@ final class Shell {
         clients.nats.settings.name = options.name
         clients.nats.settings.address = HostPort(pubSubAddress)
         clients.publicURL = options.publicURL
-        clients.nats.addresses = pubSubAddress.isEmpty ? [] : [pubSubAddress]
         return urls
     }
 
-    /// The address to advertise to NATS clients. A wildcard address is replaced by a specific one.
+    /// The address to advertise to NATS clients. The core completes a wildcard if its address for peers is one too.
     private static func advertised(_ address: SocketAddress, _ options: ServeCommand) -> String {
         guard address.isUnspecified else { return "\(address)" }
         let parts = options.publicURL.split(separator: "/", maxSplits: 2)
         if parts.count > 1, let host = parts[1].split(separator: ":").first { return "\(host):\(address.port)" }
+        if options.gossip.host == "0.0.0.0" || options.gossip.host == "::" { return "\(address)" }
         guard let own = NetworkInterface.addresses().first?.address else { return "127.0.0.1:\(address.port)" }
         return "\(SocketAddress(high: own.high, low: own.low, port: address.port))"
     }
@@ -359,7 +358,7 @@ final class Shell {
     }
 
     /// Gives clients a new certificate, if any of them needs one.
-    private func renewCertificate() {
+    func renewCertificate() {
         do {
             guard let identity = try certificates.renewed() else { return }
             trust(certificates.clientAuthorities, from: .certificates)
@@ -615,7 +614,7 @@ final class Shell {
 
     func setDeadline() {
         let wakes = tenants.instances.values.reduce(own.wake) { min($0, $1.wake) }
-        loop.deadline = min(wakes, leavingUntil ?? .max, certificates.deadline, warnings.due)
+        loop.deadline = min(wakes, leavingUntil ?? .max, certificates.deadline, warnings.due, machine.due)
     }
 
     func perform(_ list: [Effect], _ bytes: RawSpan) {

@@ -280,10 +280,9 @@ package final class Links: EventHandler, LoopObserver {
         }
     }
 
-    /// Returns the local address of a link, which is one at which the peer can reach this host. Nil if the link is
-    /// gone.
-    package func localAddress(_ id: TransportLinkID) -> SocketAddress? {
-        link(id).flatMap { SocketAddress.local(of: $0.descriptor) }
+    /// The two ends of a link; nil if it is gone. The peer can evidently reach this host at the local one.
+    package func addresses(of id: TransportLinkID) -> (local: SocketAddress, remote: SocketAddress)? {
+        link(id).flatMap { link in SocketAddress.local(of: link.descriptor).map { ($0, link.remote) } }
     }
 
     /// Queues one frame. Does nothing unless the link is open. Exceeding `frameBytes` or `unsentBytes` closes the link.

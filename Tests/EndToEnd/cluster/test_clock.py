@@ -171,6 +171,16 @@ def test_entries_lost_with_a_dead_log_are_reported_and_dropped_from_the_clock(th
     assert written.status_code == 201 and written.headers["Hypha-Clock-Lost"] == gone
 
 
+def test_only_the_first_request_waits_for_a_lost_log(three):
+    node = three[2]
+    assert "Hypha-Clock-Lost" in node.post("/api/events", event(), headers={"Hypha-Clock": token(("00000000feedbeef", 9))}).headers
+    waits = node.metric("hypha_clock_waits_total")
+    for clock in token(("00000000feedbeef", 9)), token(("00000000feedbeef", 4)):
+        assert node.post("/api/events", event(), headers={"Hypha-Clock": clock}).headers["Hypha-Clock-Lost"] == clock
+        assert node.get("/api/events?limit=1", headers={"Hypha-Clock": clock}).headers["Hypha-Clock-Lost"] == clock
+    assert node.metric("hypha_clock_waits_total") == waits
+
+
 def test_requests_pipelined_after_a_waiting_one_keep_their_order(three):
     node = three[0]
     gone = token(("00000000deadbeef", 9))

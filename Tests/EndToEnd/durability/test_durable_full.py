@@ -1,7 +1,6 @@
 """A node with a full disk reports that it is read-only, loses no acknowledged write, and recovers once space is free.
 """
 
-import contextlib
 import os
 import shutil
 import subprocess
@@ -12,36 +11,35 @@ from programs.listeners import Listeners
 from support import oracle
 from support.blob_requests import MIB, blob_files, send, upload
 from support.cluster import poll
+from support.disks import fill
 from support.durable import Writers, check_kept, check_numbers, shown
+from support.readers import EventStream
 
 DISK = "24m"
 BALLAST = 8 << 20
 
 
 @pytest.fixture
-def small_disk(tmp_path):
+def small_disk(make_disk):
     """A small file system with a ballast file that a test can delete to free space."""
-    if os.geteuid() != 0:
-        pytest.skip("mounting needs root")
-    there = tmp_path / "disk"
-    there.mkdir()
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK}", "hypha-test", there], capture_output=True,
-                             text=True)
-    if mounted.returncode:
-        assert not os.environ.get("HYPHA_REQUIRE_NAMESPACES"), mounted.stderr
-        pytest.skip(f"`mount` is not permitted: {mounted.stderr.strip()}")
-    with contextlib.ExitStack() as stack:
-        # Unmount lazily, because a failed test may have left a process running there.
-        stack.callback(subprocess.run, ["umount", "--lazy", there], check=True)
-        (there / "ballast").write_bytes(bytes(BALLAST))
-        yield there
+    there = make_disk(DISK)
+    (there / "ballast").write_bytes(bytes(BALLAST))
+    return there
 
 
 @pytest.fixture
 def make_cluster_there(small_disk, make_cluster):
-    """Clusters whose first peer keeps its log on the small disk. They end before it is unmounted."""
-    return lambda size: make_cluster(
-        size, data=lambda index: small_disk / "data" if index == 0 else small_disk.parent / f"n{index + 1}.data")
+    """Starts clusters whose first peer keeps its log on the small disk. They end before it is unmounted.
+
+    A queue group without consumers keeps all events pending, because they would otherwise give way.
+    """
+    def start(size: int):
+        cluster = make_cluster(
+            size, data=lambda index: small_disk / "data" if index == 0 else small_disk.parent / f"n{index + 1}.data").start()
+        EventStream(cluster[0], {"group": "idle", "scope": ">"}).close()
+        return cluster
+
+    return start
 
 
 def health(node) -> str:
@@ -62,13 +60,13 @@ def test_a_full_disk_makes_the_node_read_only_until_space_is_free(make_cluster_t
     Writes resume without a restart once the ballast is deleted. Every acknowledged event was delivered once over /ws
     and survives a kill. An event that was rejected and then retried is stored once.
     """
-    node = make_cluster_there(1).start()[0]
+    node = make_cluster_there(1)[0]
     with Listeners([node], per_node=2) as listeners:
         with Writers([node], agents=4, seed="full", pause_s=0, padding=16_000) as writers:
             poll(lambda: is_full(node, writers), 60, "a write is refused as the disk is full")
             assert "full" in writers.messages[507]
             assert "read-only" in poll(lambda: health(node), 10, "the node responds to /health")
-            assert shutil.disk_usage(small_disk).free < BALLAST // 2
+            assert shutil.disk_usage(small_disk).free < BALLAST
             # All kinds of reads still work.
             acknowledged = writers.so_far()
             stored = {event["id"]: event for event in node.events()}
@@ -113,19 +111,17 @@ def test_a_peer_killed_on_a_full_disk_comes_back_with_everything(make_cluster_th
     """A node that is killed and restarted on a full disk loses no acknowledged write, and accepts writes once space is
     free.
     """
-    node = make_cluster_there(1).start()[0]
+    node = make_cluster_there(1)[0]
     with Writers([node], agents=4, seed="killed", pause_s=0, padding=16_000) as writers:
         poll(lambda: is_full(node, writers), 60, "a write is refused as the disk is full")
         writers.stopping.set()
     # Use up the remaining space, so that the next start has no free block.
-    with open(small_disk / "more", "wb", buffering=0) as more, contextlib.suppress(OSError):
-        for _ in range(64 << 10):
-            more.write(bytes(1 << 10))
+    filler = fill(small_disk)
     node.kill()
     node.start()
     node.wait_for_output("entries in")
     assert node.running, node.output()
-    (small_disk / "more").unlink()
+    filler.unlink()
     (small_disk / "ballast").unlink()
     poll(lambda: node.alive() and "read-only" not in health(node), 30, "the peer is back and takes writes")
     last = node.emit({"type": "ready", "scope": "s", "trace_id": "t", "agent_id": "last", "payload": {}})
@@ -135,14 +131,14 @@ def test_a_peer_killed_on_a_full_disk_comes_back_with_everything(make_cluster_th
 def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
     """Writers fail over to the two nodes with free space.
 
-    The full node stays a member, refuses reads, and catches up once space is free. All nodes then agree with each other
+    The full node stays a member, refuses reads, and catches up once its disk is enlarged. All nodes then agree with each other
     and with the oracle.
     """
-    cluster = make_cluster_there(3).start()
+    cluster = make_cluster_there(3)
     full = cluster[0]
     with Writers(cluster, agents=4, seed="three", pause_s=0, padding=16_000) as writers:
         poll(lambda: is_full(full, writers), 60, "the first peer's disk is full")
-        # From here on slowly, so that all of it fits once the ballast is gone.
+        # From here on slowly, so that all of it fits on the larger disk.
         writers.pause_s = 0.05
         before, taken = len(writers.so_far()), taken_by(full, writers)
         poll(lambda: len(writers.so_far()) > before + 60, 60, "the other nodes accept the writes")
@@ -151,7 +147,7 @@ def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
             poll(lambda: full.get(path).status_code == 503, 10, f"it refuses {path}")
         for node in cluster:
             assert node.reachable() == 3, f"{node.name} reaches {node.reachable()}"
-        (small_disk / "ballast").unlink()
+        subprocess.run(["mount", "-o", "remount,size=256m", small_disk], check=True)
         poll(lambda: taken_by(full, writers) > taken + 5, 60, "it takes writes again")
     assert not writers.failures, writers.failures[:3]
     stored = poll(cluster.same_events, 60, "it has caught up", every=0.5)
@@ -167,10 +163,10 @@ def test_one_of_three_disks_is_full(make_cluster_there, small_disk):
 
 
 def test_an_idle_node_warns_while_another_program_fills_its_disk(small_disk, make_cluster_there):
-    node = make_cluster_there(1).start()[0]
+    node = make_cluster_there(1)[0]
     assert node.get("/health").json()["warnings"] == []
     space = os.statvfs(small_disk)
-    (small_disk / "other").write_bytes(bytes((space.f_bavail - space.f_blocks // 20) * space.f_frsize))
+    (small_disk / "other").write_bytes(bytes((space.f_bavail - space.f_blocks * 9 // 100) * space.f_frsize))
     node.wait_for_output("disk_low: ")
     assert node.alive()
     (small_disk / "other").unlink()
@@ -195,7 +191,7 @@ def test_blobs_leave_the_log_its_disk_space(small_disk, make_cluster):
     replies = [upload(number) for number in range(32)]
     assert {reply.status_code for reply in replies} == {201, 507} and replies[-1].json()["code"] == "disk_full"
     assert len(list((node.data / "blobs").iterdir())) == sum(reply.ok for reply in replies)
-    assert shutil.disk_usage(small_disk).free > 7 << 20 and node.alive()
+    assert shutil.disk_usage(small_disk).free > 4 * MIB and node.alive()
     for reply in replies[:2]:
         assert node.request("DELETE", f"/api/blobs/{reply.json()['$blob']}").status_code == 204
     poll(lambda: upload(32).status_code == 201, 10, "deleting blobs has made space")

@@ -58,6 +58,27 @@ struct MembershipRuleTests {
         #expect(world.nodes[0].membership.finding(seed) == .join)
     }
 
+    @Test("A node on a wildcard address keeps the address that another machine has seen, until its machine loses that")
+    func followsAddress() {
+        var world = MembershipWorld()
+        world.add(seeds: [], advertise: Address(ipv4: 0, port: 7_946))
+        func host(_ number: UInt32) -> Address { Address(ipv4: 0x0a00_0000 + number, port: 7_946) }
+        func advertised(after input: Membership.Input) -> Address {
+            world.give(input, [], to: 0)
+            return world.nodes[0].membership.me.gossip
+        }
+        #expect(advertised(after: .reached(at: host(1), from: host(1))) == host(1))
+        #expect(advertised(after: .reached(at: host(2), from: host(2))) == host(1))
+        #expect(advertised(after: .reached(at: host(3), from: host(9))) == host(3))
+        #expect(advertised(after: .networkChanged(lost: [host(1)])) == host(3))
+        #expect(advertised(after: .reached(at: host(4), from: host(9))) == host(3))
+        let before = world.nodes[0].membership.me
+        #expect(advertised(after: .networkChanged(lost: [host(3)])) == host(3))
+        #expect(world.nodes[0].membership.hasLostAddress)
+        #expect(advertised(after: .reached(at: host(4), from: host(9))) == host(4))
+        #expect(world.nodes[0].membership.me.supersedes(before) && !world.nodes[0].membership.hasLostAddress)
+    }
+
     @Test("Every report overrides exactly the lower ones, for every order of three reports")
     func supersede() {
         let base = peer(7)

@@ -51,8 +51,8 @@ struct WarningMonitorTests {
     @Test("A partition is logged only if it lasts, and once for all tenants")
     func partition() {
         var (monitor, node, tenant) = (WarningMonitor(), Readings(), Readings())
-        node.membership = [HealthWarning(.noMajority, "alone")]
-        tenant.membership = [HealthWarning(.noMajority, tenant: "acme", "alone")]
+        node.conditions = [HealthWarning(.noMajority, "alone")]
+        tenant.conditions = [HealthWarning(.noMajority, tenant: "acme", "alone")]
         let counts = [0, 4, 5, 6].map { monitor.update(node: node, tenants: [tenant], now: at($0)).count }
         #expect(counts == [0, 0, 1, 0] && monitor.warnings == node.membership)
         _ = monitor.update(node: Readings(), tenants: [tenant], now: at(7))

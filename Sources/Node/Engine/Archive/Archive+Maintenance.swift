@@ -229,7 +229,9 @@ extension Archive {
         let rules = context.rules
         if let at = segments.firstIndex(where: { $0.tallies?.keys.contains { !rules.all[$0].isProtected } == true }) {
             try rewrite([at], &files) { $0.withAddress { !rules.all[rules.index($0, $1)].isProtected } }
-        } else if let at = segments.firstIndex(where: { $0.tallies?.isEmpty == false }) {
+        } else if let at = segments.firstIndex(where: { $0.tallies?.isEmpty == false }),
+            segments.lazy.flatMap({ $0.tallies ?? [:] }).reduce(0, { $0 + $1.value.bytes }) > context.protectedBytes
+        {
             try rewrite([at], &files) { _ in true }
         } else {
             return false
@@ -239,7 +241,7 @@ extension Archive {
 
     private mutating func mergeSmall(_ files: inout some ArchiveFiles) throws(Failure) -> Bool {
         // The size limit drops whole segments, so they must stay small compared to it.
-        let target = min(ArchiveSegment.targetBytes, max(context.limitBytes / 8, 1 << 14))
+        let target = min(ArchiveSegment.targetBytes, max(context.limitBytes / 8, context.protectedBytes / 8, 1 << 14))
         var (run, bytes) = ([Int](), 0)
         for at in segments.indices {
             let isSmall = segments[at].size < target / 2 || segments[at].eventCount == 0

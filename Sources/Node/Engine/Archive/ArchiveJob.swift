@@ -108,8 +108,12 @@ package struct ArchiveContext: Sendable {
     var secrets: Cluster.Secrets?
     /// The size limit of all segments together.
     package var limitBytes: Int
+    /// The size of the protected events that stay even beyond that limit.
+    var protectedBytes: Int
 
-    package init(limitBytes: Int) { self.limitBytes = limitBytes }
+    package init(limitBytes: Int, protectedBytes: Int = 0) {
+        (self.limitBytes, self.protectedBytes) = (limitBytes, protectedBytes)
+    }
 }
 
 package struct ArchiveResult: Sendable {

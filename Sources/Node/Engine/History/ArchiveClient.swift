@@ -104,7 +104,7 @@ extension Engine {
         history.archive?.lastTicket = ticket
         history.archive?.jobs[ticket] = purpose
         if !owner.isOperator { history.archive?.readers[ticket] = owner }
-        var context = ArchiveContext(limitBytes: settings.archiveBytes)
+        var context = ArchiveContext(limitBytes: archiveLimit, protectedBytes: store.budget?.protectedBytes ?? 0)
         (context.rules, context.usage, context.secrets) = (enforcedRules, history.usage, settings.secrets)
         context.declarations = declarations
         (context.dropped, context.holdsAtErasure) = (history.archive?.dropped ?? EntrySet(), history.holdsAtErasure)
@@ -157,7 +157,7 @@ extension Engine {
         let log = cluster.log
         let end = min(index.end, max(needed, log.start + (log.end - log.start) / 2))
         // The size limit drops whole segments, so they must be small compared to it.
-        let size = min(ArchiveSegment.targetBytes, settings.archiveBytes / 8 + 1)
+        let size = min(ArchiveSegment.targetBytes, max(archiveLimit, store.budget?.protectedBytes ?? 0) / 8 + 1)
         var (position, entries, events) = (log.nextStored(from: stored), EntrySet(), [UInt8]())
         while position < end, events.count < size {
             defer { position = log.nextStored(from: position + 1) }
@@ -254,7 +254,10 @@ extension Engine {
         // A repeated search would otherwise list events that other searches no longer find.
         if contents.droppedEvents != old?.droppedEvents { history.archive?.answers.removeAll() }
         if history.archive?.duplicates.isComplete == false { history.archive?.duplicates.version = -1 }
-        if contents.needsRepair, history.archive?.maintenanceDue != nil { history.archive?.maintenanceDue = now }
+        let isOverBudget = archiveLimit < settings.archiveBytes && contents.bytes > archiveLimit
+        if contents.needsRepair || isOverBudget, history.archive?.maintenanceDue != nil {
+            history.archive?.maintenanceDue = now
+        }
         guard old.map({ !$0.covered.subtracting(contents.covered).isEmpty }) ?? true else { return }
         // Entries were lost to damage. Some may still be in memory, and peers may have the others.
         history.archive?.storedThrough = 0
@@ -309,7 +312,7 @@ extension Engine {
         guard let archive = history.archive else { return }
         let contents = archive.contents ?? ArchiveContents()
         out.gauge("archive_bytes", "The size of the history on the disk.", contents.bytes)
-        out.gauge("archive_bytes_limit", "The size above which the oldest history is dropped.", settings.archiveBytes)
+        out.gauge("archive_bytes_limit", "The size above which the oldest history is dropped.", archiveLimit)
         out.gauge("archive_segments", "Files of history on the disk.", contents.segments)
         out.gauge("archive_events", "Events in the history on the disk.", contents.events)
         out.gauge(

@@ -65,6 +65,7 @@ extension Engine {
         if currentRequest.isHandlingClient, !isManaging {
             // Other kinds are not exempt, because a request may shorten one of their fields and then add documents.
             if declarations.containerKinds.contains(kind), shrinks(document, changes, for: owner) { return }
+            try checkDiskSpace()
             return try checkMemory(isEnding: false)
         }
         let isTrusted = caller.isNode || caller.isOperator && settings.tenant == nil
@@ -119,6 +120,7 @@ extension Engine {
     /// - Throws: 507.
     package mutating func checkCapacity() throws(NodeError) {
         guard currentRequest.isHandlingClient, !cluster.hasWrittenInRequest else { return }
+        try checkDiskSpace()
         // This is on the path of events with signals, so the usual case returns early.
         if currentRequest.caller.isOperator, case let (used, limit) = memory, used < limit { return }
         try checkMemory(isEnding: false)

@@ -7,8 +7,8 @@ import JSON
 ///
 /// The response to a write carries the write's log position; the response to a read carries this node's version vector.
 /// A request with a token waits until this node has caught up with the token. After a timeout, a read is refused and a
-/// write is accepted anyway. A lost entry is reported and dropped from the token, so that the client waits for it only
-/// once.
+/// write is accepted anyway. A lost entry is reported and dropped from the token, and later requests do not wait for
+/// it (`LostLogs`).
 ///
 /// An entry is **lost** only if no member of the roster can have it: all of them are present, its log belongs to none
 /// of them, and their latest reports lack it. While a member is away, every missing entry is merely **late**. That
@@ -44,7 +44,12 @@ extension Engine {
 
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
             let isSure = isRosterPresent && !isDraining && haveAllReported
-            return isSure && !isBehind && !present.contains(where: entry.matches) && !entry.isReadSomewhere(in: read)
+            return isSure && !isBehind && !mayHave(entry)
+        }
+
+        /// Whether a present member has the entry, or may still write it.
+        fileprivate func mayHave(_ entry: CompactVector.Entry) -> Bool {
+            present.contains(where: entry.matches) || entry.isReadSomewhere(in: read)
         }
     }
 
@@ -85,8 +90,8 @@ extension Engine {
             return .respond(UnmetToken())
         }
         refreshReading()
-        let missing = unread(of: token)
-        guard !missing.isEmpty else { return .respond(UnmetToken()) }
+        let (lost, missing) = splitKnownLost(unread(of: token), now: reaction.now)
+        guard !missing.isEmpty else { return .respond(unmetToken(lost: lost)) }
         // A level that cannot be reached is refused at once.
         do throws(NodeError) { _ = try goal(of: ack) } catch {
             refuse(id, error, &reaction)
@@ -94,12 +99,12 @@ extension Engine {
         }
         counters.clockWaits += 1
         guard settings.clockWaitMs > 0, !isLeaving else {
-            return release(id, traits, missing, since: reaction.now, &reaction).map { .respond($0) } ?? .refused
+            let unmet = release(id, traits, missing, knownLost: lost, since: reaction.now, &reaction)
+            return unmet.map { .respond($0) } ?? .refused
         }
         let waiter = TokenWaits.Waiter(
             id: id, owner: currentRequest.caller.owner, traits: traits, bodyBytes: bodyBytes, token: missing,
-            since: reaction.now,
-            deadline: reaction.now.advanced(milliseconds: settings.clockWaitMs))
+            lost: lost, since: reaction.now, deadline: reaction.now.advanced(milliseconds: settings.clockWaitMs))
         guard let refusal = waits.pool.refusal(bytes: waiter.heldBytes, to: waiter.owner) else {
             waits.add(waiter)
             // Called only for its side effect: if entries seem lost, it asks the peers for their version vectors now,
@@ -129,17 +134,18 @@ extension Engine {
             counters.clockWait.observe(from: waiter.since, to: reaction.now)
             refreshReading()
             let missing = unread(of: waiter.token)
-            if missing.isEmpty { return (waiter.id, UnmetToken()) }
-            if let unmet = release(waiter.id, waiter.traits, missing, since: waiter.since, &reaction) {
-                return (waiter.id, unmet)
-            }
+            if missing.isEmpty { return (waiter.id, unmetToken(lost: waiter.lost)) }
+            let unmet = release(
+                waiter.id, waiter.traits, missing, knownLost: waiter.lost, since: waiter.since, &reaction)
+            if let unmet { return (waiter.id, unmet) }
         }
         return nil
     }
 
     /// Handles a timeout. Returns the unmet parts of the token, or nil if the request was refused because of them.
     private mutating func release(
-        _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, since: Instant, _ reaction: inout Reaction
+        _ id: RequestID, _ traits: RequestTraits, _ missing: CompactVector, knownLost: CompactVector, since: Instant,
+        _ reaction: inout Reaction
     ) -> UnmetToken? {
         counters.clockTimeouts += 1
         // Entries count as lost only after the peers were polled for their version vectors, and one request's wait may
@@ -147,16 +153,36 @@ extension Engine {
         // attempt started.
         let recently = Instant(microseconds: reaction.now.microseconds - min(reaction.now.microseconds, 1_000_000))
         var (lost, behind) = splitLost(missing, since: min(since, recently), &reaction)
-        if !lost.isEmpty { counters.clockLost += 1 }
+        waits.lostLogs.insert(lost)
+        lost.merge(knownLost)
         let refusal = traits.kind == .read && !behind.isEmpty ? tooEarly(behind) : nil
-        counters.clockShortened += lost.shorten { _ in true } + behind.shorten { _ in true }
-        var unmet = UnmetToken()
-        if !lost.isEmpty { lost.encode(into: &unmet.lost) }
+        counters.clockShortened += behind.shorten { _ in true }
+        var unmet = unmetToken(lost: lost)
         if !behind.isEmpty { behind.encode(into: &unmet.behind) }
         guard let refusal else { return unmet }
         refuse(id, refusal, &reaction)
         Self.update(id, &reaction) { unmet.finish(&$0, from: $1.count, &$1) }
         return nil
+    }
+
+    private mutating func unmetToken(lost: consuming CompactVector) -> UnmetToken {
+        var unmet = UnmetToken()
+        guard !lost.isEmpty else { return unmet }
+        counters.clockLost += 1
+        counters.clockShortened += lost.shorten { _ in true }
+        lost.encode(into: &unmet.lost)
+        return unmet
+    }
+
+    /// Separates the entries that were reported as lost before, unless they have turned up since.
+    private func splitKnownLost(_ missing: CompactVector, now: Instant) -> (lost: CompactVector, others: CompactVector)
+    {
+        guard !waits.lostLogs.isEmpty, missing.entries.contains(where: waits.lostLogs.contains) else {
+            return (CompactVector(), missing)
+        }
+        let peers = peerKnowledge(now: now)
+        let (lost, others) = missing.split { waits.lostLogs.contains($0) && !peers.mayHave($0) }
+        return (lost, others)
     }
 
     /// Separates the entries that no member has from those that may still arrive. A peer's last report may be

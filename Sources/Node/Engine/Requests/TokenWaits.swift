@@ -19,12 +19,17 @@ struct TokenWaits: Sendable {
         let bodyBytes: Int
         /// The entries that were missing at the last check.
         var token: CompactVector
+        /// The entries that were already known to be lost when the request arrived.
+        let lost: CompactVector
         let since: Instant
         let deadline: Instant
 
-        var heldBytes: Int { bodyBytes + token.entries.count * MemoryLayout<CompactVector.Entry>.stride }
+        var heldBytes: Int {
+            bodyBytes + (token.entries.count + lost.entries.count) * MemoryLayout<CompactVector.Entry>.stride
+        }
     }
 
+    var lostLogs = LostLogs()
     /// Oldest first.
     private var waiting: [Waiter] = []
     /// The waiters whose entries have arrived or that have timed out, in order.

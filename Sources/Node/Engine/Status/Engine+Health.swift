@@ -8,6 +8,7 @@ package enum HealthProblem: String, Sendable {
     case removed
     case lockedOut = "locked out"
     case outdated
+    case filesMissing = "files missing"
     case recovering = "recovering lost entries from peers"
     case withoutCluster, clusterFull, joining, copying, syncing
     case copyingTenant = "copying a tenant"
@@ -41,6 +42,10 @@ package enum HealthProblem: String, Sendable {
         case .outdated:
             "the cluster has been upgraded, and this release does not support its formats, so the node refuses writes; "
                 + "install the release that the other nodes run, and restart this node"
+        case .filesMissing:
+            "files of this node's --data were deleted, moved or unmounted, so it serves and confirms nothing; the log names "
+                + "one. Put them back, or restart the node, which then copies the data from its peers. If the file `keys` is "
+                + "gone too, give it the cluster key in HYPHA_KEY"
         case .recovering:
             "the data directory is damaged, and an absent member may have the lost entries; start all members, remove "
                 + "a lost one at another node, or start this node with --accept-loss"
@@ -71,7 +76,7 @@ package enum HealthProblem: String, Sendable {
         case .copyingBlobs:
             "this node is copying blobs that it lacks from its peers, so stop no other node yet; the metric "
                 + "hypha_blobs_missing shows the progress. If there is none, check the free space on this node's disk"
-        case .diskFull: "the disk of this node is full; free some space there"
+        case .diskFull: "the disk of this node is full; free some space there, or delete data (`hypha usage` shows it)"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node is far behind its peers in applying entries; check its disk and its network"
         case .lagging:
@@ -141,8 +146,9 @@ extension Engine {
         if isIn(.removed) { return .removed }
         if isIn(.lockedOut) { return .lockedOut }
         if isIn(.outdated) { return .outdated }
+        if isIn(.filesMissing) { return .filesMissing }
         if isIn(.recovering) { return .recovering }
-        if isIn(.diskFull) { return .diskFull }
+        if isDiskFull { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
         if isIn(.joining) { return joiningProblem }
         if isIn(.copying) { return .copying }

@@ -35,7 +35,7 @@ extension Engine {
         cluster.writeLinkMetrics(into: &out)
         cluster.writeKeyMetrics(into: &out)
         // The disk of a durable node.
-        wal?.writeMetrics(heldBy: store.barrier, into: &out)
+        writeStoreMetrics(into: &out)
         writeHistoryMetrics(into: &out)
         measureBlobs(into: &out)
     }

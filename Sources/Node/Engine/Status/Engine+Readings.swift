@@ -8,8 +8,30 @@ extension Engine {
         (readings.tenant, readings.levels) = (settings.tenant, levels)
         (readings.nearShare, readings.atShare) = (quotas.nearShare, quotas.atShare)
         if let level = wal?.level { readings.levels.append(level) }
-        if !isLeaving { readings.membership = [voterWarning, majorityWarning].compactMap { $0 } }
+        readings.disk = store.budget.map { ($0.space.freeBytes, $0.space.capacity) }
+        guard !isLeaving else { return readings }
+        readings.conditions = [voterWarning, majorityWarning, historyWarning, addressWarning, peerWarning, timeWarning]
+            .compactMap { $0 }
         return readings
+    }
+
+    private var addressWarning: HealthWarning? {
+        guard cluster.membership.hasLostAddress, cluster.roster.members.count > 1 else { return nil }
+        return HealthWarning(
+            .addressLost, tenant: settings.tenant,
+            "this machine no longer has the address \(cluster.membership.me.gossip.host), and the node has reached no peer "
+                + "since; check the network. If the peers have moved too, put their new addresses in --join, and reload or "
+                + "restart this node")
+    }
+
+    private var peerWarning: HealthWarning? {
+        let silent = cluster.membership.silentMembers.filter { cluster.mesh.link(to: $0.replica) != nil }
+        guard let first = silent.first else { return nil }
+        return HealthWarning(
+            .peerUnreachable, tenant: settings.tenant,
+            "\(first.name) is linked, but does not respond at its advertised address \(first.gossip)"
+                + (silent.count > 1 ? ", like \(silent.count - 1) more" : "")
+                + ", so its blobs may be unreadable here; correct its --advertise, or open that port for UDP and TCP")
     }
 
     private var voterWarning: HealthWarning? {

@@ -6,7 +6,9 @@ package struct HealthWarning: Equatable, JSONView {
     package enum Code: String, CaseIterable, Sendable {
         case nearLimit = "near_limit", atLimit = "at_limit"
         case nearShare = "near_share", atShare = "at_share"
-        case diskLow = "disk_low"
+        case diskLow = "disk_low", historyShortened = "history_shortened"
+        case addressLost = "address_lost", peerUnreachable = "peer_unreachable"
+        case systemTime = "system_time"
         case notVoter = "not_voter", noMajority = "no_majority"
         case certificateExpiring = "certificate_expiring"
 
@@ -18,6 +20,10 @@ package struct HealthWarning: Equatable, JSONView {
             case .nearShare: "a caller has almost filled its share of a limit"
             case .atShare: "a caller has filled its share of a limit"
             case .diskLow: "the disk of this node is almost full"
+            case .historyShortened: "this node drops old events for lack of disk space"
+            case .addressLost: "this node's machine has lost an address that the node uses"
+            case .peerUnreachable: "a peer does not respond at its advertised address"
+            case .systemTime: "the system time of this node's machine differs from the cluster's time"
             case .notVoter: "this node is not a voter"
             case .noMajority: "this node reaches no majority"
             case .certificateExpiring: "the TLS certificate of this node expires soon, or has expired"

@@ -8,8 +8,8 @@ package struct Readings: Sendable {
     package var levels: [Level] = []
     /// By the name of the limit: how many writes have found their owner near its share, or were refused at it.
     package var nearShare: [String: Int] = [:], atShare: [String: Int] = [:]
-    /// The warnings about this core's place in the cluster.
-    package var membership: [HealthWarning] = []
+    /// The warnings that need no hysteresis, such as those about this core's place in the cluster.
+    package var conditions: [HealthWarning] = []
     package var disk: (freeBytes: Int, capacity: Int)?
     /// The time until the TLS certificate expires; negative afterwards.
     package var certificateLeftMs: Int?
@@ -26,8 +26,9 @@ package struct WarningMonitor: Sendable {
     private typealias Identity = HealthWarning.Identity
 
     private static let logPauseMs: UInt64 = 60_000
-    /// Every start and every join passes through the warnings about membership, so the log omits brief ones.
-    private static let membershipDelayMs: UInt64 = 5_000
+    /// A node passes through these warnings when it starts, or follows its machine. The log omits brief ones.
+    private static let passing: [HealthWarning.Code] = [.notVoter, .noMajority, .addressLost, .systemTime]
+    private static let passingMs: UInt64 = 5_000
     /// How long a warning about a share lasts after the latest write that has caused it.
     private static let shareMs: UInt64 = 60_000
     /// Less than the 30 days before the end at which the node and ACME clients renew a certificate.
@@ -48,10 +49,10 @@ package struct WarningMonitor: Sendable {
     /// Replaces the warnings, and returns the lines to log.
     package mutating func update(node: Readings, tenants: [Readings] = [], now: Instant) -> [Line] {
         let earlierCounts = exchange(&shareCounts, with: [:])
-        warnings = node.membership + [disk(node), Self.certificate(node)].compactMap { $0 }
+        warnings = node.conditions + [disk(node), Self.certificate(node)].compactMap { $0 }
         for core in [node] + tenants {
-            // A partition affects all tenants alike, and the node's own warning covers them.
-            warnings += core.membership.filter { own in !node.membership.contains { $0.code == own.code } }
+            // A partition or a change of the machine affects all tenants alike, and the node's own warning covers them.
+            warnings += core.conditions.filter { own in !node.conditions.contains { $0.code == own.code } }
             for level in core.levels {
                 let ofShare = share(of: level, core, earlierCounts, now: now)
                 warnings += [limit(level, of: core.tenant), ofShare].compactMap { $0 }
@@ -100,7 +101,7 @@ package struct WarningMonitor: Sendable {
         let low = min(capacity / 10, Self.ampleDiskBytes)
         guard free < low + (since[Identity(code: .diskLow)] == nil ? 0 : low / 4) else { return nil }
         return HealthWarning(
-            .diskLow, "the disk of --data has only \(free >> 20) MiB left; free some space, or lower --history-bytes")
+            .diskLow, "the disk of --data has only \(free >> 20) MiB left; free some space, or delete data")
     }
 
     private static func certificate(_ node: Readings) -> HealthWarning? {
@@ -120,7 +121,7 @@ package struct WarningMonitor: Sendable {
         logged = logged.filter { since[$0] != nil }
         loggedAt = loggedAt.filter { now.milliseconds(since: $0.value) < Self.logPauseMs }
         for warning in warnings where loggedAt[warning.id] == nil && !logged.contains(warning.id) {
-            let delayMs = [.notVoter, .noMajority].contains(warning.code) ? Self.membershipDelayMs : 0
+            let delayMs = Self.passing.contains(warning.code) ? Self.passingMs : 0
             guard now.milliseconds(since: since[warning.id] ?? now) >= delayMs else { continue }
             logged.append(warning.id)
             loggedAt[warning.id] = now

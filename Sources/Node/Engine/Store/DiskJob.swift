@@ -31,6 +31,10 @@ package enum DiskResult: Sendable {
     case snapshotSaved(UInt64)
     /// The snapshot with this number could not be written, for the given reason. Earlier snapshots are unaffected.
     case snapshotLost(UInt64, String)
+    /// A new measurement, about once a second and after large writes. It is not the result of a job.
+    indirect case measured(DiskSpace)
+    /// The file with this path has disappeared; nil once all files are back. Meanwhile the disk completes no job.
+    case fileMissing(String?)
     /// The disk failed with this message. Its contents are now unknown, so no effect that depends on them may be
     /// released. The server ends the process with this reason.
     case failed(String)

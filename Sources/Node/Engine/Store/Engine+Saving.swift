@@ -19,6 +19,8 @@ extension Engine {
         var parts = 0
         /// The log position of the oldest entry in memory when the snapshot began.
         let start: Int
+        /// `Engine.stateBytes` at that time.
+        let stateBytes: Int
         /// Bytes submitted so far, which is also the offset of the next write.
         var bytes = 0
         var records = 0
@@ -44,7 +46,8 @@ extension Engine {
         guard let number = wal?.number else { return }
         wal?.beganSnapshot()
         store.saving = SavingState(
-            number: number, snapshot: Snapshot(self, for: nil), start: cluster.log.start, nextPart: reaction.now)
+            number: number, snapshot: Snapshot(self, for: nil), start: cluster.log.start, stateBytes: stateBytes,
+            nextPart: reaction.now)
         var out: [UInt8] = []
         Record.appendPreamble(.snapshot, version: settings.version.active, into: &out)
         let head = SegmentHead(settings, cluster, follows: wal?.commits ?? 0)
@@ -115,7 +118,8 @@ extension Engine {
     mutating func saved(_ number: UInt64, _ reaction: inout Reaction) {
         guard let done = store.saving, done.number == number else { return }
         store.saving = nil
-        wal?.savedSnapshot(
-            WriteAheadLog.Saved(number: number, start: done.start, bytes: done.bytes), into: &reaction.effects)
+        let saved = WriteAheadLog.Saved(
+            number: number, start: done.start, bytes: done.bytes, stateBytes: done.stateBytes)
+        wal?.savedSnapshot(saved, into: &reaction.effects)
     }
 }

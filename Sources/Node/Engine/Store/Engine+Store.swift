@@ -60,8 +60,19 @@ extension Engine {
 
     /// Pauses reading entries from peers while the write-ahead log cannot accept them.
     package mutating func checkReading() {
-        let takesMore = wal?.takesMore ?? true && !isArchiveBehind
+        let takesMore = storesEntries && !isArchiveBehind
         if cluster.replication.isReading != takesMore { cluster.setReading(takesMore) }
+    }
+
+    /// Whether the disk accepts the entries and snapshots of peers.
+    var storesEntries: Bool { wal?.takesMore ?? true && store.level != .exhausted && store.missingFile == nil }
+
+    /// Whether the disk is too full for new content.
+    var isDiskFull: Bool { isIn(.diskFull) || store.level != .ample }
+
+    /// Whether a full disk keeps this node from applying writes that a peer has. They may include revocations.
+    @inline(__always) var isStuckBehindPeer: Bool {
+        (store.level == .exhausted || isIn(.diskFull)) && cluster.replication.isBehindPeer
     }
 
     // MARK: - Recording
@@ -109,7 +120,8 @@ extension Engine {
     }
 
     package mutating func receive(_ result: DiskResult, _ reaction: inout Reaction) {
-        let hadCapacity = wal?.hasCapacity ?? true
+        let wasFull = isDiskFull
+        defer { noteDiskSpace(wasFull: wasFull, &reaction) }
         switch result {
         case .committed(let hasCapacity):
             wal?.committed(hasCapacity: hasCapacity, now: reaction.now)
@@ -120,7 +132,6 @@ extension Engine {
             } else {
                 store.barrier.releaseAll(&reaction)
             }
-            logDiskSpace(before: hadCapacity, &reaction)
         case .full:
             let number = wal?.number
             wal?.foundFull(now: reaction.now)
@@ -128,31 +139,41 @@ extension Engine {
             // to the start of the new segment, and must be abandoned.
             if wal?.number != number { dropSaving(&reaction) }
             if wal?.isUnsynced == false { store.barrier.releaseAll(&reaction) }
-            logDiskSpace(before: hadCapacity, &reaction)
         case .room(let isThere):
             wal?.setHasSpace(isThere, now: reaction.now, into: &reaction.effects)
-            logDiskSpace(before: hadCapacity, &reaction)
             continueSaving(now: reaction.now)
         case .snapshotSaved(let number): saved(number, &reaction)
         case .snapshotLost(let number, let why):
             guard store.saving?.number == number else { return }
             store.saving = nil
+            store.compactsFrom = reaction.now.advanced(milliseconds: Self.compactionRetryMs)
             reaction.effects.append(
                 .log(.warning, "snapshot \(number) was not written (\(why)); the previous snapshot stays in use"))
+        case .measured(let space): adopt(space, &reaction)
+        case .fileMissing(let path):
+            store.missingFile = path
+            let text = path.map { "\($0) has disappeared: \(HealthProblem.filesMissing.reason)" }
+            reaction.log(path == nil ? .info : .error, text ?? "the files of the data directory are back")
         case .failed(let why):
             reaction.effects.append(
                 .log(.error, "the disk failed (\(why)): its contents are now unknown, so this node has to stop"))
         }
     }
 
-    private func logDiskSpace(before hadCapacity: Bool, _ reaction: inout Reaction) {
-        guard let hasCapacity = wal?.hasCapacity, hasCapacity != hadCapacity else { return }
+    private mutating func noteDiskSpace(wasFull: Bool, _ reaction: inout Reaction) {
+        guard isDiskFull != wasFull else { return }
+        if !wasFull { store.timesFull += 1 }
         reaction.effects.append(
-            hasCapacity
+            wasFull
                 ? .log(.info, "the disk has free space again: this node accepts writes")
-                : .log(
-                    .error,
-                    "the disk is full: this node is read-only; free some space, and writes resume automatically"))
+                : .log(.error, "\(HealthProblem.diskFull.reason); writes then resume automatically"))
+    }
+
+    func writeStoreMetrics(into out: inout MetricsWriter) {
+        guard let wal else { return }
+        wal.writeMetrics(heldBy: store.barrier, into: &out)
+        out.counter("journal_full_total", "Times the disk ran out of space.", store.timesFull)
+        out.gauge("journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", isDiskFull ? 0 : 1)
     }
 
     /// The error for a write in the mode `throttled`.

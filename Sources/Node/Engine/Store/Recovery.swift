@@ -143,7 +143,8 @@ struct Recovery: ~Copyable {
             }
             if let first, segments[at].file.number >= first { endHistory() }
             try read(at, &directory, progress)
-            found.sealed.append(WriteAheadLog.Sealed(number: segments[at].file.number, end: engine.cluster.log.end))
+            let (number, size) = (segments[at].file.number, Int(segments[at].size))
+            found.sealed.append(WriteAheadLog.Sealed(number: number, end: engine.cluster.log.end, bytes: size))
         }
         endHistory()
         // A node that has never joined has stored its release's lowest version, and has no upgrade that it could finish.
@@ -170,6 +171,9 @@ struct Recovery: ~Copyable {
     private mutating func readSnapshot(_ directory: inout some DataDirectory) throws(StoreError) -> UInt64? {
         var first: UInt64?
         for (file, size) in snapshots {
+            func saved(start: Int) -> WriteAheadLog.Saved {
+                WriteAheadLog.Saved(number: file.number, start: start, bytes: Int(size), stateBytes: Int(size))
+            }
             guard first == nil else {
                 // Older snapshots are kept in case the newer one gets damaged.
                 if let problem = try DataReport.File(file, &directory).problem {
@@ -177,7 +181,7 @@ struct Recovery: ~Copyable {
                     damagedFiles.insert(file)
                     continue
                 }
-                found.saved.insert(WriteAheadLog.Saved(number: file.number, start: 0, bytes: Int(size)), at: 0)
+                found.saved.insert(saved(start: 0), at: 0)
                 continue
             }
             if let problem = try load(file, size, &directory) {
@@ -190,7 +194,7 @@ struct Recovery: ~Copyable {
             first = file.number
             // The entries that were in memory when the snapshot was taken are restored next, starting at this position.
             let start = engine.cluster.log.end
-            found.saved.insert(WriteAheadLog.Saved(number: file.number, start: start, bytes: Int(size)), at: 0)
+            found.saved.insert(saved(start: start), at: 0)
         }
         if first == nil, let oldest = segments.first, oldest.file.number > 1 {
             lose("the state before \(oldest.file) is lost: there is no intact snapshot", nil)
@@ -493,8 +497,6 @@ struct Recovery: ~Copyable {
 
     // MARK: - Finishing
 
-    private static let leastSegmentBytes = 128 << 10
-
     /// Whether the node was still joining or copying when it wrote the directory.
     var isPartial: Bool { remembered.contains { [node] in $0.replica == node && !$0.admission.isComplete } }
 
@@ -544,10 +546,8 @@ struct Recovery: ~Copyable {
         }
         found.commits = lastCommit ?? 0
         var limits = WriteAheadLog.Limits()
-        limits.segmentBytes =
-            engine.settings.segmentBytes
-            ?? min(max(engine.settings.replication.retention.bytes / 8, Self.leastSegmentBytes), limits.segmentBytes)
-        limits.snapshotEveryBytes = limits.segmentBytes
+        limits.fit(logBytes: engine.settings.replication.retention.bytes)
+        if let bytes = engine.settings.segmentBytes { limits.use(segmentBytes: bytes) }
         engine.store.leftovers = damagedFiles.filter { $0.kind == .snapshot }.sorted()
         let needsPeer = isDamaged && !opening.acceptsLoss
         if isDamaged || engine.cluster.log.lacksHistory {

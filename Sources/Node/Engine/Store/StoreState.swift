@@ -14,6 +14,16 @@ struct StoreState: Sendable {
     var syncedAdmission = Admission.voter
     /// The snapshot that is being written.
     var saving: Engine.SavingState?
+    /// Nil until the disk has been measured.
+    var budget: DiskBudget?
+    /// The level of `budget`, which every write checks.
+    var level = DiskBudget.Level.ample
+    /// How often the disk has become full.
+    var timesFull = 0
+    /// No snapshot is taken merely to free space before this time.
+    var compactsFrom = Instant(microseconds: 0)
+    /// The path of a file that has disappeared from the data directory.
+    var missingFile: String?
     /// Log lines about opening the data directory, written with the first effects.
     var openingLog: [(LogLevel, String)] = []
     /// Damaged snapshots, to be deleted once the first segment of this run is on the disk.

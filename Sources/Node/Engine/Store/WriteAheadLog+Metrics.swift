@@ -4,10 +4,6 @@ extension WriteAheadLog {
         out.histogram("commit_bytes", "Size of commits.", counters.commitSizes)
         out.counter("journal_entries_total", "Entries of all logs written to the write-ahead log.", counters.entries)
         out.counter("journal_segments_total", "Segments of the write-ahead log started.", counters.segments)
-        out.counter("journal_full_total", "Times the disk ran out of space.", counters.timesFull)
-        out.gauge(
-            "journal_has_room", "1 if the disk has free space; 0 if the node is read-only.", hasCapacity ? 1 : 0
-        )
         out.gauge("unsynced_bytes", "Bytes of the write-ahead log that are not yet on disk.", unsyncedBytes)
         out.gauge(
             "gate_effects", "Responses, frames and messages held until the writes that they depend on are on disk.",

@@ -22,6 +22,7 @@ struct WriteAheadLog: Sendable {
         let number: UInt64
         /// One past the position of its last entry, in the numbering of this process.
         let end: Int
+        let bytes: Int
     }
 
     /// A snapshot on the disk.
@@ -30,6 +31,8 @@ struct WriteAheadLog: Sendable {
         /// The log position of the oldest entry that was in memory when the snapshot was taken.
         let start: Int
         let bytes: Int
+        /// `Engine.stateBytes` at that time. For a snapshot of an earlier process, its size.
+        let stateBytes: Int
     }
 
     struct Limits: Sendable {
@@ -42,9 +45,14 @@ struct WriteAheadLog: Sendable {
         var snapshotEveryBytes = 64 << 20
         /// How often a full disk is checked for free space.
         var probeSpaceMs: UInt64 = 1_000
+
+        /// Makes a segment an eighth of the log's size limit, from 128 KiB to 64 MiB.
+        mutating func fit(logBytes: Int) { use(segmentBytes: min(max(logBytes / 8, 128 << 10), 64 << 20)) }
+
+        mutating func use(segmentBytes bytes: Int) { (segmentBytes, snapshotEveryBytes) = (bytes, bytes) }
     }
 
-    let limits: Limits
+    var limits: Limits
     /// The newest segment, which is being written or about to be created.
     private(set) var number: UInt64
     /// The number of the last submitted commit.
@@ -76,6 +84,7 @@ struct WriteAheadLog: Sendable {
     var saved: [Saved] = []
     /// Bytes of records since the last snapshot began.
     private(set) var bytesSinceSnapshot = 0
+    private var isSnapshotRequested = false
     /// Metrics since the process started.
     private(set) var counters = Counters()
 
@@ -84,7 +93,6 @@ struct WriteAheadLog: Sendable {
         var commitSizes = Histogram(.bytes)
         var entries = 0
         var segments = 0
-        var timesFull = 0
     }
 
     /// The state that recovery found on the disk, from which the write-ahead log continues.
@@ -181,7 +189,7 @@ struct WriteAheadLog: Sendable {
     mutating func beginSegment(_ head: SegmentHead, version: UInt8, end: Int) {
         precondition(!isDirty && opening == nil, "a segment starts only after the previous one has ended")
         if isOpened {
-            sealed.append(Sealed(number: number, end: end))
+            sealed.append(Sealed(number: number, end: end, bytes: Int(base)))
             previous = (number, base)
         }
         number += 1
@@ -229,7 +237,7 @@ struct WriteAheadLog: Sendable {
     var isSegmentLong: Bool { hasCapacity && base > UInt64(limits.segmentBytes) }
 
     var isSnapshotDue: Bool {
-        bytesSinceSnapshot > max(limits.snapshotEveryBytes, saved.last?.bytes ?? 0)
+        isSnapshotRequested || bytesSinceSnapshot > max(limits.snapshotEveryBytes, saved.last?.bytes ?? 0)
     }
 
     // MARK: - The disk
@@ -289,7 +297,6 @@ struct WriteAheadLog: Sendable {
     }
 
     private mutating func setHasSpace(_ isThere: Bool, now: Instant) {
-        if hasCapacity, !isThere { counters.timesFull += 1 }
         hasCapacity = isThere
         probeSpaceAt = isThere ? nil : now.advanced(milliseconds: limits.probeSpaceMs)
     }
@@ -307,7 +314,23 @@ struct WriteAheadLog: Sendable {
     // MARK: - Snapshots
 
     /// Marks the start of a snapshot, which does not include later records.
-    mutating func beganSnapshot() { bytesSinceSnapshot = 0 }
+    mutating func beganSnapshot() { (bytesSinceSnapshot, isSnapshotRequested) = (0, false) }
+
+    mutating func requestSnapshot() { isSnapshotRequested = true }
+
+    /// The size of all segments.
+    var segmentsBytes: Int { sealed.reduce(Int(base)) { $0 + $1.bytes } }
+
+    /// The space that two new snapshots would free, given the oldest position in memory and the size of the state.
+    func obsoleteBytes(logStart: Int, stateBytes: Int) -> Int {
+        sealed.prefix { $0.end <= logStart }.reduce(0) { $0 + $1.bytes }
+            + saved.reduce(0) { $0 + max(0, $1.stateBytes - stateBytes) }
+    }
+
+    /// Makes room for a new snapshot. Until that is complete, the remaining one has no fallback.
+    mutating func removeOlderSnapshot(into list: inout [Effect]) {
+        list.append(.disk(.remove([.snapshot(saved.removeFirst().number)])))
+    }
 
     /// Records a completed snapshot and removes obsolete files. The two newest snapshots are kept. A segment is removed
     /// if it precedes the older of them, and all its entries had been dropped when that snapshot was taken.

@@ -49,6 +49,7 @@ extension Engine {
             case .pace: try pace.receive(bytes, from: peer, now: reaction.now)
             case .topicInterests: try live.interests.receive(bytes, from: peer)
             case .liveEvent: try receive(liveEvent: bytes, from: peer, &reaction)
+            case .systemTime: try receiveSystemTime(bytes, from: peer, &reaction)
             case .lease: try receiveLease(bytes, from: peer, &reaction)
             case .readBarrier: try receiveProbe(bytes, from: peer, &reaction)
             case .journalCopies: try confirmCopy(bytes, to: peer, &reaction)
@@ -63,7 +64,7 @@ extension Engine {
                 switch type {
                 case .presence: "session list"
                 case .heartbeats: "list of heartbeats"
-                case .pace: "timing"
+                case .pace, .systemTime: "timing"
                 case .topicInterests: "list of topics"
                 case .liveEvent: "live event"
                 case .history: "history"

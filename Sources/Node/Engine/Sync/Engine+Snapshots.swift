@@ -165,7 +165,9 @@ extension Engine {
     }
 
     /// Whether requests wait for a merge to end. They are refused instead if a full disk has stopped it.
-    package var postponesClients: Bool { transfers.isMergingIntoState && wal?.hasCapacity ?? true }
+    package var postponesClients: Bool {
+        transfers.isMergingIntoState && wal?.hasCapacity ?? true && store.level != .exhausted
+    }
 
     // MARK: - Sending
 
@@ -205,7 +207,7 @@ extension Engine {
         guard part.kind.rawValue >= transfers.incoming?.parts.last?.kind.rawValue ?? 0 else {
             throw .badValue(field: "order of parts")
         }
-        guard wal?.takesMore ?? true else { return close(link, &reaction) }
+        guard storesEntries else { return close(link, &reaction) }
         // Validate each chunk on arrival. A merge treats data that the snapshot lacks as deleted, so skipping a
         // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }

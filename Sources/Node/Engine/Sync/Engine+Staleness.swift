@@ -30,9 +30,11 @@ struct Staleness: Sendable {
 }
 
 extension Engine {
-    /// Whether this node has returned from a long absence and is still catching up. The missing entries may revoke any
-    /// token.
-    var mayLackRevocations: Bool { staleness.wasLongAway && cluster.replication.hasReadHandshakes == false }
+    /// Whether this node has returned from a long absence and is still catching up, or its disk has no room for its peers'
+    /// entries. The missing entries may revoke any token.
+    var mayLackRevocations: Bool {
+        staleness.wasLongAway && cluster.replication.hasReadHandshakes == false || isStuckBehindPeer
+    }
 
     /// Makes the node stale if this input comes so late that its peers may have declared it dead and taken over its
     /// work.

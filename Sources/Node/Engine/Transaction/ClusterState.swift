@@ -30,6 +30,14 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Refuse a request in a mode that forbids it. The core checks these for routes.
     package func checkReadable() throws(NodeError) { try engine.checkReadable() }
     package func checkWritable() throws(NodeError) { try engine.checkWritable() }
+    /// For new content that does not arrive in a request or a command, whose writes check this by themselves.
+    package func checkDiskSpace() throws(NodeError) { try engine.checkDiskSpace() }
+
+    package var pubSubAddress: String { engine.pubSubAddress }
+
+    /// Whether the work of a restored backup has yet to be paused. The node decides nothing until `finishPausingWork`.
+    package var pausesWork: Bool { engine.settings.pausesWork }
+    package mutating func finishPausingWork() { engine.settings.pausesWork = false }
 
     /// Whether the formats and replicated rules of a cluster version are in force (docs/internals/versions.md).
     package func hasVersion(_ version: UInt8) -> Bool { engine.cluster.version.active >= version }

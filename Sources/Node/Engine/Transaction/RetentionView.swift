@@ -42,6 +42,10 @@ package struct RetentionView: ~Copyable, EngineView {
     /// Entries before this position are in the archive; nil for a node without one.
     package var archivedThrough: Int? { engine.history.archive?.storedThrough }
 
+    /// The current size limits of the log and the archive, in bytes. A full disk lowers them.
+    package var logLimit: Int { logs.retention.bytes }
+    package var archiveLimit: Int { engine.archiveLimit }
+
     /// The number of events that are in memory although the log has evicted them.
     package var keptCount: Int { logs.keptCount }
 

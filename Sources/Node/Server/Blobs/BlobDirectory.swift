@@ -120,17 +120,11 @@ final class BlobDirectory: Sendable {
         }
     }
 
-    /// The space that blobs leave free for the log and its snapshots. Deleting a blob takes a write to the log, so a disk
-    /// that blobs had filled could not be emptied.
-    static func reservedBytes(ofCapacity capacity: Int) -> Int { max(8 << 20, min(capacity / 10, 2 << 30)) }
-
+    /// Blobs leave the `DiskSpace.margin` free, so that they never make the node refuse other writes.
     func requireSpace(for bytes: Int) throws(BlobError) {
         var disk = statvfs()
         guard statvfs(folder.path, &disk) == 0 else { throw .system("measure the free disk space") }
-        let capacity = Int(clamping: UInt64(disk.f_blocks) * UInt64(disk.f_frsize))
-        let free = Int(clamping: UInt64(disk.f_bavail) * UInt64(disk.f_frsize))
-        // A file system without a limit reports a total of zero.
-        if capacity > 0, free - bytes < Self.reservedBytes(ofCapacity: capacity) { throw .full }
+        if let space = DiskSpace(disk), space.freeBytes - bytes < space.margin { throw .full }
         if disk.f_files > 0, disk.f_favail < Self.reservedInodes { throw .full }
     }
 

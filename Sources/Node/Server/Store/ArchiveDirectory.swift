@@ -10,6 +10,8 @@ struct ArchiveDirectory: ArchiveFiles, Sendable {
     let parent: String
     /// Whether to leave all files as they are, so that a running node's directory can be inspected.
     var isReadOnly = false
+    /// Gives up space if the file system is full.
+    var spare: DiskReserve?
 
     private var path: String { "\(parent)/\(Self.name)" }
 
@@ -54,6 +56,9 @@ struct ArchiveDirectory: ArchiveFiles, Sendable {
 
     func write(_ number: UInt64, _ bytes: [UInt8]) throws(StoreError) {
         guard !isReadOnly else { throw StoreError(.unreadable, "\(path) is open for reading only") }
+        if let spare, let free = DiskSpace(at: parent)?.freeBytes, free < bytes.count + DiskReserve.slackBytes {
+            _ = spare.release(bytes.count - free, for: .rewrite)
+        }
         if mkdir(path, 0o700) == 0 {
             try sync(directory: parent)
         } else if errno != EEXIST {
@@ -90,12 +95,5 @@ struct ArchiveDirectory: ArchiveFiles, Sendable {
         guard folder >= 0 else { throw refusal("open", directory) }
         defer { close(folder) }
         guard fsync(folder) == 0 else { throw refusal("sync", directory) }
-    }
-
-    /// The size of the file system that holds a path, in bytes; nil if it is unknown.
-    static func capacity(at path: String) -> Int? {
-        var about = statvfs()
-        return statvfs(path, &about) == 0 && about.f_blocks > 0
-            ? Int(clamping: UInt64(about.f_blocks) * UInt64(about.f_frsize)) : nil
     }
 }

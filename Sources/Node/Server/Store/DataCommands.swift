@@ -110,6 +110,7 @@ struct DataRestoreCommand: Command {
     var directory = ""
     var acceptsLoss = false
     var foundsCluster = false
+    var pausesWork = false
     var options = DirectoryCopy.Options()
 
     static let page = HelpPage(
@@ -121,12 +122,14 @@ struct DataRestoreCommand: Command {
         examples: [
             ("data restore backups/monday data/node-1", "then: hypha serve --data data/node-1"),
             ("data restore --new-cluster backups/monday data/node-1", "after the loss of all nodes"),
+            ("data restore --new-cluster --paused backups/monday data/node-1", "and repeat no step yet"),
             ("data restore --accept-loss backups/monday data/node-1", "even if the backup is damaged"),
         ])
     static var flags: [Flag<Self>] {
         [
             .toggle("accept-loss", \.acceptsLoss, "Restore the intact part of a damaged backup", variable: false),
             .toggle("new-cluster", \.foundsCluster, "Make the node the only voter of a new cluster", variable: false),
+            .toggle("paused", \.pausesWork, "With --new-cluster: pause all executions and schedules", variable: false),
             .toggle("replace", \.options.replaces, "Move the contents of DIR to DIR/replaced-N first", variable: false),
             .value(
                 "key-file", "FILE", \.options.keyFile, "Give the node this saved copy of the file `keys`",
@@ -148,8 +151,11 @@ struct DataRestoreCommand: Command {
             throw Self.usageError(
                 "--discard-unreadable loses messages; pass the keys with --key-file, or add --accept-loss")
         }
-        let report = try DirectoryCopy.make(
-            of: source, at: directory, as: foundsCluster ? .found : .renew, acceptsLoss: acceptsLoss, options)
+        guard foundsCluster || !pausesWork else {
+            throw Self.usageError("--paused needs --new-cluster; a node that joins a running cluster repeats no work")
+        }
+        let purpose: LockMark.State = pausesWork ? .foundPaused : foundsCluster ? .found : .renew
+        let report = try DirectoryCopy.make(of: source, at: directory, as: purpose, acceptsLoss: acceptsLoss, options)
         report.warnIfPartial(source)
         for damage in report.allDamage { printError("\(options.discardsUnreadable ? "lost" : "damaged"): \(damage)") }
         printOutput(

@@ -92,6 +92,7 @@ func showText(_ report: DataReport, _ purpose: LockMark.State?) -> String {
         case .live: "a node's directory"
         case .renew: "a restored directory: the next start takes a new id"
         case .found: "a restored directory: the next start founds a new cluster"
+        case .foundPaused: "a restored directory: the next start founds a new cluster, and pauses its work"
         case .backup: "a backup"
         case .copying: "a copy that was never finished"
         case nil: "unknown: its lock file is missing or damaged"

@@ -204,7 +204,8 @@ enum DirectoryCopy {
                     + "and history and blobs while it runs")
         }
         var words = [programName, "data", "restore", "--accept-loss"]
-        if purpose == .found { words.append("--new-cluster") }
+        if purpose == .found || purpose == .foundPaused { words.append("--new-cluster") }
+        if purpose == .foundPaused { words.append("--paused") }
         if options.replaces { words.append("--replace") }
         if !options.keyFile.isEmpty { words += ["--key-file", shellQuoted(options.keyFile)] }
         words += [shellQuoted(source), shellQuoted(target)]

@@ -16,7 +16,15 @@ final class DirectoryLock {
     /// The problems that were repaired, in one sentence each.
     let warnings: [String]
 
-    var source: Engine.Opening.Source { mark.state == .found ? .newCluster : mark.state == .renew ? .restored : .own }
+    var source: Engine.Opening.Source {
+        switch mark.state {
+        case .found, .foundPaused: .newCluster
+        case .renew: .restored
+        case .live, .backup, .copying: .own
+        }
+    }
+
+    var pausesWork: Bool { mark.state == .foundPaused }
 
     var requiredVersion: UInt8 { mark.format }
 
@@ -151,7 +159,7 @@ final class DirectoryLock {
             }
         }
         switch mark.state {
-        case .live, .renew, .found:
+        case .live, .renew, .found, .foundPaused:
             if mark.fits(inode: fresh.inode, born: fresh.born) { return (mark, []) }
             throw Problem(
                 "\(path) is a copy of a data directory, and two nodes must never write one log; restore it to give it "

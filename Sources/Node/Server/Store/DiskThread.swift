@@ -18,38 +18,43 @@ final class DiskThread: Sendable {
         /// No more jobs will come: the thread ends after the last one.
         var isClosing = false
         var hasEnded = false
-        var wantsFreeSpace = false
+        var wantsCheck = false
     }
 
     private let state = Mutex(State())
     private let signal = Semaphore()
     private let clock: @Sendable () -> UInt64
+    private let wake: @Sendable () -> Void
 
-    /// Starts the thread, which owns `writer` and calls `wake` after each result. `clock` counts microseconds.
+    /// Starts the thread, which owns `writer` and `watch`, and calls `wake` after each result. `clock` counts microseconds.
     init<Calls: FileCalls>(
-        _ writer: DiskWriter<Calls>, clock: @escaping @Sendable () -> UInt64, wake: @escaping @Sendable () -> Void
+        _ writer: DiskWriter<Calls>, watch: DirectoryWatch? = nil, clock: @escaping @Sendable () -> UInt64,
+        wake: @escaping @Sendable () -> Void
     ) {
-        self.clock = clock
+        (self.clock, self.wake) = (clock, wake)
         BackgroundThread.start { [self] in
-            var writer = writer
-            while work(&writer, wake) {}
+            var (writer, watch) = (writer, watch)
+            while work(&writer, &watch) {}
             writer.close()
             state.withLock { $0.hasEnded = true }
         }
     }
 
     /// Waits for jobs and does them; false after the last one.
-    private func work(_ writer: inout DiskWriter<some FileCalls>, _ wake: () -> Void) -> Bool {
+    private func work(_ writer: inout DiskWriter<some FileCalls>, _ watch: inout DirectoryWatch?) -> Bool {
         signal.wait()
-        let (jobs, isClosing) = state.withLock { state in
+        let (jobs, isClosing, wantsCheck) = state.withLock { state in
             state.taken = state.jobs.count
-            return (exchange(&state.jobs, with: []), state.isClosing)
+            return (exchange(&state.jobs, with: []), state.isClosing, exchange(&state.wantsCheck, with: false))
         }
         for job in jobs {
             let now = clock()
             state.withLock { $0.busySince = max(1, now) }
             let result = writer.perform(job)
             writer.measureSpace(at: now)
+            watch?.note(job, result)
+            // The result confirms writes, so it waits for this check.
+            guard check(&watch, isThorough: watch?.isDue(at: now) ?? false) else { return false }
             state.withLock { state in
                 if let result { state.results.append(result) }
                 state.health = writer.health
@@ -58,16 +63,34 @@ final class DiskThread: Sendable {
             }
             if result != nil { wake() }
         }
-        if state.withLock({ exchange(&$0.wantsFreeSpace, with: false) }) {
-            writer.measureFreeSpace()
-            state.withLock { $0.health = writer.health }
-        }
-        return !isClosing
+        guard wantsCheck else { return !isClosing }
+        writer.measureSpace(at: clock())
+        state.withLock { $0.health = writer.health }
+        return check(&watch, isThorough: true) && !isClosing
     }
 
-    /// Lets the thread update the free space in `health`, which other programs change while this node is idle.
-    func measureFreeSpace() {
-        if !state.withLock({ exchange(&$0.wantsFreeSpace, with: true) }) { signal.signal() }
+    /// Blocks while a file is missing, and reports the free space if `isThorough`. False if the thread has to end meanwhile.
+    private func check(_ watch: inout DirectoryWatch?, isThorough: Bool) -> Bool {
+        if let path = watch?.missingFile(isThorough: isThorough) {
+            report(.fileMissing(path))
+            while watch?.missingFile(isThorough: true) != nil {
+                guard !state.withLock(\.isClosing) else { return false }
+                usleep(100_000)
+            }
+            report(.fileMissing(nil))
+        }
+        if isThorough, let space = watch?.measure(at: clock()) { report(.measured(space)) }
+        return true
+    }
+
+    private func report(_ result: DiskResult) {
+        state.withLock { $0.results.append(result) }
+        wake()
+    }
+
+    /// Lets the thread check the directory, which other programs can change while this node is idle.
+    func checkDirectory() {
+        if !state.withLock({ exchange(&$0.wantsCheck, with: true) }) { signal.signal() }
     }
 
     /// Adds a job, and returns at once.

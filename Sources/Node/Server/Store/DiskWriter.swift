@@ -114,8 +114,6 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         (measuredAt, health.usedBytes, health.freeBytes) = (now, calls.usedBytes(), try? calls.freeBytes())
     }
 
-    mutating func measureFreeSpace() { health.freeBytes = try? calls.freeBytes() }
-
     /// Frees the reserved space and closes the files. No job may follow.
     mutating func close() {
         dropDraft()

@@ -10,14 +10,19 @@ import Transport
 final class DurableStore {
     private let lock: DirectoryLock
     private let log: Log
+    private let reserve: DiskReserve?
     private var thread: DiskThread?
     private var commits = 0
     /// Nil for a node without an archive.
     private(set) var archive: ArchiveThread?
 
-    /// Locks the directory, or throws if it cannot be used.
-    init(_ path: String, supporting versions: Versions = Frame.protocols, log: Log) throws(Problem) {
+    /// Locks the directory, or throws if it cannot be used. A tenant's store uses the reserve of the node's own.
+    init(
+        _ path: String, supporting versions: Versions = Frame.protocols, sharingDiskWith other: DurableStore? = nil,
+        log: Log
+    ) throws(Problem) {
         lock = try DirectoryLock(path, supporting: versions)
+        reserve = other == nil ? DiskReserve(in: lock.directory) : other?.reserve
         self.log = log
         for warning in lock.warnings { log(.warning, warning) }
     }
@@ -30,7 +35,12 @@ final class DurableStore {
     ) throws(StoreError) -> NodeCore {
         var reader = try DirectoryReader(lock.directory, path: lock.path)
         let clock = MonotonicClock.now
-        let writer = DiskWriter(SystemFiles(directory: lock.directory), directory: lock.path, clock: clock)
+        var room = DiskWriter<SystemFiles>.FreeSpaceLimits()
+        if let space = DiskSpace(of: lock.directory) { room.step = min(room.step, space.reserveSize / 4) }
+        let writer = DiskWriter(
+            SystemFiles(directory: lock.directory, spare: reserve), directory: lock.path, room: room, clock: clock)
+        var settings = settings
+        settings.pausesWork = lock.pausesWork
         if let newest = reader.newestSegment { try writer.resync(newest) }
         var opening = Engine.Opening(freshReplica: settings.replica)
         opening.source = lock.source
@@ -56,8 +66,14 @@ final class DurableStore {
         reader.freeReservedSpace()
         // Gives the memory that reading needed back to the system.
         malloc_trim(0)
-        thread = DiskThread(writer, clock: clock, wake: { waker.wake() })
-        if settings.archiveBytes > 0 { archive = ArchiveThread(ArchiveDirectory(parent: lock.path)) { waker.wake() } }
+        let watch = DirectoryWatch(lock.path, files: try reader.files(), reserve: reserve)
+        thread = DiskThread(writer, watch: watch, clock: clock, wake: { waker.wake() })
+        let history = ArchiveDirectory(parent: lock.path, spare: reserve)
+        if settings.archiveBytes > 0 {
+            archive = ArchiveThread(history) { waker.wake() }
+        } else if (try? history.list())?.isEmpty == false {
+            log(.warning, "--history-bytes is 0, so \(lock.path)/history is not used; delete it to free its space")
+        }
         return core
     }
 
@@ -91,7 +107,7 @@ final class DurableStore {
     /// The disk's statistics, for `/health` and `/metrics`.
     var health: DiskHealth? { thread?.health() }
 
-    func measureFreeSpace() { thread?.measureFreeSpace() }
+    func checkDirectory() { thread?.checkDirectory() }
 
     /// Ends the thread, after at most one second for its remaining jobs.
     func close() {

@@ -36,7 +36,7 @@ protocol FileCalls: Sendable {
     func close(_ file: Int32)
     /// How many bytes this user may still write to the file system.
     func freeBytes() throws(SystemCode) -> Int
-    /// The space that the files in the directory take, without its folders; nil if it cannot be listed.
+    /// The space that the files in the directory take, without its folders and the reserve; nil if it cannot be listed.
     func usedBytes() -> Int?
 }
 
@@ -44,18 +44,28 @@ protocol FileCalls: Sendable {
 struct SystemFiles: FileCalls {
     /// An open descriptor of the directory. The caller closes it.
     let directory: Int32
+    /// Gives up space if the file system is full.
+    var spare: DiskReserve?
 
     func create(_ name: String) throws(SystemCode) -> Int32 {
         try checked(openat(directory, name, O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0o600))
     }
 
     func write(_ file: Int32, _ bytes: RawSpan, at offset: Int) throws(SystemCode) -> Int {
-        try checked(bytes.withUnsafeBytes { pwrite(file, $0.baseAddress, $0.count, off_t(offset)) })
+        func write() -> Int { bytes.withUnsafeBytes { pwrite(file, $0.baseAddress, $0.count, off_t(offset)) } }
+        // Commits have reserved their space, so only a snapshot can lack it.
+        do { return try checked(write()) } catch {
+            guard error.isFull, spare?.release(bytes.byteCount, for: .rewrite) == true else { throw error }
+            return try checked(write())
+        }
     }
 
     func reserve(_ file: Int32, from offset: Int, count: Int) throws(SystemCode) {
         // This call returns its error instead of setting `errno`.
-        let code = posix_fallocate(file, off_t(offset), off_t(count))
+        var code = posix_fallocate(file, off_t(offset), off_t(count))
+        if SystemCode(number: code).isFull, spare?.release(count, for: .commit) == true {
+            code = posix_fallocate(file, off_t(offset), off_t(count))
+        }
         if code != 0 { throw SystemCode(number: code) }
     }
 
@@ -88,7 +98,7 @@ struct SystemFiles: FileCalls {
     }
 
     func usedBytes() -> Int? {
-        try? DirectoryNames.list(directory, path: ".").reduce(0) { total, name in
+        try? DirectoryNames.list(directory, path: ".").filter { $0 != DiskReserve.name }.reduce(0) { total, name in
             var about = stat()
             return fstatat(directory, name, &about, 0) == 0 ? total + Int(about.st_blocks) * 512 : total
         }

@@ -14,6 +14,8 @@ struct LockMark: Equatable {
         case renew
         /// Like `renew`, and the next start founds a new cluster.
         case found
+        /// Like `found`, and that start pauses all executions and schedules.
+        case foundPaused = "found-paused"
         /// A backup, on which no node may run.
         case backup
         /// An unfinished copy.

@@ -348,6 +348,7 @@ extension Subjects {
         _ message: SubjectMessage, _ bytes: RawSpan, from sender: Sender, _ tx: inout Transaction
     ) throws(NodeError) {
         try EventMessage.write(message, bytes, source: sender.source, to: &eventText)
+        try tx.cluster.checkDiskSpace()
         let accepted = try tx.posting.accept(written: eventText)
         counters.stored += 1
         guard let session = sender.silent else { return }

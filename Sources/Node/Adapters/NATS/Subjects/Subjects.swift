@@ -100,6 +100,8 @@ package struct Subjects: Service, ~Copyable {
     private var changes: [SubjectFrame.Change] = []
     /// Whether this node is about to leave. It still serves its clients, but peers no longer advertise its address.
     private(set) var isLameDuck = false
+    /// The address in the last broadcast. It changes with that of the machine.
+    private var announcedAddress = ""
     /// The address for NATS clients that each peer has announced; empty if it has none or is about to leave.
     package private(set) var addresses: [ReplicaID: String] = [:]
     /// The number of local and remote patterns that begin with `$HYPHA`.
@@ -350,7 +352,7 @@ package struct Subjects: Service, ~Copyable {
     }
 
     private func advertisedAddress(_ tx: borrowing Transaction) -> String {
-        isLameDuck ? "" : tx.settings.pubSubAddress
+        isLameDuck ? "" : tx.cluster.pubSubAddress
     }
 
     private mutating func announce(_ tx: inout Transaction) {
@@ -362,7 +364,8 @@ package struct Subjects: Service, ~Copyable {
             else { continue }
             tx.clients.countSubscriber(to: pattern, times: change.isNew ? 1 : -1)
         }
-        for frame in Self.frames(changes, isComplete: false, advertisedAddress(tx)) {
+        announcedAddress = advertisedAddress(tx)
+        for frame in Self.frames(changes, isComplete: false, announcedAddress) {
             tx.cluster.broadcast(.subjects, frame)
         }
         changes.removeAll(keepingCapacity: true)
@@ -395,6 +398,7 @@ package struct Subjects: Service, ~Copyable {
             for frame in everything(advertisedAddress(tx)) {
                 tx.cluster.send(.subjects, to: peer) { $0 += frame }
             }
+        case .membersChanged where advertisedAddress(tx) != announcedAddress: announce(&tx)
         case .unlinked(let peer):
             addresses[peer] = nil
             forget(peer)

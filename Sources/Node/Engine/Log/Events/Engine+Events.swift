@@ -85,6 +85,7 @@ extension Engine {
     @inline(__always) private mutating func add(
         _ draft: some EventDraft, _ bytes: RawSpan, _ patterns: [[UInt8]], _ reaction: inout Reaction
     ) throws(NodeError) -> AcceptedEvent {
+        if currentRequest.isHandlingClient { try checkDiskSpace() }
         try admitToBacklogs(draft, bytes)
         let id = draft.id ?? newID()
         let position = try writeEvent(draft, bytes, id: id, patterns: patterns, &reaction)

@@ -54,7 +54,10 @@ package struct Access: Service, ~Copyable {
         }
         let caller = try identify(credential, tx)
         switch credential.identity {
-        case .token, .statement: if tx.cluster.mayLackRevocations { throw .catchingUp }
+        case .token, .statement:
+            guard tx.cluster.mayLackRevocations else { break }
+            try tx.cluster.checkReadable()
+            throw .catchingUp
         case .loopback, .network, .key, .tenant: break
         }
         return caller

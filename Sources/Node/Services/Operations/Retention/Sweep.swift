@@ -77,7 +77,7 @@ struct Sweep: Sendable {
 
     init(after last: Totals, stuck: Set<Consumer>, _ tx: borrowing Transaction) {
         (self.last, self.stuck) = (last, stuck)
-        archiveLimit = tx.retention.archivedThrough == nil ? nil : tx.settings.archiveBytes / 2
+        archiveLimit = tx.retention.archivedThrough == nil ? nil : tx.retention.archiveLimit / 2
         untalliedBytes = tx.retention.untalliedBytes
         for (name, rules) in tx.retention.heldBytes {
             let group = Consumer(group: name, tx)
@@ -86,9 +86,10 @@ struct Sweep: Sendable {
                 archived.add(bytes, to: group)
             }
         }
+        // A full disk must not drop pending events, so this limit is the configured one.
         pinnedLimit = tx.settings.replication.retention.bytes
         pinnedEvents = tx.settings.replication.retention.entries
-        reserveLimit = pinnedLimit / 4
+        reserveLimit = tx.retention.logLimit / 4
         policies = tx.retention.enforcedPolicies
         isReserved = tx.retention.rules.all.map { Retention.isReserved($0, tx) }
         nowMs = tx.cluster.clockDoubtMs == nil ? tx.nowMs : nil

@@ -672,6 +672,7 @@ package struct Workflows: Service, ~Copyable {
             if !service.documents.isIdle { executionReconciler.run(&service, &tx) }
             service.archivedWaits.advance(&tx)
         },
+        .record { service, tx in if tx.cluster.pausesWork { service.pauseRestoredWork(&tx) } },
         DetailMover.work(mover: { $1(&$0.mover) }) { service, key, tx in try service.summary(toMove: key, tx)?.json },
         .index(wake: { $0.nextSweep }) { $0.sweep($1) },
     ]

@@ -4,7 +4,7 @@ import Engine
 import JSON
 import ServiceKit
 
-/// Ends pauses: that of a client, and those on a bug (`BugPause`).
+/// Ends pauses: that of a client, that of a restore, and those on a bug (`BugPause`).
 extension Workflows {
     /// The maximum number of executions that a request resumes.
     private static let maximumResumed = 1_000
@@ -16,13 +16,15 @@ extension Workflows {
     static let resumeRoutes: [Route<Self>] = [
         Route(
             .post, "/api/executions/{id}/resume", "Resume a paused execution",
-            about: "Descendants that have paused on a bug are resumed too, but `accept` does not apply to them.",
+            about:
+                "Descendants that a bug or a restore has paused are resumed too, but `accept` does not apply to them.",
             tag: tag,
             needs: [.start()], traits: resumes, statuses: [404: unknown, 409: "The execution has ended."],
             audit: .byHandler(["mismatch.accepted"])
         ) { (service: inout Self, request: Resume, tx) in try service.resume(request, &tx) },
         Route(
-            .post, "/api/workflows/{name}/resume", "Resume the executions of a workflow that have paused on a bug",
+            .post, "/api/workflows/{name}/resume",
+            "Resume the executions of a workflow that a bug or a restore has paused",
             about: "It skips those that the caller may not resume. Repeat it with `cursor` until that is null.",
             tag: tag,
             needs: [.start("{name}")], traits: resumes, statuses: [404: unknown],
@@ -106,9 +108,9 @@ extension Workflows {
         for id in ids {
             if resumed.cursor != nil, tx.meter.isOver(slice) { return resumed }
             resumed.cursor = index.all[id]?.created
-            guard let execution = try findUnlessMoved(id, tx), isAllowed(execution, tx),
-                let stamp = try Self.endBugPauses(of: execution, accepts: accepts, &tx)
-            else { continue }
+            guard let execution = try findUnlessMoved(id, tx), isAllowed(execution, tx) else { continue }
+            let restored = try Self.endRestoredPause(of: execution, &tx)
+            guard let stamp = try Self.endBugPauses(of: execution, accepts: accepts, &tx) ?? restored else { continue }
             (resumed.count, resumed.stamp) = (resumed.count + 1, stamp)
         }
         if ids.count < Self.maximumResumed { resumed.cursor = nil }

@@ -14,7 +14,7 @@ extension Execution {
 
     /// The parts that have paused on a bug, even if another version is trying them, in the order of the definition.
     var resumableParts: [Part] { everPaused.compactMap(resumablePart).sorted() }
-    var isResumable: Bool { everPaused.contains { resumablePart($0) != nil } }
+    var isResumable: Bool { isPausedByRestore || everPaused.contains { resumablePart($0) != nil } }
 
     private func resumablePart(_ name: String) -> Part? {
         openParts[name].flatMap { pausableTask($0)?.standingPause == nil ? nil : $0 }

@@ -135,13 +135,24 @@ extension Workflows {
             try old.owner.checkMayChange("schedule \(request.name.shown)", for: old.workflow, tx)
             let workflow = try ScheduleHold.workflow(of: request.name, tx) ?? old.workflow
             let pause = try old.pause.changed(toPaused: isPaused, "schedule \(request.name.shown)", for: workflow, tx)
-            let fields =
-                [old.owner[paused].set(pause)] + ScheduleHold.changes(from: old.pause, to: pause, for: workflow, tx)
-            let stamp =
-                old.pause == pause
-                ? nil : try change(request.name, from: old, isPaused ? .paused : .resumed, fields, &tx)
+            let stamp = old.pause == pause ? nil : try set(pause, of: request.name, old, for: workflow, &tx)
             return .ok(try service.view(of: schedule(request.name, tx), named: request.name, tx), stamp: stamp)
         }
+    }
+
+    private static func set(_ pause: Pause, of name: Name, _ old: Schedule, for workflow: Name, _ tx: inout Transaction)
+        throws(NodeError) -> HybridTimestamp
+    {
+        let hold = ScheduleHold.changes(from: old.pause, to: pause, for: workflow, tx)
+        return try change(
+            name, from: old, pause == .off ? .resumed : .paused, [old.owner[paused].set(pause)] + hold, &tx)
+    }
+
+    /// Returns false if the schedule was paused already.
+    static func pause(restoredSchedule name: Name, _ tx: inout Transaction) throws(NodeError) -> Bool {
+        guard let old = try findSchedule(name, tx), old.pause == .off else { return false }
+        _ = try set(.byManager, of: name, old, for: old.workflow, &tx)
+        return true
     }
 
     private mutating func view(of schedule: Schedule, named name: Name, _ tx: borrowing Transaction) throws(NodeError)

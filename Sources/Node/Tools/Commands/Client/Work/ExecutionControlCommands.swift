@@ -101,7 +101,8 @@ struct ExecutionResumeCommand: AsyncCommand {
     static var flags: [Flag<Self>] {
         [
             .value(
-                "workflow", "NAME", \.workflow, "All its executions that a bug has paused", variable: false, Read.text),
+                "workflow", "NAME", \.workflow, "Its executions that a bug or a restore has paused", variable: false,
+                Read.text),
             acceptFlag(\.accepts),
         ] + ClientOptions.flags(\.options)
     }

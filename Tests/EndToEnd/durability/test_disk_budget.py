@@ -1,0 +1,137 @@
+"""A node keeps its files within the free space: history gives way, then new content is refused, and deleting still works."""
+
+import os
+import shutil
+
+import pytest
+
+from support.blob_requests import MIB, send
+from support.cluster import poll
+from support.commands import hypha, succeeded
+from support.disks import fill, warnings
+from support.events import bus
+from support.readers import EventStream
+from support.world import call, settle
+
+
+@pytest.fixture
+def on_disks(make_disk, make_cluster):
+    """Starts nodes that each have a file system to themselves, which is `node.data.parent`."""
+    def start(count: int, size: str = "24m", *flags: str):
+        disks = [make_disk(size) for _ in range(count)]
+        cluster = make_cluster(count, data=lambda index: disks[index] / "data", extra=flags).start()
+        settle(cluster.nodes)
+        return cluster
+
+    return start
+
+
+def text(size: int) -> str:
+    return os.urandom(size // 2).hex()
+
+
+def publish(node, topic: str = "logs.app", size: int = 200_000):
+    return node.post("/api/events", bus(topic, data=text(size)))
+
+
+def publish_many(node, megabytes: int):
+    """A node may refuse for a moment while it removes old files."""
+    for _ in range(megabytes * 5):
+        poll(lambda: publish(node).status_code == 201, 20, "the node accepts an event")
+
+
+def until_full(write) -> list:
+    """Repeats a write until it has been refused for two seconds. Returns the successful responses."""
+    accepted = []
+    for _ in range(1_000):
+        try:
+            accepted.append(poll(lambda: (reply := write()).ok and reply, 2, "a write"))
+        except AssertionError:
+            assert write().json()["code"] == "disk_full"
+            return accepted
+    raise AssertionError("the disk does not fill")
+
+
+def is_writable(cluster) -> bool:
+    return all(node.status() == "ok" and publish(node).status_code == 201 for node in cluster)
+
+
+def size_of(folder) -> int:
+    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+
+
+def test_equal_disks_do_not_fill_with_events_that_nobody_waits_for(on_disks):
+    cluster = on_disks(2)
+    chat = call(cluster[0], "POST", "/api/bus/messages", {"sender": "ada", "receiver": "bob", "message_type": "request", "content": 1})
+    publish_many(cluster[0], 60)
+    poll(lambda: is_writable(cluster), 20, "both nodes accept events")
+    for node in cluster:
+        assert "--history-bytes" in poll(lambda: warnings(node).get("history_shortened"), 10, "the node warns")
+        assert node.metric("hypha_archive_events") > 0
+        assert [message["id"] for message in call(node, "GET", "/api/bus/history")] == [chat["id"]]
+
+
+def test_history_gives_way_to_another_program_and_to_blobs(on_disks):
+    node, = on_disks(1, "120m", "--log-bytes", "4MiB")
+    publish_many(node, 56)
+    assert size_of(node.data / "history") > 40 * MIB and "history_shortened" not in warnings(node)
+    with open(node.data.parent / "other", "ab") as other:
+        for _ in range(10):
+            poll(lambda: shutil.disk_usage(node.data).free > 20 * MIB, 20, "the node has made room")
+            other.write(bytes(5 * MIB))
+            other.flush()
+    poll(lambda: "history_shortened" in warnings(node), 10, "the node warns")
+    for number in range(12):
+        poll(lambda: send(node, bytes([number]) * MIB).ok, 20, "a blob fits")
+    poll(lambda: size_of(node.data / "history") < 20 * MIB, 20, "the archive has shrunk")
+    assert is_writable([node])
+
+
+def test_a_backlog_that_fills_all_disks_is_kept_and_can_be_purged_at_one_node(on_disks):
+    cluster = first, second = on_disks(2)
+    EventStream(first, {"group": "builders", "topic": "jobs"}).close()
+    poll(lambda: second.get("/api/groups/builders").ok, 10, "both nodes know the group")
+    jobs = until_full(lambda: publish(first, "jobs"))
+    assert first.status() == "read-only" and len(jobs) > 10
+    for node in cluster:
+        poll(lambda: all(node.get(f"/api/events/{job.json()['id']}").ok for job in jobs), 10, "no job was dropped")
+    succeeded(hypha("retention", "set", "logs.>", "--max-age", "1h", "--node", first.url))
+    succeeded(hypha("retention", "purge", "jobs", "--node", first.url))
+    poll(lambda: is_writable(cluster), 30, "both nodes accept events again")
+
+
+def test_documents_can_be_deleted_after_another_program_has_taken_the_rest(on_disks):
+    node, = on_disks(1)
+    keys = iter(range(10_000))
+    stored = until_full(lambda: node.request("PUT", f"/api/context/notes/{next(keys)}", json={"value": text(200_000)}))
+    fill(node.data.parent)
+    node.kill()
+    node.start()
+    poll(lambda: node.status() == "read-only", 20, "the node is back")
+    assert len(call(node, "GET", "/api/context/notes?limit=1")) == 1
+    for reply in stored:
+        call(node, "DELETE", f"/api/context/notes/{reply.json()['key']}")
+    poll(lambda: is_writable([node]), 30, "the deleted values have left the disk")
+
+
+@pytest.mark.parametrize("flag", ["--log-bytes", "--history-bytes"])
+def test_a_lower_limit_frees_a_full_disk_without_any_write(on_disks, flag):
+    node, = on_disks(1, "240m", *(["--log-bytes", "2MiB"] if flag == "--history-bytes" else []))
+    publish_many(node, 40)
+    node.end()
+    before = size_of(node.data)
+    fill(node.data.parent)
+    node.command += [flag, "2MiB"]
+    node.start()
+    poll(lambda: size_of(node.data) < before - 25 * MIB, 60, "the files have shrunk")
+    poll(lambda: is_writable([node]), 20, "the node accepts events")
+
+
+def test_a_lower_log_limit_removes_the_files_of_an_idle_node(make_cluster):
+    node, = make_cluster(1, durable=True, extra=("--history-bytes", "0")).start()
+    publish_many(node, 12)
+    node.end()
+    node.command += ["--log-bytes", "1MiB"]
+    node.start()
+    publish_many(node, 2)
+    poll(lambda: node.metric("hypha_disk_used_bytes") < 8 * MIB, 30, "the old log is removed")

@@ -1,0 +1,60 @@
+import Testing
+
+@testable import Engine
+
+@Suite("The disk budget")
+struct DiskBudgetTests {
+    private static let limits = (log: 1 << 30, archive: 50 << 30)
+
+    /// A disk of 100 GiB with a complete reserve, unless that is given.
+    private func budget(
+        free: Int, reserved: Int = 16 << 20, _ usage: DiskBudget.Usage = .init(), previous: DiskBudget.Level = .ample
+    ) -> DiskBudget {
+        let space = DiskSpace(capacity: 100 << 30, freeBytes: free, reservedBytes: reserved)
+        return DiskBudget(space, usage, limits: Self.limits, previous: previous)
+    }
+
+    @Test("An empty disk keeps the configured limits")
+    func ample() {
+        let budget = budget(free: 99 << 30)
+        #expect((budget.logBytes, budget.archiveBytes) == Self.limits)
+        #expect(budget.level == .ample && budget.protectedBytes == 0)
+    }
+
+    @Test("History is at its floor before a client is refused, and peers are paused last")
+    func order() {
+        let usage = DiskBudget.Usage(log: 64 << 20, snapshot: 100 << 20)
+        let short = budget(free: 200 << 20, usage)
+        #expect(short.level == .ample && short.archiveBytes == 0)
+        #expect(short.logBytes == 64 << 20 && short.protectedBytes == 256 << 20)
+        #expect(budget(free: 115 << 20, usage).level == .full)
+        #expect(budget(free: 0, usage).level == .full)
+        #expect(budget(free: 0, reserved: 9 << 20, usage).level == .exhausted)
+    }
+
+    @Test("A full node needs more space to accept writes again than it needed to continue")
+    func hysteresis() {
+        #expect(budget(free: 17 << 20).level == .ample)
+        #expect(budget(free: 17 << 20, previous: .full).level == .full)
+        #expect(budget(free: 21 << 20, previous: .full).level == .ample)
+    }
+
+    @Test("Dropping history does not lower its limit further")
+    func fixedPoint() {
+        let before = budget(free: 1 << 30, .init(archive: 9 << 30))
+        let dropped = (9 << 30) - before.archiveBytes
+        #expect(dropped > 1 << 30)
+        #expect(
+            budget(free: (1 << 30) + dropped, .init(archive: before.archiveBytes)).archiveBytes == before.archiveBytes)
+    }
+
+    @Test("A node that has filled a disk with history yields an equal share to a newcomer")
+    func sharing() {
+        var archives = [15 << 30, 0]
+        for turn in 0..<40 {
+            let free = (22 << 30) - archives[0] - archives[1]
+            archives[turn % 2] = budget(free: free, .init(archive: archives[turn % 2])).archiveBytes
+        }
+        #expect(abs(archives[0] - archives[1]) < 1 << 20 && archives[1] > 8 << 30)
+    }
+}
