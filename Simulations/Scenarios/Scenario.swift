@@ -87,11 +87,12 @@ enum Scenarios {
         Group("Upgrades", [UpgradeUnderFaults.self, UpgradeRace.self, OutdatedNodes.self, BackupsAcrossUpgrade.self]),
         Group(
             "Clocks",
-            [ClockSkew.self, BrokenClock.self, FutureStamps.self]),
+            [ClockSkew.self, BrokenClock.self, CorrectedClocks.self, FutureStamps.self]),
         Group(
             "Disks and backups",
             [
-                PowerLoss.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
+                PowerLoss.self, FullDisk.self, DeletingOnFullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self,
+                SetBack.self,
                 LostWrite.self, OldBackup.self, DamagedHistory.self, HoleInRetiredLog.self,
             ]),
         Group(

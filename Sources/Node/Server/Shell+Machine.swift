@@ -12,7 +12,7 @@ struct MachineFacts {
     /// When the next check is due, in microseconds of the event loop's clock.
     var due: UInt64 = 0
     /// The addresses of the network interfaces, with port 0.
-    private(set) var addresses = Self.currentAddresses()
+    private(set) var addresses = Self.currentAddresses() ?? []
     /// The system time minus the monotonic clock, in milliseconds.
     private var timeOffsetMs = Self.currentTimeOffsetMs()
     /// The flags that name one of the addresses which the machine had at the start.
@@ -31,8 +31,8 @@ struct MachineFacts {
 
     /// Reads the addresses again. Returns those that are gone; nil if nothing has changed.
     mutating func updateAddresses() -> [Address]? {
-        let old = exchange(&addresses, with: Self.currentAddresses())
-        return old == addresses ? nil : old.subtracting(addresses).sorted()
+        guard let current = Self.currentAddresses(), current != addresses else { return nil }
+        return exchange(&addresses, with: current).subtracting(current).sorted()
     }
 
     /// Reads the system time again, and returns whether it was set.
@@ -54,8 +54,8 @@ struct MachineFacts {
         }
     }
 
-    private static func currentAddresses() -> Set<Address> {
-        Set(NetworkInterface.addresses(includingIPv6: true).map { Address($0.address) })
+    private static func currentAddresses() -> Set<Address>? {
+        NetworkInterface.read(includingIPv6: true).map { Set($0.map { Address($0.address) }) }
     }
 
     private static func currentTimeOffsetMs() -> Int64 {
@@ -68,21 +68,27 @@ extension Shell {
     func checkMachine() {
         machine.due = loop.now + MachineFacts.interval
         for instance in instances { instance.store?.checkDirectory() }
-        if let lost = machine.updateAddresses() {
-            // TCP would take minutes to notice that these links are dead.
-            for link in links.traffic.map(\.id) {
-                guard let (local, _) = links.addresses(of: link) else { continue }
-                if lost.contains(where: Address(local).hasHost) { links.hangUp(link, flush: false) }
-            }
-            if settings.searchesNetwork {
-                datagrams.join(SocketAddress(Address.multicastGroup(port: datagrams.address.port)))
-            }
-            for instance in instances { feed(.networkChanged(lost: lost), to: instance) }
-        }
+        if let lost = machine.updateAddresses() { followNetwork(lost: lost) }
         if machine.updateTime() {
             for instance in instances { feed(.systemTime(wallMs: wallMsOfTurn), to: instance) }
             // The certificate may not be valid at the new time.
             renewCertificate()
+        }
+    }
+
+    private func followNetwork(lost: [Address]) {
+        if settings.searchesNetwork {
+            datagrams.join(SocketAddress(Address.multicastGroup(port: datagrams.address.port)))
+        }
+        for instance in instances { feed(.networkChanged(lost: lost), to: instance) }
+        for link in links.traffic.map(\.id) {
+            guard let (local, remote) = links.addresses(of: link) else { continue }
+            if lost.contains(where: Address(local).hasHost) {
+                // TCP would take minutes to notice that the link is dead.
+                links.hangUp(link, flush: false)
+            } else {
+                feed(.reached(at: Address(local), from: Address(remote)), to: tenants[link])
+            }
         }
     }
 

@@ -4,8 +4,13 @@ import Glibc
 package enum NetworkInterface {
     /// Returns the addresses of all interfaces that are up, except loopback, each with its interface index.
     package static func addresses(includingIPv6: Bool = false) -> [(address: SocketAddress, interface: Int32)] {
+        read(includingIPv6: includingIPv6) ?? []
+    }
+
+    /// Like `addresses`, but nil if they cannot be read, for example because the process has no free descriptor.
+    package static func read(includingIPv6: Bool) -> [(address: SocketAddress, interface: Int32)]? {
         var list: UnsafeMutablePointer<ifaddrs>?
-        guard getifaddrs(&list) == 0 else { return [] }
+        guard getifaddrs(&list) == 0 else { return nil }
         defer { freeifaddrs(list) }
         var found: [(SocketAddress, Int32)] = []
         var next = list

@@ -18,7 +18,7 @@ struct DirectoryWatch: Sendable {
 
     init(_ path: String, files: [DataFile], reserve: DiskReserve?) {
         (self.path, self.reserve) = (path, reserve)
-        for name in files.map(\.name) + [DirectoryLock.name] { inodes[name] = inode(of: name) }
+        for name in files.map(\.name) { inodes[name] = inode(of: name) }
     }
 
     /// Follows a job that is done.
