@@ -6,22 +6,7 @@ from hypha_cluster.errors import NotFound
 
 from support.cluster import poll
 from support.keyed_cluster import KeyedCluster
-from support.readme_swarm import swarm
-
-PATIENCE_S = 90
-
-
-def expect_messages(node, agents: dict, *names: str):
-    """Waits until the node has three new messages from each of these agents."""
-    lab, senders = node.client().chat("lab", join=False), []
-    lab.read(last=0)
-
-    def have_spoken() -> bool:
-        senders.extend(message.sender for message in lab.read())
-        assert all(agents[name].poll() is None for name in names), "an agent has crashed"
-        return all(senders.count(name) >= 3 for name in names)
-
-    poll(have_spoken, PATIENCE_S, f"{node.name} hears {', '.join(names)}", every=0.2)
+from support.readme_swarm import PATIENCE_S, expect_learning, expect_messages, swarm
 
 
 def has_chat(node) -> bool:
@@ -38,7 +23,7 @@ def test_the_swarm_keeps_talking_and_prefers_the_best_approach(tmp_path):
         lab = second.client().chat("lab", join=False)
         # The swarm must not continue only because a turn has expired.
         lab.set_rules(slot=3600)
-        expect_messages(first, agents, "ada", "bob", "cy", "dee")
+        expect_messages(first.client(), agents, "ada", "bob", "cy", "dee")
 
         def freezes_with_turn() -> bool:
             agents["dee"].send_signal(signal.SIGSTOP)
@@ -50,20 +35,18 @@ def test_the_swarm_keeps_talking_and_prefers_the_best_approach(tmp_path):
 
         poll(freezes_with_turn, PATIENCE_S, "dee has the turn, or waits for it", every=0.03)
         agents["dee"].kill()
-        expect_messages(first, agents, "ada", "bob", "cy")
+        expect_messages(first.client(), agents, "ada", "bob", "cy")
 
         first.kill()
-        expect_messages(second, agents, "ada", "bob", "cy")
+        expect_messages(second.client(), agents, "ada", "bob", "cy")
         first.restart()
 
         cluster.partition([third])
-        expect_messages(second, agents, "ada", "bob")
-        expect_messages(third, agents, "cy")
+        expect_messages(second.client(), agents, "ada", "bob")
+        expect_messages(third.client(), agents, "cy")
         cluster.heal()
         for node in cluster.nodes:
-            expect_messages(node, agents, "ada", "bob", "cy")
+            expect_messages(node.client(), agents, "ada", "bob", "cy")
 
-        # Agents that choose at random would reach this share less than once in a billion tries.
-        poll(lambda: sum(message.content.startswith("day-first") for message in lab.read(last=50)) >= 40,
-             PATIENCE_S, "the swarm prefers day-first", every=1)
+        expect_learning(lab)
         assert [node.client().rank("dates")[0].pattern for node in cluster.nodes] == ["day-first"] * 3
