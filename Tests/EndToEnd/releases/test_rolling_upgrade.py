@@ -1,20 +1,25 @@
 """Three nodes go from the previous release to this build, under the load of the previous release's SDK.
 
+Once the upgrade is finished, the README's swarm runs beside that load, with this build's SDK.
+
 HYPHA_PREVIOUS_BIN names the old binary, and saves its build.
 """
 
+import contextlib
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from hypha_cluster import Client
 
 from support import releases
 from support.access import Guarded
 from support.cluster import PROGRAMS, clean_environment, hypha_binary, poll
 from support.compatibility.fixture import authority
 from support.history import SMALL_LOG, create_group, expect_stored, publish
+from support.readme_swarm import expect_learning, expect_messages, running_agents
 from support.retention import consume
 from support.world import call
 
@@ -116,6 +121,22 @@ class Upgrade:
         self.cluster.nodes.remove(node)
         node.wipe()
 
+    def run_swarm(self):
+        """An agent at each node registers, takes turns in a chat, and learns the best approach."""
+        urls, names = [node.url for node in self.cluster], ["cy", "dee", "eve"]
+        tokens = [call(self.cluster[0], "POST", "/api/access/tokens?ack=3", {"subject": name})["token"] for name in names]
+        logins = {name: (tokens[at], urls[at:] + urls[:at]) for at, name in enumerate(names)}
+        operator = self.cluster.operate("token", "create", "observer", "--role", "operator").strip()
+        with running_agents(self.cluster.directory, logins) as agents, contextlib.ExitStack() as stack:
+            for node in self.cluster:
+                poll(lambda: node.get("/api/chats/lab").ok, STALL_S, f"{node.name} has the swarm's chat")
+                client = stack.enter_context(Client(node.url, token=operator))
+                self.resume_loads()
+                expect_messages(client, agents, *names)
+                expect_learning(client.chat("lab", join=False))
+                assert client.rank("dates")[0].pattern == "day-first"
+                assert {manifest.agent_id for manifest in client.find_agents()} >= set(names)
+
     def versions(self) -> set[int]:
         return {node.get("/health").json()["cluster_version"] for node in self.cluster}
 
@@ -167,6 +188,7 @@ def test_three_nodes_are_upgraded_under_load_and_one_goes_back(upgrade, tmp_path
     assert upgrade.versions() == {target}
     assert all(authority(node) == trusted for node in cluster)
     upgrade.await_progress()
+    upgrade.run_swarm()
     cluster.operate("key", "rotate")
     upgrade.restart(b, new)
 
