@@ -10,13 +10,12 @@ The check compares the first and the last quarter of the time after the warm-up,
 """
 
 import json
-import os
 import statistics
 import sys
 import tempfile
 import time
 import uuid
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from websockets.sync.client import connect
@@ -25,7 +24,7 @@ from benchmarks.measuring import Pipe
 from support.access import bearer
 from support.cluster import poll
 from support.commands import hypha, succeeded
-from support.memory import resident_bytes
+from support.memory import disk_bytes, open_descriptors, resident_bytes
 from support.nats_wire import Wire, token, with_nats
 from support.rawsocket import request
 from support.stub_gateway import StubGateway
@@ -219,11 +218,7 @@ def sample(node) -> dict[str, float]:
     gauges = {line.split()[2] for line in lines if line.startswith("# TYPE") and line.endswith(" gauge")}
     pairs = (line.rsplit(" ", 1) for line in lines if line)
     values = {name.removeprefix("hypha_"): float(value) for name, value in pairs if name in gauges}
-    disk = 0
-    for path in node.data.rglob("*"):
-        with suppress(FileNotFoundError):
-            disk += path.stat().st_blocks * 512
-    return values | {"rss": resident_bytes(node.pid), "disk": disk, "descriptors": len(os.listdir(f"/proc/{node.pid}/fd"))}
+    return values | {"rss": resident_bytes(node.pid), "disk": disk_bytes(node.data), "descriptors": open_descriptors(node.pid)}
 
 
 def run(world: World, days: int, jump: int) -> dict[str, list[dict]]:
