@@ -16,10 +16,10 @@ from support.cluster import Process, clean_environment, hypha_binary, poll
 class Machine(Process):
     """A host whose node serves clients only on its loopback. Commands run in the same namespace."""
 
-    def __init__(self, hosts, index: int, directory, *arguments: str, key: str | None = None):
+    def __init__(self, hosts, index: int, directory, *arguments: str, key: str | None = None, profile: str = "fast"):
         self.namespace, self.wrap, self.data = hosts.names[index], hosts.on(index), directory / f"m{index}"
         self.key, self.address = key, hosts.peer_addresses[index]
-        command = [*self.wrap, hypha_binary(), "serve", "--name", f"m{index}", "--profile", "fast",
+        command = [*self.wrap, hypha_binary(), "serve", "--name", f"m{index}", "--profile", profile,
                    "--data", str(self.data), *arguments]
         super().__init__(f"m{index}", command, directory / f"m{index}.log")
 
@@ -99,8 +99,8 @@ def machines(lan_hosts, tmp_path):
     """
     made = []
 
-    def make(index: int, *arguments: str, key: str | None = None) -> Machine:
-        made.append(Machine(lan_hosts, index, tmp_path, *arguments, key=key))
+    def make(index: int, *arguments: str, key: str | None = None, profile: str = "fast") -> Machine:
+        made.append(Machine(lan_hosts, index, tmp_path, *arguments, key=key, profile=profile))
         machine = made[-1].start()
         if not key and not {"--join", "--cluster-size"} & set(arguments):
             machine.found()

@@ -1,0 +1,1 @@
+"""The parts of cluster/test_endurance.py."""
