@@ -50,7 +50,7 @@ jobs:
       matrix:
         slice: ${{ fromJSON(needs.build.outputs.slices) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: ${{ startsWith(matrix.slice, 'endurance') && 180 || 90 }}
     container:
       image: swift:6.3.1-bookworm
       # The tests create namespaces, and need a first process that reaps orphans.
