@@ -69,6 +69,8 @@ class Checker:
             with self.site.observer(index) as client:
                 for kind in RETAINED:
                     self.report(f"{kind} that is missing or wrong at {node.name}", sorted(self.missing(kind, client)))
+                # At the end of the run, the archive would have dropped most dead letters.
+                self.report("job that has become a dead letter", [event.correlation_id for event in client.history("hypha.dead_letters.builders")])
 
     def missing(self, kind: str, client: Client) -> set[int]:
         """An item that was due at the first read stays due, so that waiting for its replication does not excuse it."""
@@ -87,8 +89,7 @@ class Checker:
     def check_queue(self):
         def is_finished(client: Client) -> bool:
             group = client.request("GET", "/api/groups/builders")
-            assert not any(group[field] for field in ("open", "pending", "has_more", "dropped", "dead_lettered")), group
-            assert not list(client.history("hypha.dead_letters.builders"))
+            assert not any(group[field] for field in ("open", "pending", "has_more", "dropped")), str(group)
             return True
 
         for index, node in enumerate(self.site.nodes):
@@ -121,7 +122,7 @@ class Checker:
     def check_rankings(self):
         def are_equal() -> bool:
             rankings = [client.rank("dates") for client in clients]
-            assert rankings[0] == rankings[1] == rankings[2] and [rank.pattern for rank in rankings[0][:1]] == ["day-first"], rankings
+            assert rankings[0] == rankings[1] == rankings[2] and [rank.pattern for rank in rankings[0][:1]] == ["day-first"], str(rankings)
             return True
 
         with contextlib.ExitStack() as stack:
@@ -136,7 +137,7 @@ class Checker:
         def has_expired(client: Client) -> bool:
             left = {kind: old(kind) & read(client).keys() for kind, (read, _) in RETAINED.items()}
             left["blob"] = {digests[blob["digest"]] for blob in client.paginate("/api/blobs") if blob["digest"] in digests}
-            assert not any(left.values()), left
+            assert not any(left.values()), str(left)
             return True
 
         digests = {f"sha256:{hashlib.sha256(content(name, number)).hexdigest()}": (name, number)
