@@ -6,7 +6,7 @@ descriptors are sampled between the faults, and must be level in the second half
 
 | variable | default | meaning |
 |---|---|---|
-| HYPHA_ENDURANCE_SECONDS | 7200 | the duration, at least 300; the limits and the time between faults follow it |
+| HYPHA_ENDURANCE_SECONDS | 7200 | the duration, at least 360; the limits and the time between faults follow it |
 | HYPHA_ENDURANCE_SEED | 1 | chooses the faults, but not the timing of the processes |
 
 A node keeps ids, signal operations and tombstones for fixed times, so it grows for about half an hour whatever its limits are.

@@ -49,7 +49,7 @@ class Plan:
 
     @property
     def flags(self) -> list[str]:
-        # A full archive drops events that a policy would keep, so it has space for more than twice `keep_s` of the load.
+        # A full archive drops events that a policy would keep, so it has space for over one and a half times `keep_s` of the load.
         limits = {"log-bytes": "2MiB", "documents-bytes": "32MiB", "history-bytes": f"{self.keep_s * 96}KiB", "blob-bytes": self.blob_bytes,
                   "keep-finished": f"{self.keep_s}s", "blob-grace": f"{self.grace_s}s"}
         return [word for name, value in limits.items() for word in (f"--{name}", str(value))]
