@@ -8,6 +8,8 @@ import { POLL_MS, onAbort, sleep, unlessAborted } from "./waiting.mjs";
 
 /** A healthy node responds within its --clock-wait and its --ack-timeout, which are 7 seconds together by default. */
 export const RESPONSE_MS = 10_000;
+/** Reads of these paths continue in a partition, without the client's writes on the other side. */
+const SWARM_PATHS = /^\/api\/(agents|chats|presence|rankings|signals|votes)/;
 /** With these errors of Node.js, the request was not sent. Browsers do not reveal why a request has failed. */
 const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
 /** With these errors, Node.js does not trust the authority of a node's certificate. */
@@ -236,8 +238,23 @@ export class Transport {
    * @param {Outgoing & { ack?: API.ClientOptions["ack"], mediaType?: string }} request
    * @returns {Promise<{ json: any, headers: Headers }>}
    */
-  async exchange(node, path, { ack = this.settings.ack, mediaType, ...request }) {
-    const sent = this.#tokens.all;
+  async exchange(node, path, request) {
+    try {
+      return await this.#exchange(node, path, request, this.#tokens.all);
+    } catch (error) {
+      if (!(error instanceof APIError && error.code === "clock_not_reached" && SWARM_PATHS.test(path))) throw error;
+      return this.#exchange(node, path, request, []);
+    }
+  }
+
+  /**
+   * @param {string} node
+   * @param {string} path
+   * @param {Outgoing & { ack?: API.ClientOptions["ack"], mediaType?: string }} request
+   * @param {string[]} sent The causal tokens to send.
+   * @returns {Promise<{ json: any, headers: Headers }>}
+   */
+  async #exchange(node, path, { ack = this.settings.ack, mediaType, ...request }, sent) {
     /** @type {Record<string, string>} */
     const headers = { "Hypha-Ack": ack ?? "peer" };
     // A live topic stores nothing, so the default level must not apply to it.

@@ -1,5 +1,6 @@
 import Engine
 import Gossip
+import JSON
 import NodeCore
 
 /// A node fills its disk with values, and another program takes the rest. A client then deletes most of the values, while
@@ -12,7 +13,8 @@ struct DeletingOnFullDisk: Scenario {
 
     func options(_ rng: inout SeededRandom) -> Options {
         var options = Options.scripted(size: 1, hasDisks: true, &rng)
-        options.segmentBytes = 128 << 10
+        // On so small a disk, old events give way, so the checkers must not expect all of them.
+        (options.segmentBytes, options.keptEntries) = (128 << 10, 10_000)
         return options
     }
 

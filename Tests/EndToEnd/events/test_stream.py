@@ -511,7 +511,7 @@ def test_a_leaving_node_gives_no_cursor_to_a_socket_that_has_not_subscribed(make
     node = make_cluster(1).start()[0]
     node.emit(bus(topic()))
     with Client(node) as socket:
-        socket.send({"type": command})
+        socket.send({"type": command, "ref": 1})
         socket.read()
         node.child.send_signal(signal.SIGTERM)
         assert "cursor" not in socket.next("drain")

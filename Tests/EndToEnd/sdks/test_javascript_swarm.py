@@ -507,6 +507,20 @@ def test_both_sides_of_a_partition_talk_and_catch_up(hosts, start_guarded, javas
     """, tokens_of(cluster))
 
 
+def test_an_agent_keeps_learning_without_the_node_that_has_its_last_report(hosts, start_guarded, javascript):
+    cluster = start_guarded(hosts=hosts.client_addresses, gossip_hosts=hosts.peer_addresses, wrap=hosts.on)
+    javascript(cluster, """
+        const { execFileSync } = await import("node:child_process");
+        const cy = connect("cy", [nodes[2], nodes[0]]);
+        execFileSync("ip", ["link", "set", "peers3", "down"]);
+        await until(async () => (await cy.request("GET", "/api/cluster")).reachable === 1);
+        await cy.report("dates", "iso", true);
+        process.kill(pids[2], "SIGKILL");
+        assert.equal(await cy.choose("dates", ["iso"]), "iso");
+        await Promise.all([ada.close(), cy.close()]);
+    """, tokens_of(cluster))
+
+
 def test_a_page_imports_the_client_from_a_node_and_joins_a_swarm(start_guarded, tmp_path):
     (tmp_path / "site").mkdir()
     (tmp_path / "site/index.html").write_text("<title>swarm</title>")

@@ -153,6 +153,20 @@ def test_connections_move_with_the_requests_to_the_other_side_of_a_partition(clu
         assert ada.propose("dates", "iso").id == next(events).id
 
 
+def test_an_agent_that_has_written_on_both_sides_of_a_partition_keeps_learning_and_talking(cluster):
+    ada = cluster.agent("ada", at=2)
+    chat = ada.chat("lab", create=True)
+    chat.set_rules(strict=True)
+    eventually(lambda: all(node.client().chat("lab", join=False).speaker().strict for node in cluster.nodes), "all nodes know the rule")
+    cluster.partition([cluster.nodes[2]])
+    ada.report("dates", "iso", True)
+    # Her node has no majority, so she continues at another. No node has all her writes from then on.
+    with chat.turn():
+        chat.say("hello")
+    assert ada.choose("dates", ["iso"]) == "iso"
+    assert [member.agent_id for member in chat.members()] == ["ada"]
+
+
 def test_the_timeout_of_a_turn_also_ends_its_retries(cluster):
     [ada] = meet(cluster, fails_over=False, ada=2)
     ada.set_rules(strict=True)

@@ -386,7 +386,7 @@ struct MembershipReportTests {
         ])
     func address(mine: Address, expected: Address) {
         var one = OneNode()
-        one.swim.me.gossip = mine
+        (one.swim.me.gossip, one.swim.addressSource) = (mine, .unknown)
         one.give(.tick)
         one.receive(
             .welcome(you: Address(ipv4: 0x0a00_0009, port: 4_444), .init()), from: ada,

@@ -54,9 +54,9 @@ struct WarningMonitorTests {
         node.conditions = [HealthWarning(.noMajority, "alone")]
         tenant.conditions = [HealthWarning(.noMajority, tenant: "acme", "alone")]
         let counts = [0, 4, 5, 6].map { monitor.update(node: node, tenants: [tenant], now: at($0)).count }
-        #expect(counts == [0, 0, 1, 0] && monitor.warnings == node.membership)
+        #expect(counts == [0, 0, 1, 0] && monitor.warnings == node.conditions)
         _ = monitor.update(node: Readings(), tenants: [tenant], now: at(7))
-        #expect(monitor.warnings == tenant.membership)
+        #expect(monitor.warnings == tenant.conditions)
     }
 
     @Test("A disk is low below a tenth of its size, unless 10 GiB are free")

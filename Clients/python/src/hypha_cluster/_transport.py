@@ -39,6 +39,7 @@ from .errors import (
     APIError,
     BlobError,
     BlobLost,
+    ClockNotReached,
     ClusterUnreachable,
     Conflict,
     LimitReached,
@@ -74,6 +75,8 @@ _NEXT_PAGE = re.compile(r'<([^>]*)>; rel="next"')
 _UNTRUSTED = re.compile("unable to get local issuer certificate|self.signed certificate")
 #: Half of a node's limit for the Hypha-Clock header.
 _MAX_CLOCK_BYTES = 4096
+#: Reads of these paths continue in a partition, without the client's writes on the other side.
+_SWARM_PATHS = ("/api/agents", "/api/chats", "/api/presence", "/api/rankings", "/api/signals", "/api/votes")
 #: With these codes, a node has not executed the request.
 _DECLINED = {"unavailable", "catching_up", "clock_not_reached", "no_majority", "disk_full", "request_timeout"}
 
@@ -392,12 +395,17 @@ class Transport:
             common.update(headers)
         is_small = not blob_bytes and len(content or b"") <= MAX_BODY_BYTES
         shares_socket = is_small and idempotent and timeout is None and method != "GET"
+        limit = (RESPONSE_TIMEOUT if timeout is None else timeout) + _copy_time(blob_bytes)
 
-        def exchange(node: str) -> Awaitable[Reply]:
-            if shares_socket:
-                return self._exchange_on_socket(node, method, path, common, content)
-            limit = (RESPONSE_TIMEOUT if timeout is None else timeout) + _copy_time(blob_bytes)
-            return self._exchange(node, method, path, common, content, limit)
+        async def exchange(node: str) -> Reply:
+            try:
+                if shares_socket:
+                    return await self._exchange_on_socket(node, method, path, common, content)
+                return await self._exchange(node, method, path, common, content, limit)
+            except ClockNotReached:
+                if not path.startswith(_SWARM_PATHS):
+                    raise
+            return await self._exchange(node, method, path, common, content, limit, sends_clocks=False)
 
         async def upload_and_send(node: str, files: Collection[File]) -> Reply:
             blob_ack = "peer" if replicate_blobs else common["Hypha-Ack"]
@@ -431,9 +439,11 @@ class Transport:
         headers: dict[str, str],
         content: bytes | AsyncIterator[bytes] | None,
         timeout: float,
+        *,
+        sends_clocks: bool = True,
     ) -> Reply:
         """Sends one request to one node, and returns a response with a status of 2xx."""
-        clocks = self.nodes.clocks()
+        clocks = self.nodes.clocks() if sends_clocks else []
         sent = self.headers() | headers | ({"Hypha-Clock": ",".join(clocks)} if clocks else {})
         try:
             response = await self.nodes.send(method, node + path, sent, content, timeout)

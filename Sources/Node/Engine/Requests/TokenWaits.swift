@@ -29,7 +29,10 @@ struct TokenWaits: Sendable {
         }
     }
 
-    var lostLogs = LostLogs()
+    /// The logs whose missing entries were reported as lost.
+    var lostLogs = RecentLogs()
+    /// The logs whose entries did not arrive before a wait timed out, but may still exist.
+    var lateLogs = RecentLogs()
     /// Oldest first.
     private var waiting: [Waiter] = []
     /// The waiters whose entries have arrived or that have timed out, in order.
