@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import time
 
 import pytest
 
@@ -12,6 +13,7 @@ from support.disks import fill, warnings
 from support.events import bus
 from support.readers import EventStream
 from support.world import call, settle
+from support.ws import Client
 
 
 @pytest.fixture
@@ -98,6 +100,45 @@ def test_a_backlog_that_fills_all_disks_is_kept_and_can_be_purged_at_one_node(on
     succeeded(hypha("retention", "set", "logs.>", "--max-age", "1h", "--node", first.url))
     succeeded(hypha("retention", "purge", "jobs", "--node", first.url))
     poll(lambda: is_writable(cluster), 30, "both nodes accept events again")
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_consumers_finish_a_backlog_that_has_filled_all_disks(on_disks, count):
+    cluster = on_disks(count)
+    EventStream(cluster[0], {"group": "builders", "topic": "jobs"}).close()
+    jobs = {job.json()["id"] for job in until_full(lambda: publish(cluster[0], "jobs"))}
+    with Client(cluster[0]) as consumer:
+        consumer.send({"type": "subscribe", "group": "builders", "filter": {"topic": "jobs"}})
+        while jobs:
+            id = consumer.next("event")["data"]["id"]
+            consumer.send({"type": "ack", "group": "builders", "id": id})
+            jobs.discard(id)
+        poll(lambda: is_writable(cluster), 30, "the finished jobs have left the disks")
+
+
+def test_a_small_node_still_responds_when_its_peer_sends_more_than_fits(make_disk, make_cluster):
+    disks = make_disk("200m"), make_disk("24m")
+    large, small = make_cluster(2, data=lambda index: disks[index] / "data").start()
+    settle([large, small])
+    small.end()
+    for key in range(150):
+        call(large, "PUT", f"/api/context/notes/{key}", {"value": text(200_000)})
+    small.start()
+    poll(lambda: small.status() == "read-only", 30, "the small node is full")
+    for _ in range(5):
+        time.sleep(1)
+        assert small.get("/api/context/notes/0", timeout=10).status_code in (200, 503)
+
+
+def test_restarts_lose_none_of_the_reserve_to_a_program_that_keeps_filling_the_disk(on_disks):
+    node, = on_disks(1)
+    call(node, "PUT", "/api/context/notes/plan", {"value": text(200_000)})
+    for _ in range(6):
+        node.end()
+        fill(node.data.parent)
+        node.start()
+        poll(lambda: node.status() == "read-only", 20, "the node is back")
+    call(node, "DELETE", "/api/context/notes/plan")
 
 
 def test_documents_can_be_deleted_after_another_program_has_taken_the_rest(on_disks):

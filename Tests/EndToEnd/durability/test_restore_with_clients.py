@@ -98,6 +98,25 @@ def test_a_paused_restore_repeats_no_step_until_the_operator_resumes_it(cluster)
             assert [amount for amount in charged if amount != 7] == [100, 2, 3]
 
 
+def test_a_paused_restore_undoes_nothing_for_a_deadline_that_has_passed_since_the_backup(cluster):
+    steps = [{"id": "charge", "wait": {"for_ms": 1}, "undo": {"agent_id": "ada", "input": "refund"}},
+             {"id": "ship", "agent_id": "shipper", "depends_on": ["charge"]}]
+    with connect(cluster) as client:
+        client.request("POST", "/api/workflows", {"name": "sale", "steps": steps})
+        client.request("POST", "/api/workflows/sale/execute?wait_ms=0", {"id": "shipped", "timeout_ms": 10_000})
+        deadline = time.monotonic() + 10
+        back_up(cluster)
+        for node in cluster:
+            node.kill()
+        time.sleep(max(0, deadline - time.monotonic()))
+        restore(cluster, "--paused")
+        assert client.request("POST", "/api/tasks/claim", {"agent_id": "ada", "wait_ms": 2_000}) == []
+        assert client.execution("shipped").status == "paused"
+        client.resume("shipped")
+        [undo] = client.request("POST", "/api/tasks/claim", {"agent_id": "ada", "wait_ms": 4_000})
+        assert undo["input"] == "refund"
+
+
 def test_only_a_new_cluster_can_be_paused(tmp_path):
     refused = hypha("data", "restore", "--paused", str(tmp_path / "backup"), str(tmp_path / "data"))
     assert refused.returncode == 2 and "--new-cluster" in refused.stderr

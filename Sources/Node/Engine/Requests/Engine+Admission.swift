@@ -7,8 +7,8 @@ import JSON
 ///
 /// The response to a write carries the write's log position; the response to a read carries this node's version vector.
 /// A request with a token waits until this node has caught up with the token. After a timeout, a read is refused and a
-/// write is accepted anyway. A lost entry is reported and dropped from the token. A client keeps sending a token after
-/// a restore or during a partition, so only the first request waits for entries that no present member has.
+/// write is accepted anyway. A lost entry is reported and dropped from the token. Clients may keep sending a token, so
+/// later requests do not wait for a lost entry, and later writes do not wait for one that only an absent member has.
 ///
 /// An entry is **lost** only if no member of the roster can have it: all of them are present, its log belongs to none
 /// of them, and their latest reports lack it. While a member is away, every missing entry is merely **late**. That
@@ -45,6 +45,13 @@ extension Engine {
         func haveLost(_ entry: CompactVector.Entry) -> Bool {
             let isSure = isRosterPresent && !isDraining && haveAllReported
             return isSure && !isBehind && !mayHave(entry)
+        }
+
+        /// Whether an entry that was found to be lost still is. `own` is this node's version vector. Unlike `haveLost`,
+        /// this holds while peers are ahead in other logs, as they mostly are under load.
+        fileprivate func stillLack(_ entry: CompactVector.Entry, own: VersionVector) -> Bool {
+            haveAllReported && !mayHave(entry)
+                && !read.entries.contains { entry.matches($0.replica) && $0.sequence > own[$0.replica] }
         }
 
         /// Whether a present member has the entry, or may still write it.
@@ -98,7 +105,8 @@ extension Engine {
             return .refused
         }
         counters.clockWaits += 1
-        guard settings.clockWaitMs > 0, !isLeaving, !isOutOfReach(missing, now: reaction.now) else {
+        let isFutile = traits.kind == .write && isOutOfReach(missing, now: reaction.now)
+        guard settings.clockWaitMs > 0, !isLeaving, !isFutile else {
             let unmet = release(id, traits, missing, knownLost: lost, since: reaction.now, &reaction)
             return unmet.map { .respond($0) } ?? .refused
         }
@@ -182,7 +190,7 @@ extension Engine {
             return (CompactVector(), missing)
         }
         let peers = peerKnowledge(now: now)
-        let (lost, others) = missing.split { waits.lostLogs.contains($0) && !peers.mayHave($0) }
+        let (lost, others) = missing.split { waits.lostLogs.contains($0) && peers.stillLack($0, own: reading.vector) }
         return (lost, others)
     }
 

@@ -69,6 +69,9 @@ struct DiskBudget: Equatable, Sendable {
             ? .exhausted : free < reserve + hysteresis ? .full : .ample
     }
 
+    /// How many bytes of peers' entries may wait for the disk. Once they are applied, their commit has to fit.
+    var burstBytes: Int { max(space.freeBytes / 8, space.reserveSize / 8) }
+
     /// The largest snapshot that can be written now. A quarter of the reserve is kept for commits.
     var roomForSnapshot: Int { space.freeBytes + space.reservedBytes - space.reserveSize / 4 }
 }

@@ -25,7 +25,7 @@ enum BlobError: Error, Equatable, CustomStringConvertible {
         case .missing: "the blob's file is missing"
         case .damaged(let reason), .failed(let reason): reason
         case .keyMissing(let id): "it is encrypted with the cluster key \(id), which is missing"
-        case .full: "the disk has no space for blobs"
+        case .full: "the disk has no space for blobs; retry in a few seconds, or free some space"
         }
     }
 

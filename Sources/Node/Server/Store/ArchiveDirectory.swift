@@ -81,6 +81,7 @@ struct ArchiveDirectory: ArchiveFiles, Sendable {
     func remove(_ number: UInt64) {
         guard !isReadOnly else { return }
         unlink(path(of: number))
+        spare?.reclaim()
         try? sync(directory: path)
     }
 

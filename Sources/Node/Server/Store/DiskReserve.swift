@@ -5,7 +5,7 @@ import Synchronization
 /// The file `reserve`, which holds disk space for the moment when the file system is full.
 ///
 /// A write of the log, a snapshot or the archive that finds no space shrinks the file by just enough, so that other
-/// programs cannot take the rest. All threads and tenants of a node share it.
+/// programs cannot take the rest. The space of a removed file refills it first. All threads and tenants of a node share it.
 final class DiskReserve: Sendable {
     enum Use {
         /// Records a deletion, among other writes. It may take all of the reserve.
@@ -30,7 +30,7 @@ final class DiskReserve: Sendable {
         fstat(file, &about)
         // A copy of the directory may have a sparse file.
         let held = min(Int(about.st_size), Int(about.st_blocks) * 512)
-        bytes = Mutex((held, held))
+        bytes = Mutex((held, DiskSpace(of: file)?.reserveSize ?? held))
     }
 
     deinit { if file >= 0 { close(file) } }
@@ -42,14 +42,28 @@ final class DiskReserve: Sendable {
             bytes.wanted = space.reserveSize
             let missing = bytes.wanted - bytes.held
             if missing > 0, space.freeBytes >= missing + bytes.wanted {
-                if posix_fallocate(file, 0, off_t(bytes.wanted)) == 0 {
-                    bytes.held = bytes.wanted
-                } else {
-                    ftruncate(file, off_t(bytes.held))
-                }
+                grow(&bytes.held, by: missing)
                 return DiskSpace(of: file, reservedBytes: bytes.held)
             }
             return DiskSpace(capacity: space.capacity, freeBytes: space.freeBytes, reservedBytes: bytes.held)
+        }
+    }
+
+    /// Takes back as much of the released space as is free. Call it right after freeing space, before the program that
+    /// has filled the disk takes that too.
+    func reclaim() {
+        bytes.withLock { bytes in
+            guard bytes.held < bytes.wanted, let space = DiskSpace(of: file) else { return }
+            grow(&bytes.held, by: min(bytes.wanted - bytes.held, space.freeBytes - Self.slackBytes))
+        }
+    }
+
+    private func grow(_ length: inout Int, by count: Int) {
+        guard count > 0 else { return }
+        if posix_fallocate(file, 0, off_t(length + count)) == 0 {
+            length += count
+        } else {
+            ftruncate(file, off_t(length))
         }
     }
 

@@ -60,6 +60,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     private var draft: Draft?
     /// Whether the file system can reserve space. If not, its free bytes are checked instead.
     private var canReserve = true
+    /// The size of the commit that did not fit, and is repeated as soon as a probe finds space.
+    private var refusedBytes = 0
     /// Set when the reserve falls below `least`, and cleared when it reaches `enough`.
     private var isNearlyFull = false
     /// The disk failed, so no more jobs are done.
@@ -143,6 +145,7 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
         var open = segment!
         let isDone = try append(bytes, to: &open)
         segment = open
+        refusedBytes = isDone ? 0 : bytes.count
         return isDone ? .committed(hasCapacity: hasCapacity(ahead: open.reserved - open.end)) : .full
     }
 
@@ -234,8 +237,8 @@ struct DiskWriter<Calls: FileCalls>: Sendable {
     private mutating func probeSpace() throws(Refusal) -> Bool {
         if var open = segment {
             defer { segment = open }
-            _ = try reserve(upTo: open.end + room.enough, in: &open)
-            return hasCapacity(ahead: open.reserved - open.end)
+            _ = try reserve(upTo: open.end + refusedBytes + room.enough, in: &open)
+            return hasCapacity(ahead: open.reserved - open.end - refusedBytes)
         }
         // There is no segment yet, so probe with a temporary file.
         let name = "room.tmp"

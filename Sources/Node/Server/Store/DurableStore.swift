@@ -64,6 +64,7 @@ final class DurableStore {
             "read \(lock.path): \(core.engine.entryCount) entries in \((MonotonicClock.now() - begin) / 1_000) ms")
         require(core.engine.cluster.version.required)
         reader.freeReservedSpace()
+        reserve?.reclaim()
         // Gives the memory that reading needed back to the system.
         malloc_trim(0)
         let watch = DirectoryWatch(lock.path, files: try reader.files(), reserve: reserve)

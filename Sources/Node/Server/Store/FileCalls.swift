@@ -69,7 +69,10 @@ struct SystemFiles: FileCalls {
         if code != 0 { throw SystemCode(number: code) }
     }
 
-    func truncate(_ file: Int32, to count: Int) throws(SystemCode) { try checked(ftruncate(file, off_t(count))) }
+    func truncate(_ file: Int32, to count: Int) throws(SystemCode) {
+        try checked(ftruncate(file, off_t(count)))
+        spare?.reclaim()
+    }
 
     func sync(_ file: Int32) throws(SystemCode) { try checked(fdatasync(file)) }
 
@@ -79,7 +82,10 @@ struct SystemFiles: FileCalls {
         try checked(renameat(directory, old, directory, new))
     }
 
-    func remove(_ name: String) throws(SystemCode) { try checked(unlinkat(directory, name, 0)) }
+    func remove(_ name: String) throws(SystemCode) {
+        try checked(unlinkat(directory, name, 0))
+        spare?.reclaim()
+    }
 
     func resync(_ name: String) throws(SystemCode) {
         let file = try checked(openat(directory, name, O_RDWR | O_CLOEXEC))

@@ -55,7 +55,7 @@ extension Execution {
     /// Whether its running attempts and children are told to stop.
     var isCancelled: Bool { reversal?.cancelledMs != nil }
 
-    /// The time by which it must end; nil if there is none, or if it only undoes its steps.
+    /// The time by which it must end; nil if there is none, if it only undoes its steps, or while a restore has paused it.
     var deadlineMs: UInt64? {
         let applies =
             switch reversal {
@@ -63,7 +63,7 @@ extension Execution {
             case .stepFailed, .undoBegun: openParts.first?.value.isDraining == true
             case .cancelled, .expired, .orphaned: false
             }
-        return applies ? expiresMs : nil
+        return applies && !isPausedByRestore ? expiresMs : nil
     }
 
     /// The written endings whose status the execution does not have and is not heading for.
