@@ -76,7 +76,8 @@ def test_equal_disks_do_not_fill_with_events_that_nobody_waits_for(on_disks):
 def test_history_gives_way_to_another_program_and_to_blobs(on_disks):
     node, = on_disks(1, "120m", "--log-bytes", "4MiB")
     publish_many(node, 56)
-    assert size_of(node.data / "history") > 40 * MIB and "history_shortened" not in warnings(node)
+    poll(lambda: size_of(node.data / "history") > 40 * MIB, 20, "the archive has caught up")
+    assert "history_shortened" not in warnings(node)
     with open(node.data.parent / "other", "ab") as other:
         for _ in range(10):
             poll(lambda: shutil.disk_usage(node.data).free > 20 * MIB, 20, "the node has made room")
