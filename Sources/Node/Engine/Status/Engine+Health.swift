@@ -148,7 +148,7 @@ extension Engine {
         if isIn(.outdated) { return .outdated }
         if isIn(.filesMissing) { return .filesMissing }
         if isIn(.recovering) { return .recovering }
-        if isOutOfSpace { return .diskFull }
+        if isDiskFull { return .diskFull }
         if diskWatch.isStuck { return .diskStuck }
         if isIn(.joining) { return joiningProblem }
         if isIn(.copying) { return .copying }
@@ -158,7 +158,7 @@ extension Engine {
         if !store.syncedAdmission.isComplete { return .syncing }
         // After a long absence, this node may not know yet that a token was revoked. Report that only if the cluster
         // has a key, because clients of other clusters rarely use tokens.
-        return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : isDiskFull ? .diskFull : nil)
+        return lag.problem ?? (mayLackRevocations && cluster.hasKeys ? .returning : nil)
     }
 
     mutating func measurePace(_ reaction: inout Reaction) {
@@ -181,13 +181,11 @@ extension Engine {
         // An impaired node is avoided as a coordinator. That includes a node whose clock is far ahead, because it would
         // end leases and deadlines early. It stays impaired until it has applied the decisions that others made in its
         // place.
-        // A full node keeps coordinating while its reserve lasts, because finishing work is a way to free space.
-        let impairs = problem == .diskFull ? isOutOfSpace : problem?.impairs == true
-        let cannotDecide = impairs || isIn(.safe) || cluster.clock.isFarAhead == true
+        let cannotDecide = problem?.impairs == true || isIn(.safe) || cluster.clock.isFarAhead == true
         let isCatchingUp = me.isImpaired && cluster.replication.isBehindPeer && lag.state != .lastResort
         let isImpaired = cannotDecide || isCatchingUp
         guard !isLeaving, isImpaired != me.isImpaired else { return }
-        if let problem, impairs, !me.isImpaired {
+        if let problem, problem.impairs, !me.isImpaired {
             reaction.log(.warning, "other nodes are replacing this node as coordinator: \(problem.reason)")
         }
         receive(.declare(admission, isImpaired: isImpaired), RawSpan(), &reaction)

@@ -71,11 +71,10 @@ extension Engine {
     /// Whether the disk is too full for new content.
     var isDiskFull: Bool { isIn(.diskFull) || store.level != .ample }
 
-    /// Whether the disk is too full even for the entries of peers.
-    @inline(__always) var isOutOfSpace: Bool { store.level == .exhausted || isIn(.diskFull) }
-
     /// Whether a full disk keeps this node from applying writes that a peer has. They may include revocations.
-    @inline(__always) var isStuckBehindPeer: Bool { isOutOfSpace && cluster.replication.isBehindPeer }
+    @inline(__always) var isStuckBehindPeer: Bool {
+        (store.level == .exhausted || isIn(.diskFull)) && cluster.replication.isBehindPeer
+    }
 
     // MARK: - Recording
 

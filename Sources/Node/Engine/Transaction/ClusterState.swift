@@ -103,7 +103,8 @@ package struct ClusterState: ~Copyable, EngineView {
 
     /// The nodes that can coordinate work.
     package struct Availability {
-        /// Reachable nodes that are neither impaired nor leaving.
+        /// Reachable nodes that are neither impaired nor leaving. If there is none and this node's disk is full, all
+        /// reachable ones, because finishing work is a way to free space.
         package let available: Set<ReplicaID>
         package let roster: Set<ReplicaID>
         /// Whether the reachable nodes, impaired or not, are a majority.
@@ -117,8 +118,10 @@ package struct ClusterState: ~Copyable, EngineView {
         let reachable = Set(
             members.filter { $0.isPresent || $0.state == .dead && linked.contains($0.replica) }.map(\.replica) + [me])
         let unfit = members.filter(\.isImpaired).map(\.replica) + (engine.isLeaving ? [me] : [])
+        let fit = reachable.subtracting(unfit)
+        let isLastResort = fit.isEmpty && engine.store.level != .ample && engine.problem == .diskFull
         return Availability(
-            available: reachable.subtracting(unfit), roster: Set(engine.cluster.roster.members.map(\.replica)),
+            available: isLastResort ? reachable : fit, roster: Set(engine.cluster.roster.members.map(\.replica)),
             hasMajority: engine.majority { reachable.contains($0.replica) }.isHere)
     }
 
