@@ -91,8 +91,7 @@ enum Scenarios {
         Group(
             "Disks and backups",
             [
-                PowerLoss.self, FullDisk.self, DeletingOnFullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self,
-                SetBack.self,
+                PowerLoss.self, FullDisk.self, StuckDisk.self, BitRot.self, BitRotAlone.self, SetBack.self,
                 LostWrite.self, OldBackup.self, DamagedHistory.self, HoleInRetiredLog.self,
             ]),
         Group(
