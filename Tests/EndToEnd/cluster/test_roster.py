@@ -501,19 +501,6 @@ def test_a_tenant_waits_for_the_write_of_a_member_that_it_has_never_met(world, k
     assert respond(a, "GET", "/api/context/global/note", None, after).json()["value"] == 1
 
 
-def test_only_the_first_write_waits_for_a_write_on_the_other_side_of_a_partition(world):
-    a, b = world.launch("a b")
-    world.cut([a], [b])
-    after = {"Hypha-Clock": respond(b, "PUT", "/api/context/global/note", {"value": 1}).headers["Hypha-Clock"]}
-    poll(lambda: a.reachable() == 1, 30, "a has given up on b")
-    for _ in range(3):
-        assert "Hypha-Clock-Behind" in a.post("/api/events", bus("jobs"), headers=after).headers
-    assert a.metric("hypha_clock_wait_seconds_count") == 1
-    assert a.get("/api/context/global/note", headers=after).json()["code"] == "clock_not_reached"
-    world.heal()
-    assert respond(a, "GET", "/api/context/global/note", None, after).json()["value"] == 1
-
-
 def test_a_removed_node_accepts_no_write_in_a_tenant_that_it_has_missed(world, key):
     a, b, c = world.launch("a b c", *peers_only(key))
     c.kill()

@@ -7,8 +7,8 @@ import JSON
 ///
 /// The response to a write carries the write's log position; the response to a read carries this node's version vector.
 /// A request with a token waits until this node has caught up with the token. After a timeout, a read is refused and a
-/// write is accepted anyway. A lost entry is reported and dropped from the token. Clients may keep sending a token, so
-/// later requests do not wait for a lost entry, and later writes do not wait for one that only an absent member has.
+/// write is accepted anyway. A lost entry is reported and dropped from the token, and later requests do not wait for
+/// it (`LostLogs`).
 ///
 /// An entry is **lost** only if no member of the roster can have it: all of them are present, its log belongs to none
 /// of them, and their latest reports lack it. While a member is away, every missing entry is merely **late**. That
@@ -105,8 +105,7 @@ extension Engine {
             return .refused
         }
         counters.clockWaits += 1
-        let isFutile = traits.kind == .write && isOutOfReach(missing, now: reaction.now)
-        guard settings.clockWaitMs > 0, !isLeaving, !isFutile else {
+        guard settings.clockWaitMs > 0, !isLeaving else {
             let unmet = release(id, traits, missing, knownLost: lost, since: reaction.now, &reaction)
             return unmet.map { .respond($0) } ?? .refused
         }
@@ -162,7 +161,6 @@ extension Engine {
         let recently = Instant(microseconds: reaction.now.microseconds - min(reaction.now.microseconds, 1_000_000))
         var (lost, behind) = splitLost(missing, since: min(since, recently), &reaction)
         waits.lostLogs.insert(lost)
-        waits.lateLogs.insert(behind)
         lost.merge(knownLost)
         let refusal = traits.kind == .read && !behind.isEmpty ? tooEarly(behind) : nil
         counters.clockShortened += behind.shorten { _ in true }
@@ -192,13 +190,6 @@ extension Engine {
         let peers = peerKnowledge(now: now)
         let (lost, others) = missing.split { waits.lostLogs.contains($0) && peers.stillLack($0, own: reading.vector) }
         return (lost, others)
-    }
-
-    /// Whether an earlier request has waited for these entries in vain, and only a member that is away can have them.
-    private func isOutOfReach(_ missing: CompactVector, now: Instant) -> Bool {
-        guard missing.entries.allSatisfy(waits.lateLogs.contains) else { return false }
-        let peers = peerKnowledge(now: now)
-        return !peers.isRosterPresent && !missing.entries.contains(where: peers.mayHave)
     }
 
     /// Separates the entries that no member has from those that may still arrive. A peer's last report may be

@@ -29,10 +29,7 @@ struct TokenWaits: Sendable {
         }
     }
 
-    /// The logs whose missing entries were reported as lost.
-    var lostLogs = RecentLogs()
-    /// The logs whose entries did not arrive before a wait timed out, but may still exist.
-    var lateLogs = RecentLogs()
+    var lostLogs = LostLogs()
     /// Oldest first.
     private var waiting: [Waiter] = []
     /// The waiters whose entries have arrived or that have timed out, in order.

@@ -1,7 +1,9 @@
 import CRDT
 
-/// A bounded set of the logs that causal tokens have named.
-struct RecentLogs: Sendable {
+/// The logs whose missing entries this node has reported as lost.
+///
+/// A client may keep sending such a clock, for example after a restore. Only its first request should wait for it.
+struct LostLogs: Sendable {
     /// Clients can invent logs, so the oldest are forgotten beyond this number.
     private static let maximumCount = 256
 
@@ -13,8 +15,8 @@ struct RecentLogs: Sendable {
         logs.contains { $0.prefix == entry.prefix && $0.prefixBytes == entry.prefixBytes }
     }
 
-    mutating func insert(_ token: CompactVector) {
-        for entry in token.entries.prefix(Self.maximumCount) where !contains(entry) { logs.append(entry) }
+    mutating func insert(_ lost: CompactVector) {
+        for entry in lost.entries.prefix(Self.maximumCount) where !contains(entry) { logs.append(entry) }
         logs.removeFirst(max(0, logs.count - Self.maximumCount))
     }
 }
