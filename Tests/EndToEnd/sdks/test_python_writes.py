@@ -156,7 +156,7 @@ def test_another_node_receives_the_clock_of_writes_on_the_socket(tmp_path):
                 assert (await transport.send("POST", "/api/events", event("other"))).reply.header("Hypha-Clock-Behind")
             assert len(transport.nodes.clocks()) == 2
             with pytest.raises(errors.ClockNotReached):
-                await transport.send("GET", "/api/signals", retry_timeout=0)
+                await transport.send("GET", "/api/events", retry_timeout=0)
 
     world = World(tmp_path, profile="lan")
     try:
