@@ -155,6 +155,21 @@ struct ClientTests {
         #expect(second.requests.map { header("Hypha-Clock", in: $0) } == ["write", "read"])
     }
 
+    @Test("A read of the swarm continues without the client's own late write, but waits for an observed clock")
+    func swarmReadInPartition() async throws {
+        let late = response(503, #"{"error":"the node is behind","code":"clock_not_reached"}"#)
+        let server = try ScriptedServer(connections: 3) {
+            if $0.hasPrefix("PUT") { return [response(200, headers: "\nHypha-Clock: own")] }
+            return [header("Hypha-Clock", in: $0) == "observed" ? response(200) : late]
+        }
+        var client = makeClient(server)
+        client.retryTimeout = .zero
+        try await client.request(.put, "/")
+        client.observe(clock: "observed")
+        try await client.request(.get, "/api/rankings/dates")
+        #expect(server.requests.map { header("Hypha-Clock", in: $0) } == [nil, "own,observed", "observed"])
+    }
+
     @Test("A list follows its Link headers, also past an empty page")
     func paging() async throws {
         let pages = ["/a": ("[1,2]", "/b"), "/b": ("[]", "/c"), "/c": ("[3]", "")]

@@ -83,8 +83,21 @@ public struct Client: Sendable {
 
     /// Makes one attempt at one node, and returns the response whatever its status.
     package func send(_ request: Request, to node: NodeURL) async throws -> Response {
-        var request = request
         let clocks = shared.clocks.withLock { $0.entries }
+        let response = try await send(request, to: node, after: clocks)
+        guard response.status == 503, response.error.code == "clock_not_reached",
+            clocks.contains(where: \.isOwn), Self.swarmPaths.contains(where: "\(request.path)".hasPrefix)
+        else { return response }
+        return try await send(request, to: node, after: clocks.filter { !$0.isOwn })
+    }
+
+    /// Reads of these paths continue in a partition, without the client's own writes on the other side.
+    private static let swarmPaths = [
+        "/api/agents", "/api/chats", "/api/presence", "/api/rankings", "/api/signals", "/api/votes",
+    ]
+
+    private func send(_ request: Request, to node: NodeURL, after clocks: [ClockSet.Entry]) async throws -> Response {
+        var request = request
         if !clocks.isEmpty { request.headers.append(("Hypha-Clock", clocks.map(\.token).joined(separator: ","))) }
         let deadline = ContinuousClock.now + requestTimeout
         let response = try await whileResponsive(node) { [request] in

@@ -7,6 +7,8 @@ struct ClockSet {
         /// The node that issued the token; nil if it came from another client.
         let node: NodeURL?
         let token: String
+
+        var isOwn: Bool { node != nil }
     }
 
     /// The maximum total size of the tokens, which is half of a node's limit for the `Hypha-Clock` header. Beyond it,
