@@ -6,6 +6,8 @@ import Transport
 
 /// The verified contents of a file `keys`, of a copy of it, or of a hand-written list of keys.
 struct KeyFile {
+    /// Its name in a data directory.
+    static let name = "keys"
     private static let title = "# The keys of a Hypha cluster."
     static let heading = title + " Keep this file secret: each key gives full access to the cluster.\n"
 

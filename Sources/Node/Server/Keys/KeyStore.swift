@@ -16,7 +16,7 @@ struct KeyStore {
 
     /// The data directory; empty for a node in memory, which keeps no keys.
     let directory: String
-    private var path: String { "\(directory)/keys" }
+    private var path: String { "\(directory)/\(KeyFile.name)" }
     private var replacedPath: String { "\(directory)/\(Self.replacedName)" }
 
     private func storedFile() throws(Problem) -> KeyFile? {
@@ -169,7 +169,7 @@ struct KeyStore {
         let keyset = WrappedKeyset.text(of: secrets.ring)
         try recordReplacement(by: secrets.ring, canBeUndone: isReplacement)
         // In this order, `keys` opens the other file after a crash in between.
-        try write(KeyFile.heading + KeyChecksum.prepended(to: KeyFile.lines(of: secrets) + keyset), to: "keys")
+        try write(KeyFile.heading + KeyChecksum.prepended(to: KeyFile.lines(of: secrets) + keyset), to: KeyFile.name)
         if !keyset.isEmpty { try write(keyset, to: KeysetFile.name) }
     }
 

@@ -45,7 +45,7 @@ final class CopyTarget {
     func setAside(following source: String) throws(Problem) -> String {
         let names = try contents()
         guard !names.isEmpty else { return source }
-        guard names.contains(where: { $0 == DirectoryLock.name || $0 == "keys" || $0.hasPrefix("log-") }) else {
+        guard names.contains(where: { $0 == DirectoryLock.name || $0 == KeyFile.name || $0.hasPrefix("log-") }) else {
             throw Problem("\(path) is not empty, and is not a data directory; name another directory")
         }
         let (from, here) = (try Self.components(of: source), try Self.components(of: path))

@@ -54,7 +54,7 @@ enum DirectoryCopy {
                 copies.append(to)
             }
             let keys = KeyStore(directory: target)
-            undo.append { for name in ["keys", KeysetFile.name] { unlink("\(target)/\(name)") } }
+            undo.append { for name in [KeyFile.name, KeysetFile.name] { unlink("\(target)/\(name)") } }
             if !options.discardsUnreadable || !keyset.isLocked(for: secrets) { try keys.copyKeyset(from: origin) }
             if purpose != .backup, let nodeKeys { try keys.save(nodeKeys) }
             let copiedKeyset = try KeysetFile(in: target)

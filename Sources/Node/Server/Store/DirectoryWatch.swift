@@ -13,12 +13,15 @@ struct DirectoryWatch: Sendable {
     /// The inodes of the files that a start needs, by their names.
     private var inodes: [String: ino_t] = [:]
     private var newestSegment: String?
+    /// Whether the directory has had the file of the keys. Each new version replaces it, so its inode does not count.
+    private var hasKeys = false
     /// The next full check is due at this time, or after this many further bytes.
     private var due: (at: UInt64, bytes: Int) = (0, 0)
 
     init(_ path: String, files: [DataFile], reserve: DiskReserve?) {
         (self.path, self.reserve) = (path, reserve)
         for name in files.map(\.name) { inodes[name] = inode(of: name) }
+        hasKeys = inode(of: KeyFile.name) != nil
     }
 
     /// Follows a job that is done.
@@ -42,12 +45,14 @@ struct DirectoryWatch: Sendable {
 
     /// The path of a file that was deleted, moved or replaced. Unless `isThorough`, it looks only at the newest segment.
     func missingFile(isThorough: Bool) -> String? {
+        if isThorough, hasKeys, inode(of: KeyFile.name) == nil { return "\(path)/\(KeyFile.name)" }
         let names = isThorough ? inodes.keys.sorted() : newestSegment.map { [$0] } ?? []
         return names.first { inode(of: $0) != inodes[$0] }.map { "\(path)/\($0)" }
     }
 
     /// Ends a full check. Nil if the file system reports no size.
     mutating func measure(at now: UInt64) -> DiskSpace? {
+        if inode(of: KeyFile.name) != nil { hasKeys = true }
         let space = reserve?.measure() ?? DiskSpace(at: path)
         // The core must notice a full disk before its writes have used up the reserve.
         due = (now + Self.interval, space.map { $0.reserveSize / 8 } ?? .max)
