@@ -112,7 +112,8 @@ struct Sweep: Sendable {
         var archivedByRule: [Int: Int] = [:]
         for (backlog, bytes) in archivedBytes { archivedByRule[backlog.rule, default: 0] += bytes }
         var all = [(used: totals.pinned.total, limit: pinnedLimit)]
-        if let archiveLimit { all.append((archived.total, archiveLimit)) }
+        // A full disk lowers the limit below the backlogs that are already there.
+        if let archiveLimit, archived.total > 0 { all.append((archived.total, max(archiveLimit, archived.total))) }
         for (rule, policy) in policies.enumerated() where policy.whenFull == .refuse {
             guard let limit = policy.maxBytes else { continue }
             let withArchive = (unarchived[rule]?.total ?? 0) + archivedByRule[rule, default: 0]
