@@ -166,7 +166,7 @@ final class CostWorld {
         case .clusterFound: preconditionFailure("peer \(peer.index) meets another cluster, which the run does not have")
         // Documents and snapshots belong to the node core, which does not run here.
         case .snapshotBegins, .chunkDue, .snapshotEnded, .state, .snapshotArrived, .gaveUp, .linkLost, .compare,
-            .resumed,
+            .resumed, .clockCorrected,
             .linked, .unlinked, .frame, .keys, .version, .resolveSeeds, .left:
             break
         }

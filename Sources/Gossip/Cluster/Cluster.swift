@@ -83,6 +83,8 @@ package struct Cluster: Sendable {
         /// This process was suspended for so long that it may have been cloned meanwhile, as with a VM snapshot. Call
         /// `beginLog`, so that two copies do not write to the same log.
         case resumed
+        /// The wall clock has stepped forward or back.
+        case clockCorrected
         /// A process at this address runs under this node's id and started earlier. Call `assume` with a new id.
         case cloned(Address)
         /// Another node has replaced this one while it was down (`ReplacedMembers`). Call `assume` with a new id.
@@ -523,7 +525,7 @@ package struct Cluster: Sendable {
     ) {
         guard let correction = clock.observe(peer, clockMs: clockMs, ageMs: ageMs, monotonicMs: now.milliseconds)
         else { return }
-        follow(correction, now: now)
+        follow(correction, now: now, into: &effects)
         effects.append(
             .log(
                 .warning,
@@ -533,12 +535,13 @@ package struct Cluster: Sendable {
     }
 
     /// Makes the machine's current system time this node's own clock, as a restart would.
-    package mutating func adoptSystemTime(offsetMs: Int64, now: Instant) {
-        follow(clock.reset(offsetMs: offsetMs), now: now)
+    package mutating func adoptSystemTime(offsetMs: Int64, now: Instant, into effects: inout [Effect]) {
+        follow(clock.reset(offsetMs: offsetMs), now: now, into: &effects)
     }
 
     /// Keeps the stamp clock from jumping with a correction of the wall clock, as far as the lead allows.
-    private mutating func follow(_ correctionMs: Int64, now: Instant) {
+    private mutating func follow(_ correctionMs: Int64, now: Instant, into effects: inout [Effect]) {
+        effects.append(.clockCorrected)
         setLead(log.leadMs - min(log.leadMs, UInt64(clamping: correctionMs)))
         observe(hybrid.last, now: now)
     }

@@ -382,6 +382,7 @@ package struct Engine: ~Copyable, Sendable {
                     receiveFrame(type, from: peer, bytes.extracting(range), &reaction)
                 case .compare(let link): compareState(with: link, &reaction)
                 case .forked(let log): noteFork(of: log, &reaction)
+                case .clockCorrected: notifications.occurrences.append(.clockCorrected)
                 case .resumed:
                     beginLog(&reaction)
                     awakeSince = reaction.now

@@ -61,7 +61,7 @@ extension Occurrence {
         case .stored(let kind, _): .document(kind)
         case .frame(let type, _, _): .frame(type)
         case .liveEvent: .group(.liveEvents)
-        case .eventsSkipped: .everyone
+        case .eventsSkipped, .clockCorrected: .everyone
         case .linked, .unlinked, .membersChanged, .keysChanged, .upgraded, .caughtUp, .leaving, .stopping: .everyone
         }
     }

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 import time
-from datetime import datetime
+from datetime import datetime, timezone
 
 import pytest
 
@@ -202,6 +202,47 @@ def test_nodes_that_start_with_a_wrong_time_follow_once_most_machines_are_correc
             poll(lambda: abs(error_of(node)) < 60 and not warnings(node), 30, f"{node.name} has the right time")
 
 
+def correct_time(cluster):
+    for node in cluster:
+        node.set_time(0)
+    for node in cluster:
+        poll(lambda: abs(error_of(node)) < 60, 30, f"{node.name} has the right time")
+
+
+@pytest.mark.parametrize("error_s", [-3 * HOUR, 3 * HOUR], ids=["behind", "ahead"])
+def test_schedules_follow_a_corrected_time(with_clocks, error_s):
+    def runs(workflow: str) -> list[float]:
+        found = call(cluster[0], "GET", f"/api/executions?workflow={workflow}&limit=1000")
+        return [datetime.fromisoformat(run["started_at"]).timestamp() for run in found]
+
+    cluster = with_clocks(error_s)
+    # The daily run is due in 15 to 75 seconds.
+    daily = datetime.fromtimestamp(time.time() + 75, timezone.utc)
+    for name, times in {"often": {"every_ms": 1_000}, "daily": {"cron": f"{daily.minute} {daily.hour} * * *"}}.items():
+        call(cluster[0], "POST", "/api/workflows", {"name": name, "steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+        call(cluster[0], "PUT", f"/api/schedules/{name}?ack=3", {"workflow": name} | times)
+    correct_time(cluster)
+    for name, count in ("often", 5), ("daily", 1):
+        poll(lambda: sum(abs(started - time.time()) < HOUR for started in runs(name)) >= count, 120, f"{name} runs at the right time", every=1)
+    assert len(runs("daily")) == 1
+
+
+def test_heartbeats_keep_a_claim_when_the_time_steps_back(with_clocks):
+    cluster = with_clocks(3 * HOUR)
+    node = cluster[0]
+    call(node, "PUT", "/api/agents/ada", {})
+    call(node, "POST", "/api/tasks", {"id": "long", "created_by": "ada", "description": "a long task", "assigned_to": "ada"})
+    claim, = call(node, "POST", "/api/tasks/claim", {"agent_id": "ada", "wait_ms": 10_000})
+
+    def lease_ends() -> float:
+        call(node, "POST", "/api/tasks/long/heartbeat", {"agent_id": "ada", "token": claim["token"]})
+        return datetime.fromisoformat(call(node, "GET", "/api/tasks/long")["lease_expires_at"]).timestamp()
+
+    lease_ends()
+    correct_time(cluster)
+    assert lease_ends() < time.time() + HOUR, "the heartbeat has not renewed the lease"
+
+
 def test_a_step_of_a_year_is_reported_and_expires_nothing(with_clocks):
     cluster = with_clocks(0)
     call(cluster[0], "PUT", "/api/context/global/plan?ack=3", {"value": 1, "ttl_ms": DAY * 1_000})
@@ -265,3 +306,13 @@ def test_a_node_continues_when_its_directory_is_moved_back(make_cluster):
     poll(lambda: node.status() == "files missing", 10, "the node notices")
     node.data.with_name("elsewhere").rename(node.data)
     poll(lambda: node.alive() and node.emit(bus("orders")), 10, "the node accepts writes")
+
+
+def test_a_node_without_its_keys_confirms_nothing(lan):
+    cluster = lan().start()
+    keys = cluster[0].data / "keys"
+    keys.rename(keys.with_name("elsewhere"))
+    poll(lambda: cluster[0].status() == "files missing", 10, "the node notices")
+    assert cluster[0].post("/api/events", bus("orders")).status_code == 503
+    keys.with_name("elsewhere").rename(keys)
+    cluster.wait_ready(30)

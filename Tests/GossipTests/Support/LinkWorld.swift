@@ -378,7 +378,8 @@ struct LinkWorld {
                 forks[i].append(log)
                 if log == clusters[i].log.me { clusters[i].beginLog(newID()) }
             case .cloned, .replaced: return rename(i)
-            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .frame, .left, .resumed:
+            case .snapshotBegins, .state, .gaveUp, .linkLost, .linked, .unlinked, .frame, .left, .resumed,
+                .clockCorrected:
                 break
             }
         }

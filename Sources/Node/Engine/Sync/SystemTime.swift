@@ -64,7 +64,7 @@ extension Engine {
         systemTime.agreeing.insert(peer)
         let agreeing = systemTime.agreeing.union([replica])
         guard majority(of: { agreeing.contains($0.replica) }).isHere else { return }
-        cluster.adoptSystemTime(offsetMs: systemOffsetMs, now: reaction.now)
+        cluster.adoptSystemTime(offsetMs: systemOffsetMs, now: reaction.now, into: &clusterEffects)
         reaction.log(.warning, "the system time of most machines was set by \(aheadMs) ms; following it")
     }
 

@@ -136,6 +136,12 @@ package struct Transaction: ~Copyable {
     /// The time that the writer's wall clock showed at a stamp, in milliseconds since the Unix epoch.
     package func wallMs(of stamp: HybridTimestamp) -> UInt64 { engine.wallMs(of: stamp) }
 
+    /// Like `wallMs(of:)`, but if that is in the future because the writer's clock was ahead, the time by this node's clock.
+    package func pastWallMs(of stamp: HybridTimestamp) -> UInt64 {
+        let (writtenMs, leadMs) = (wallMs(of: stamp), engine.cluster.log.leads.own.leadMs)
+        return writtenMs <= nowMs ? writtenMs : min(writtenMs, stamp.milliseconds - min(stamp.milliseconds, leadMs))
+    }
+
     /// Groups writes outside a request, so that every node applies all of them or none.
     package mutating func atomically<Result>(_ work: (inout Transaction) throws -> Result) throws(NodeError) -> Result {
         engine.beginRequest()

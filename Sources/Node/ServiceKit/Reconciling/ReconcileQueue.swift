@@ -125,6 +125,11 @@ package struct ReconcileQueue: Sendable {
     /// Queues all live documents because state that they depend on has changed.
     package mutating func recheckLive() { isLiveStale = true }
 
+    /// Queues all documents that have a timer, so that it is set again by the current wall clock.
+    package mutating func resetTimers() {
+        for key in exchange(&timers, with: LeaseTimers()).keys { recheck(key) }
+    }
+
     // MARK: - Reconciling
 
     /// The next document to reconcile; nil if there is none for now. `dueMs` is its deadline, if that has fired.

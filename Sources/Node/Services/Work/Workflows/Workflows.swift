@@ -659,6 +659,7 @@ package struct Workflows: Service, ~Copyable {
         switch occurrence {
         // The report after a partition needs all parts.
         case .membersChanged: cache.widenChanges()
+        case .clockCorrected: schedules.resetTimers()
         case .historyCopied, .peerArchivesChanged: for key in archivedWaits.restart() { recheckWaits(of: key) }
         case .archiveSearched(let page, let ticket):
             if let key = archivedWaits.receive(page, ticket: ticket, now: tx.now) { recheckWaits(of: key) }

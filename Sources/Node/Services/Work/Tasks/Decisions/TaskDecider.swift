@@ -199,7 +199,8 @@ struct TaskDecider: Sendable {
         guard claimed.hasHeartbeats, claimed.node == cluster.me, claimed.lease.runs(at: cluster.nowMs) else {
             return false
         }
-        return cluster.nowMs - min(claimed.atMs, cluster.nowMs) < settings.leaseMs(hasHeartbeats: true) / 12
+        // After a step back of the clock, the last renewal seems to be in the future.
+        return (claimed.atMs..<claimed.atMs + settings.leaseMs(hasHeartbeats: true) / 12).contains(cluster.nowMs)
     }
 
     private mutating func reaffirm(into effects: inout [Effect]) {

@@ -269,7 +269,8 @@ extension Workflows {
         guard let owner = try Ownership(of: .schedule, name, tx) else { return nil }
         let (plan, paused, stopped) = (owner[plan], owner[paused], owner[stopped])
         guard var schedule = try plan.value(in: fields), let version = version(ofSchedule: name, tx),
-            let setMs = fields.filter({ $0.name == plan.name || $0.name == paused.name }).map(\.wallMs).max()
+            let setMs = fields.filter({ $0.name == plan.name || $0.name == paused.name })
+                .map({ tx.pastWallMs(of: $0.stamp) }).max()
         else { return nil }
         (schedule.version, schedule.setMs) = (version, setMs)
         schedule.owner = owner
