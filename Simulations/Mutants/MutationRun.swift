@@ -105,10 +105,14 @@ struct MutationRun {
     }
 
     /// Builds the mutated simulator. Returns the first error, or nil on success.
+    ///
+    /// Most mutants fail their first run. A debug build recompiles only the edited file, which saves more time than
+    /// optimised runs would.
     private func build() -> String? {
         var errors: [String] = []
-        // With that variable, the mutant would replace the build of the real sources.
-        let words = ["env", "-u", "SWIFTPM_BUILD_DIR", "swift", "build", "-c", "release", "--product", "simulate"]
+        // With SWIFTPM_BUILD_DIR, the mutant would replace the build of the real sources.
+        let environment = ["env", "-u", "SWIFTPM_BUILD_DIR", "BUILD_INCREMENTAL=1", "BUILD_OPTIMISED=1"]
+        let words = environment + ["swift", "build", "--product", "simulate"]
         let end = Subprocess.run(words, in: MutationRun.place, silence: MutationRun.buildTimeout) { line in
             if line.contains("error:") { errors.append(line) }
         }
@@ -120,7 +124,7 @@ struct MutationRun {
         var broken: Sweep.Line?
         var last = ""
         let words = [
-            ".build/release/simulate", "sweep", "--first", "--pinned", "--scenario", scenario, "--seeds", "\(seeds)",
+            ".build/debug/simulate", "sweep", "--first", "--pinned", "--scenario", scenario, "--seeds", "\(seeds)",
             "--jobs", "\(jobs)",
         ]
         let end = Subprocess.run(words, in: MutationRun.place, silence: MutationRun.timeoutLimit, isBounded: true) {
