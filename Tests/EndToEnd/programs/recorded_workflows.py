@@ -8,7 +8,9 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import fractions
 import json
+import math
 import sys
 
 import hypha_cluster as hypha
@@ -42,6 +44,14 @@ class Courier:
 
     def book(self, address: Address, *others) -> Address:
         return note(address)
+
+
+class Money:
+    def __init__(self, cents):
+        self.cents = cents
+
+
+hypha.register_codec(Money, encode=lambda money: money.cents, decode=Money)
 
 
 def note(value):
@@ -81,6 +91,8 @@ async def operations(is_restarted: bool):
     order = await step(place, "9.50")
     results = [order.model_dump_json(exclude_unset=True, exclude={"scan"}), order.scan.hex()]
     results.append(await step(Courier("ann").book, Address("Åsgata", (1, 2)), order, {3, 4}, {"b": 1.5, "a": None}, b"x", Courier("bo")))
+    *unusual, money = await step(lambda: note([math.nan, -math.inf, 1j, fractions.Fraction(1, 3), range(3), "\ud800", Money(5)]), name="unusual")
+    results += [ascii(unusual), money.cents]
     # It moves to a blob of two chunks.
     results.append(len(await step(note, "x" * 132_000)))
     results += [await hypha.now(), await hypha.uuid(), await hypha.random(), await hypha.patched("discounts"), await step(nested)]

@@ -1,5 +1,6 @@
 """Writes the state of every service, and lists the requests that show it."""
 
+import json
 import uuid
 
 from support.access import bearer
@@ -44,6 +45,8 @@ class Script:
 def agents(script: Script):
     for name in "ada", "bob":
         script.put(f"/api/agents/{name}", {"capabilities": ["build"], "public_profile": {"motto": "blåbær"}})
+    script.put("/api/agents/careful", {"task_defaults": {"strict": True, "timeout_ms": DAY_MS}})
+    script.post("/api/agents/careful/heartbeat")
     script.put("/api/prompt-agents/poet", {"model": "m", "system_prompt": "Rhyme."})
     script.send("PUT", "/api/capabilities/craft", {"includes": ["build"]})
     script.send("PUT", "/api/agents/ada/attention/one", {"importance": 7}, ADA)
@@ -58,6 +61,10 @@ def agents(script: Script):
     script.send("PATCH", "/api/chats/planning/speaker", {"moderator": "ada", "order": "priority"}, ADA)
     script.post("/api/chats/planning/speaker/request", {"priority": 7}, BOB)
     script.post("/api/chats", {"id": "reviewed", "processor": {"topic": "review", "agent_id": "bob"}}, ADA)
+    script.post("/api/chats", {"id": "lobby", "join": "open"}, ADA)
+    script.send("PUT", "/api/chats/lobby/members/bob", {}, BOB)
+    script.send("PATCH", "/api/chats/lobby", {"join": "invite"}, ADA)
+    script.read("/api/chats/lobby", "/api/chats/lobby/members", headers=BOB)
     vote = script.post_with_key("/api/votes", {"question": "Lunch?", "options": ["pizza", "soup"], "voters": ["ada", "bob"]})
     script.post(f"/api/votes/{vote['id']}/ballots", {"option": "soup"}, BOB)
     script.post("/api/votes", {"id": "in-chat", "chat_id": "planning", "question": "When?", "options": ["now", "later"]}, ADA)
@@ -76,6 +83,9 @@ def work(script: Script):
         script.post(f"/api/tasks/{id}/journal", claim | {"entries": [{"name": "rhyme", "value": 1}]}, BOB)
         script.post(f"/api/tasks/{id}/{ending}", claim | fields, BOB)
         script.read(f"/api/tasks/{id}", f"/api/tasks/{id}/journal")
+    script.post("/api/tasks", {"id": "forced", "description": "forced", "max_attempts": 1}, ADA)
+    script.post("/api/tasks/forced/fail", {"token": script.post("/api/tasks/forced/claim", None, BOB)["token"], "reason": "no"}, BOB)
+    script.post("/api/tasks/forced/retry", {"force": True})
     script.post("/api/tasks/done/rate", {"rating": 1}, ADA)
     script.send("PUT", "/api/workflows/review", {"steps": [{"id": "ask", "approve": {}}]})
     script.post("/api/workflows/review/execute?wait_ms=0", {"id": "declared", "input": 1})
@@ -95,7 +105,10 @@ def shared_state(script: Script):
     script.post(f"/api/graph/nodes/{ids[0]}/edges", {"to": ids[1], "type": "link"})
     script.put("/api/retention/orders", {"max_age_ms": 100 * DAY_MS})
     script.put("/api/retention/capped", {"max_bytes": 1_024})
-    script.read("/api/events/topic/capped")
+    script.put("/api/retention/ticks", {"live": True})
+    event = script.send("GET", "/api/events/" + script.post("/api/events", bus("imported"))["id"]) | {"id": str(uuid.uuid4())}
+    script.post("/api/imports", {"format": 1, "kind": "event", "lines": [{"event": json.dumps(event, separators=(",", ":"))}]})
+    script.read("/api/events/topic/capped", "/api/events/topic/imported")
     script.send("DELETE", "/compat/aethermind/api/logs")
     script.read("/api/graph/nodes", "/api/context/plans", "/api/events/topic/orders", "/api/events/topic/purged", "/api/events/scope/routes")
 
@@ -107,6 +120,12 @@ def access(script: Script):
     script.read("/api/context/plans/lease", headers=bearer(clerk["token"]))
     script.read("/api/context/other/key", headers=bearer(clerk["token"]), status=403)
     script.read("/api/context/plans/lease", headers=bearer(revoked["token"]), status=401)
+    script.send("PUT", "/api/access/roles/lead", {"grants": ["write cluster tokens", "work capability build", "read context plans"]})
+    lead, ended = (script.post("/api/access/tokens", {"subject": name, "roles": ["lead"]}) for name in ("lead", "ended"))
+    for parent, status in (lead, 200), (ended, 401):
+        child = script.post("/api/access/tokens", {"subject": parent["subject"], "roles": ["clerk"]}, bearer(parent["token"]))
+        script.read("/api/context/plans/lease", headers=bearer(child["token"]), status=status)
+    script.send("DELETE", f"/api/access/tokens/{ended['id']}")
     script.send("PUT", "/api/access/tenants/acme")
     admin = bearer(script.post("/api/access/tokens", {"subject": "admin", "roles": ["operator"]}, ACME)["token"])
     script.read("/api/context/plans", "/api/bus/history?agent_id=bob", headers=admin)
