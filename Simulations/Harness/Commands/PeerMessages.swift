@@ -15,7 +15,7 @@ enum PeerMessages {
         ReplacedInTurn.self, MergedDocuments.self, HoleInRetiredLog.self, GroupRetries.self, GroupTakeover.self,
         BacklogWithoutArchive.self, WaitWithoutArchive.self, CreditShares.self, BudgetChanges.self,
         JournalFailover.self, BlobOfWipedNode.self, LapsedStrictLease.self, LateGroupTakeover.self,
-        ArchiveRepair.self, CorrectedClocks.self,
+        ArchiveRepair.self, CorrectedClocks.self, RandomLiveTopics.self,
     ]
 
     /// Returns the lines of a file, with the shortest, the median and the longest message of each kind.
