@@ -74,7 +74,10 @@ def damage(machine: Container, word: str):
 
 
 class Data:
-    """After each stage, adds an event, a value, a chat message and a blob, and reads those of all stages at every node."""
+    """After each stage, adds an event, a value, a chat message and a blob, and reads those of all stages at every node.
+
+    It uses the HTTP API, because the commands may differ between the releases.
+    """
 
     def __init__(self):
         self.blobs: dict[str, str] = {}
@@ -85,19 +88,21 @@ class Data:
             node.until(API + f"""hypha health
                 api /api/cluster | jq -e '[.members[] | select(.roster == "voter") | .state] == {json.dumps(["alive"] * len(nodes))}'""")
         if not self.blobs:
-            nodes[0].run("hypha agent register ada; hypha chat create lab --agent ada")
+            nodes[0].run(API + """
+                api /api/agents/ada -X PUT --json '{}'
+                api /api/chats -H 'Hypha-Agent: ada' --json '{"id": "lab"}'""")
         blob = os.urandom(100_000)
         self.blobs[stage] = hashlib.sha256(blob).hexdigest()
         nodes[0].run(API + f"""
             cat >blob
             api /api/context/global/{stage} -X PUT --json "{{\\"value\\": $(hypha blob put blob --json)}}"
-            hypha chat say lab {stage} --agent ada
+            api /api/chats/lab/messages -H 'Hypha-Agent: ada' --json '{{"content": "{stage}"}}'
             api '/api/events?ack=majority' --json '{{"topic": "stages", "type": "{stage}", "source": "ada"}}'""", stdin=blob)
         stages = json.dumps(sorted(self.blobs))
         for node in nodes:
             node.until(API + f"""
                 api /api/events/topic/stages | jq -e 'map(.type) | sort == {stages}'
-                hypha chat read lab --agent ada --json | jq -se 'map(.content) | sort == {stages}'
+                api /api/chats/lab/messages -H 'Hypha-Agent: ada' | jq -e 'map(.content) | sort == {stages}'
                 """ + "".join(f"""
                 api /api/context/global/{name} | grep {digest}
                 api /api/blobs/sha256:{digest} | sha256sum | grep {digest}""" for name, digest in self.blobs.items()))
@@ -134,7 +139,8 @@ def test_the_documented_life_of_a_cluster(first_version, tmp_path):
         follow(four, "hypha init")
         four.until("hypha health")
         follow(four, "hypha login")
-        four.run("for type in victim second third; do hypha event publish jobs $type --agent ada; done")
+        for kind in "victim", "second", "third":
+            four.run(API + f"""api /api/events --json '{{"topic": "jobs", "type": "{kind}", "source": "ada"}}'""")
         damage(four, "victim")
         assert four.execute("sudo systemctl restart hypha").returncode != 0
         four.until("journalctl -u hypha -p warning | grep accept-loss")
