@@ -26,7 +26,8 @@ package enum Commands {
     ]
     package static let events: [any Command.Type] = [
         EventPublishCommand.self, EventListCommand.self, EventShowCommand.self, EventFollowCommand.self,
-        GroupListCommand.self, GroupShowCommand.self, MessageSendCommand.self, MessageListCommand.self,
+        GroupListCommand.self, GroupShowCommand.self, GroupDeleteCommand.self, MessageSendCommand.self,
+        MessageListCommand.self,
     ]
     package static let sharedData: [any Command.Type] = [
         ContextListCommand.self, ContextGetCommand.self, ContextSetCommand.self, ContextDeleteCommand.self,
