@@ -59,7 +59,7 @@ package enum Occurrence: Sendable {
     case unlinked(ReplicaID)
     /// A member joined, left, was found dead, or is back.
     case membersChanged
-    /// The wall clock has stepped. Timers use the monotonic clock, so those for a time of day must be set again.
+    /// The wall clock has stepped. Timers use the monotonic clock, so those for a time of day may be wrong.
     case clockCorrected
     /// A majority has stored a field of this document that a service is waiting for
     /// (`ClusterState.isStored`).

@@ -18,6 +18,7 @@ from support.cluster import SUITE, poll
 from support.commands import hypha, succeeded
 from support.disks import fill, warnings
 from support.events import bus
+from support.journal import Holder, begin
 from support.netns import ip
 from support.world import DAY, HOUR, call, settle
 
@@ -225,6 +226,34 @@ def test_schedules_follow_a_corrected_time(with_clocks, error_s):
     for name, count in ("often", 5), ("daily", 1):
         poll(lambda: sum(abs(started - time.time()) < HOUR for started in runs(name)) >= count, 120, f"{name} runs at the right time", every=1)
     assert len(runs("daily")) == 1
+
+
+def sleeping(node, *lengths_s: int) -> Holder:
+    """A suspended step with a sleep of each length."""
+    holder = Holder.of_step(node)
+    holder.append(*(begin("sleep", f"{length} s", timeout_ms=length * 1_000) for length in lengths_s))
+    holder.suspend()
+    return holder
+
+
+def test_waits_from_before_a_power_cut_end_by_the_corrected_time(with_clocks):
+    """After such a cut, the nodes set the timers of those waits by the old time with which they start."""
+    cluster = with_clocks(-3 * HOUR)
+    node, length_s = cluster[0], 3 * HOUR + 40
+    call(node, "POST", "/api/executions?wait_ms=0", {"id": "pause", "steps": [{"id": "a", "wait": {"for_ms": length_s * 1_000}}]})
+    holder = sleeping(node, length_s)
+    correct_time(cluster)
+    poll(lambda: call(node, "GET", "/api/executions/pause")["status"] == "completed", 120, "the pause ends", every=1)
+    poll(holder.claim, 120, "the sleep ends")
+
+
+def test_sleeps_keep_their_length_when_the_time_steps_back(with_clocks):
+    cluster = with_clocks(3 * HOUR)
+    holder, ended = sleeping(cluster[0], 20, 25, HOUR), []
+    correct_time(cluster)
+    poll(holder.claim, 120, "the first sleep ends")
+    poll(lambda: ended.extend(holder.collect(5_000)) or len(ended) > 1, 60, "the second sleep ends")
+    assert [entry["name"] for entry in ended] == ["20 s", "25 s"]
 
 
 def test_heartbeats_keep_a_claim_when_the_time_steps_back(with_clocks):

@@ -100,6 +100,23 @@ struct FencingTests {
         #expect(due?.key == "2" && due?.dueMs == 5_500 && timers.wake == nil && timers.count == 0)
     }
 
+    @Test("A correction of the clock delays no timer, and shortens none to less than a minute")
+    func correctedTimers() {
+        func firingMs(correctedTo nowMs: UInt64) -> [UInt64] {
+            var timers = LeaseTimers()
+            for afterMs: UInt64 in [30_000, 600_000, 7_200_000] {
+                timers.set("\(afterMs)", dueMs: 9_000_000 + afterMs, nowMs: 9_000_000, now: Instant(milliseconds: 0))
+            }
+            timers.catchUp(nowMs: nowMs, now: Instant(milliseconds: 0))
+            return (0..<3).compactMap { _ in
+                defer { _ = timers.pop(Instant(milliseconds: 1 << 30)) }
+                return timers.wake?.milliseconds
+            }
+        }
+        #expect(firingMs(correctedTo: 9_000_000 + 3_600_000) == [30_000, 60_000, 3_600_000])
+        #expect(firingMs(correctedTo: 9_000_000 - 3_600_000) == [30_000, 600_000, 7_200_000])
+    }
+
     @Test("Of two concurrent proposals the later one counts, and one that has seen the other needs no clock")
     func ballots() {
         let early = Held(node: cyd, token: token(2, 1), isProposal: true, atMs: 1)

@@ -28,6 +28,8 @@ package struct ReconcileQueue: Sendable {
     private var live = ShardedDictionary<Void>()
     /// Whether the live documents must be reconciled again, because their coordinator may have changed.
     private var isLiveStale = false
+    /// Whether the wall clock has stepped since the timers were last compared with it.
+    private var hasClockStepped = false
     /// The documents to reconcile now, with the next one last.
     private var queue: [Name] = []
     /// The documents that wait for a mode in which this node may decide.
@@ -96,6 +98,7 @@ package struct ReconcileQueue: Sendable {
 
     package mutating func note(_ occurrence: Occurrence) {
         if case .membersChanged = occurrence { isLiveStale = true }
+        if case .clockCorrected = occurrence { (hasClockStepped, isLiveStale) = (true, true) }
         if case .stored(kind, let key) = occurrence { stale.note(key) }
         if case .blobs(.ready(let digest)) = occurrence {
             for key in awaitingBlobs.remove(digest) ?? [] { recheck(key) }
@@ -140,6 +143,7 @@ package struct ReconcileQueue: Sendable {
         _ tx: borrowing Transaction
     ) -> (key: Name, dueMs: UInt64?)? {
         let wasInterrupted = resumeAt.take() != nil
+        if exchange(&hasClockStepped, with: false) { timers.catchUp(nowMs: tx.nowMs, now: tx.now) }
         if let releaseAt, releaseAt <= tx.now { release(tx) }
         if lastTurn == tx.now {
             tx.settings.marker?.end()

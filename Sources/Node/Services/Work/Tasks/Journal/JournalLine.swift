@@ -9,7 +9,7 @@ struct JournalLine: Equatable, Sendable {
         /// The number of entries before its first one.
         let position: Int
         /// When its first and its latest status were recorded, in milliseconds since the Unix epoch.
-        let begunMs: UInt64
+        fileprivate(set) var begunMs: UInt64
         fileprivate(set) var recordedMs: UInt64
         /// The value of `RunHistory.runs` when its latest status was recorded.
         fileprivate(set) var run = 0
@@ -19,7 +19,11 @@ struct JournalLine: Equatable, Sendable {
     }
 
     /// An open wait in a compact form, because each collection looks at all of them.
-    private struct Wait: Sendable { let name: Name, kind: JournalEntry.Kind, child: Name?, dueMs: UInt64? }
+    private struct Wait: Sendable {
+        let name: Name, kind: JournalEntry.Kind, child: Name?
+        let begunMs: UInt64
+        var dueMs: UInt64?
+    }
 
     private(set) var commits: [JournalCommit] = []
     private(set) var operations: [Name: Operation] = [:]
@@ -83,6 +87,16 @@ struct JournalLine: Equatable, Sendable {
     /// When the next sleep ends or wait times out.
     func nextDueMs(after nowMs: UInt64) -> UInt64? { dueTimes.values.lazy.filter { $0 > nowMs }.min() }
 
+    /// Moves the beginning of each open sleep that was recorded after `limitMs` to `correctedMs` of its commit.
+    mutating func backdateSleeps(after limitMs: UInt64, to correctedMs: (JournalCommit) -> UInt64) {
+        for (at, wait) in waits.enumerated() where wait.kind == .sleep && wait.begunMs > limitMs {
+            guard let commit = commits.last(where: { $0.atMs == wait.begunMs }) else { continue }
+            operations[wait.name]?.begunMs = correctedMs(commit)
+            waits[at].dueMs = operations[wait.name]?.dueMs
+            dueTimes[wait.name] = waits[at].dueMs
+        }
+    }
+
     /// The index in `commits`; nil for a commit that is not on this line.
     func index(of id: JournalCommit.ID) -> Int? {
         let index = id.number - (commits.first?.id.number ?? 0)
@@ -124,7 +138,10 @@ struct JournalLine: Equatable, Sendable {
         operation.entry.update(with: entry)
         consumed.formUnion(operation.entry.consumed)
         if entry.kind.isWait, entry.status == .open, openWaitNames.insert(entry.name).inserted {
-            waits.append(Wait(name: entry.name, kind: entry.kind, child: operation.entry.child, dueMs: operation.dueMs))
+            waits.append(
+                Wait(
+                    name: entry.name, kind: entry.kind, child: operation.entry.child, begunMs: operation.begunMs,
+                    dueMs: operation.dueMs))
             dueTimes[entry.name] = operation.dueMs
         }
         if entry.kind == .question, entry.status == .open {

@@ -75,7 +75,7 @@ extension Tasks {
     /// The waits that may have an outcome. A cancellation can end any sleep.
     private func waitsToCheck(of state: TaskState, _ tx: borrowing Transaction) -> some Sequence<JournalLine.Operation>
     {
-        let line = state.record.line
+        let line = state.lineByCurrentClock(tx)
         let ended = workflows.endedChildren(among: line.awaitedChildren, tx)
         return line.waitsToCheck(endedChildren: ended, atMs: state.cancellation == nil ? tx.nowMs : .max)
     }
@@ -100,7 +100,7 @@ extension Tasks {
     /// - Parameter timerMs: The deadline whose timer has fired, if any. It can be slightly ahead of the clock.
     /// - Returns: The time of the next check, in milliseconds since the Unix epoch.
     mutating func watchWaits(of state: TaskState, timerMs: UInt64?, _ tx: inout Transaction) -> UInt64? {
-        guard state.record.journal.hasOpenWaits, !state.status.isFinal, case let line = state.record.line,
+        guard state.record.journal.hasOpenWaits, !state.status.isFinal, case let line = state.lineByCurrentClock(tx),
             !line.openWaitNames.isEmpty
         else { return nil }
         if state.isActive { tx.wake(Self.outcomeKey(state.id)) }
@@ -123,6 +123,16 @@ extension Tasks {
 extension TaskState {
     /// Whether it needs no agent until one of its waits ends.
     var isSuspended: Bool { record.isSuspended && !hasOutcome && !isCancellationUnseen }
+
+    /// Its line, in which no sleep begins in the future. One would if the clock has been set back since.
+    fileprivate func lineByCurrentClock(_ tx: borrowing Transaction) -> JournalLine {
+        var line = record.line
+        line.backdateSleeps(after: tx.nowMs + Leads.toleranceMs) { commit in
+            let stamp = tx.documents.field(address.prefix + commit.field, of: address.document)?.stamp
+            return stamp.map { tx.pastWallMs(of: $0) } ?? commit.atMs
+        }
+        return line
+    }
 
     /// The outcome of a wait that has no child; nil if there is none yet. `taken` has the messages of this commit.
     func outcome(of wait: JournalLine.Operation, taken: Set<Name>, nowMs: UInt64) -> JournalEntry? {
