@@ -11,6 +11,7 @@ from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.disks import fill, warnings
 from support.events import bus
+from support.journal import Holder, step
 from support.readers import EventStream
 from support.world import call, settle
 from support.ws import Client
@@ -90,7 +91,19 @@ def test_history_gives_way_to_another_program_and_to_blobs(on_disks):
     assert is_writable([node])
 
 
-def test_a_backlog_that_fills_all_disks_is_kept_and_can_be_purged_at_one_node(on_disks):
+def test_the_warning_outlasts_a_program_that_fills_the_disk_for_a_moment(on_disks):
+    node, = on_disks(1, "48m")
+    publish_many(node, 10)
+    assert "history_shortened" not in warnings(node)
+    filler = fill(node.data.parent)
+    poll(lambda: node.metric("hypha_archive_dropped_total") > 0, 20, "the node drops events")
+    filler.unlink()
+    poll(lambda: is_writable([node]), 20, "the node has room again")
+    poll(lambda: "history_shortened" in warnings(node), 10, "the node warns")
+
+
+@pytest.mark.parametrize("cure", ["retention purge jobs", "group delete builders"])
+def test_a_backlog_that_fills_all_disks_is_kept_and_can_be_purged_at_one_node(on_disks, cure):
     cluster = first, second = on_disks(2)
     EventStream(first, {"group": "builders", "topic": "jobs"}).close()
     poll(lambda: second.get("/api/groups/builders").ok, 10, "both nodes know the group")
@@ -99,7 +112,7 @@ def test_a_backlog_that_fills_all_disks_is_kept_and_can_be_purged_at_one_node(on
     for node in cluster:
         poll(lambda: all(node.get(f"/api/events/{job.json()['id']}").ok for job in jobs), 10, "no job was dropped")
     succeeded(hypha("retention", "set", "logs.>", "--max-age", "1h", "--node", first.url))
-    succeeded(hypha("retention", "purge", "jobs", "--node", first.url))
+    succeeded(hypha(*cure.split(), "--node", first.url))
     poll(lambda: is_writable(cluster), 30, "both nodes accept events again")
 
 
@@ -131,6 +144,21 @@ def test_a_small_node_still_responds_when_its_peer_sends_more_than_fits(make_dis
         assert small.get("/api/context/notes/0", timeout=10).status_code in (200, 503)
 
 
+def test_a_merged_snapshot_leaves_a_full_disk_although_no_more_entries_arrive(make_disk, make_cluster):
+    disks = make_disk("200m"), make_disk("24m")
+    large, small = make_cluster(2, data=lambda index: disks[index] / "data", extra=("--log-bytes", "1MiB")).start()
+    settle([large, small])
+    call(small, "POST", "/api/events?ack=2", bus("logs.app"))
+    small.end()
+    for key in range(36):
+        call(large, "PUT", f"/api/context/notes/{key}", {"value": text(200_000)})
+    small.start()
+    poll(lambda: small.status() == "read-only" and small.get("/api/context/notes/35").ok, 30, "the small node has merged, and is full")
+    for key in range(12):
+        call(large, "DELETE", f"/api/context/notes/{key}")
+    poll(lambda: small.status() == "ok", 60, "the small node has room again")
+
+
 def test_restarts_lose_none_of_the_reserve_to_a_program_that_keeps_filling_the_disk(on_disks):
     node, = on_disks(1)
     call(node, "PUT", "/api/context/notes/plan", {"value": text(200_000)})
@@ -154,6 +182,51 @@ def test_documents_can_be_deleted_after_another_program_has_taken_the_rest(on_di
     for reply in stored:
         call(node, "DELETE", f"/api/context/notes/{reply.json()['key']}")
     poll(lambda: is_writable([node]), 30, "the deleted values have left the disk")
+
+
+def fill_with_notes(node):
+    keys = iter(range(10_000))
+    until_full(lambda: node.request("PUT", f"/api/context/notes/{next(keys)}", json={"value": text(200_000)}))
+
+
+def clear_notes(node):
+    succeeded(hypha("context", "clear", "notes", "--node", node.url))
+    poll(lambda: is_writable([node]), 30, "the deleted values have left the disk")
+
+
+def test_a_schedule_starts_no_runs_on_a_full_disk(on_disks):
+    def runs() -> int:
+        return len(call(node, "GET", "/api/executions?limit=1000"))
+
+    node, = on_disks(1)
+    call(node, "POST", "/api/workflows", {"name": "tick", "steps": [{"id": "a", "wait": {"for_ms": 1}}]})
+    call(node, "PUT", "/api/schedules/often", {"workflow": "tick", "every_ms": 1_000, "input": text(20_000)})
+    fill_with_notes(node)
+    poll(lambda: "disk" in (call(node, "GET", "/api/schedules/often")["refused"] or ""), 20, "the schedule says why it waits")
+    started = runs()
+    clear_notes(node)
+    poll(lambda: runs() > started, 30, "the schedule continues")
+
+
+def test_running_work_leaves_enough_of_the_reserve_for_deleting(on_disks):
+    node, = on_disks(1)
+    holder, later = Holder.of_step(node), Holder(node, "bob")
+    call(node, "POST", "/api/executions?wait_ms=0", {"steps": [{"id": "run", "agent_id": "bob"}]})
+    fill_with_notes(node)
+    fill(node.data.parent)
+    names = iter(range(10_000))
+
+    def append():
+        time.sleep(0.05)
+        if (reply := holder.try_append(step(f"step {next(names)}", text(10_000)))).ok:
+            holder.head = reply.json()["head"]
+        return reply
+
+    assert until_full(append), "the work has not continued from the reserve"
+    assert not node.post("/api/tasks/claim", {"agent_id": "bob", "wait_ms": 1_000}).text.count("token")
+    clear_notes(node)
+    holder.complete()
+    later.take().complete()
 
 
 @pytest.mark.parametrize("flag", ["--log-bytes", "--history-bytes"])

@@ -44,8 +44,8 @@ package enum HealthProblem: String, Sendable {
                 + "install the release that the other nodes run, and restart this node"
         case .filesMissing:
             "files of this node's --data were deleted, moved or unmounted, so it serves and confirms nothing; the log names "
-                + "one. Put them back, or restart the node, which then copies the data from its peers. If the file `keys` is "
-                + "gone too, give it the cluster key in HYPHA_KEY"
+                + "one. Put them back, or restart the node, which then copies the data from its peers. If no peer has them, "
+                + "restore a backup. If the file `keys` is gone too, give it the cluster key in HYPHA_KEY"
         case .recovering:
             "the data directory is damaged, and an absent member may have the lost entries; start all members, remove "
                 + "a lost one at another node, or start this node with --accept-loss"

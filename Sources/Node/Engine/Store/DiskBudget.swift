@@ -36,13 +36,16 @@ struct DiskBudget: Equatable, Sendable {
         var archive = 0
         /// The part of the next snapshot that is not written yet.
         var snapshot = 0
+        /// Whether a snapshot is due or being written. The level then does not improve, so that no other writes take
+        /// the space that was freed for it.
+        var isSaving = false
     }
 
     enum Level: Comparable, Sendable {
         case ample
         /// Clients may only delete or finish something.
         case full
-        /// The entries of peers must wait too, because the rest of the reserve is needed to make room.
+        /// Running work and the entries of peers must wait too, because the rest of the reserve is needed to make room.
         case exhausted
     }
 
@@ -64,9 +67,10 @@ struct DiskBudget: Equatable, Sendable {
         archiveBytes = min(limits.archive, max(0, (spare + usage.archive) / 4 * 3))
         protectedBytes = archiveBytes < limits.archive ? min(4 * space.logFloor, limits.archive / 2) : 0
         let hysteresis = previous == .ample ? 0 : reserve / 4
-        level =
+        let measured: Level =
             space.freeBytes + space.reservedBytes < reserve * 5 / 8
             ? .exhausted : free < reserve + hysteresis ? .full : .ample
+        level = usage.isSaving ? max(measured, previous) : measured
     }
 
     /// How many bytes of peers' entries may wait for the disk. Once they are applied, their commit has to fit.

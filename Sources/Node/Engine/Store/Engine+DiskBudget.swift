@@ -15,11 +15,15 @@ extension Engine {
     mutating func adopt(_ space: DiskSpace, _ reaction: inout Reaction) {
         let usage = DiskBudget.Usage(
             log: wal?.segmentsBytes ?? 0, archive: history.archive?.contents?.bytes ?? 0,
-            snapshot: max(0, stateBytes - (store.saving?.bytes ?? 0)))
+            snapshot: max(0, stateBytes - (store.saving?.bytes ?? 0)),
+            isSaving: store.saving != nil || isSnapshotDue)
         let budget = DiskBudget(
             space, usage, limits: (settings.replication.retention.bytes, settings.archiveBytes), previous: store.level)
+        noteDroppedHistory(now: reaction.now)
         (store.budget, store.level) = (budget, budget.level)
-        cluster.limitLog(toBytes: budget.logBytes)
+        // A peer's snapshot stays in the segments as long as any entry before it, and a full node may get no new entries.
+        let retainedBytes = wal?.retainedBytes(logStart: cluster.log.start) ?? 0
+        cluster.limitLog(toBytes: budget.level != .ample && retainedBytes > 3 * budget.logBytes ? 0 : budget.logBytes)
         if settings.segmentBytes == nil { wal?.limits.fit(logBytes: budget.logBytes) }
         compactIfWasteful(budget, &reaction)
     }
@@ -29,11 +33,18 @@ extension Engine {
     private mutating func compactIfWasteful(_ budget: DiskBudget, _ reaction: inout Reaction) {
         guard store.saving == nil, reaction.now >= store.compactsFrom, let wal else { return }
         let state = stateBytes
-        let tolerated = budget.level == .ample ? 4 * max(wal.limits.segmentBytes, state) : state / 8 + (64 << 10)
+        let tolerated =
+            switch budget.level {
+            case .ample: 4 * max(wal.limits.segmentBytes, state)
+            case .full: state / 8 + (64 << 10)
+            case .exhausted: min(state, budget.space.reserveSize) / 8 + (64 << 10)
+            }
         guard wal.obsoleteBytes(logStart: cluster.log.start, stateBytes: state) > tolerated else { return }
         if state > budget.roomForSnapshot {
-            guard wal.saved.count == 2, state <= budget.roomForSnapshot + wal.saved[0].bytes else { return }
-            self.wal?.removeOlderSnapshot(into: &reaction.effects)
+            guard state <= budget.roomForSnapshot + wal.fallbackBytes else { return }
+            self.wal?.removeFallback(into: &reaction.effects)
+            // This works only once, so nothing else may take the space.
+            store.level = .exhausted
         }
         self.wal?.requestSnapshot()
     }
@@ -45,23 +56,30 @@ extension Engine {
         if store.level != .ample { throw .diskIsFull }
     }
 
-    /// Set while the disk, and not a flag, is the reason why old events are dropped.
+    /// Refuses the progress of running work once only the space for deleting is left.
+    ///
+    /// - Throws: 507.
+    package func checkDiskReserve() throws(NodeError) {
+        if isIn(.reserveLow) { throw .diskIsFull }
+    }
+
+    /// Call it before the budget changes, which has caused any drops since the last call.
+    private mutating func noteDroppedHistory(now: Instant) {
+        guard let budget = store.budget else { return }
+        let (dropped, limit, configured) =
+            history.archive == nil
+            ? (cluster.log.dropped, budget.logBytes, settings.replication.retention.bytes)
+            : (history.archive?.contents?.droppedEvents ?? 0, budget.archiveBytes, settings.archiveBytes)
+        store.shortening.note(dropped: dropped, loweredLimit: limit < configured ? limit : nil, now: now)
+    }
+
     var historyWarning: HealthWarning? {
-        guard let budget = store.budget else { return nil }
-        let (flag, limit): (String, Int)
-        if let archive = history.archive {
-            guard let contents = archive.contents, contents.droppedEvents > 0,
-                budget.archiveBytes < settings.archiveBytes, contents.bytes >= budget.archiveBytes / 2
-            else { return nil }
-            (flag, limit) = ("--history-bytes", budget.archiveBytes)
-        } else {
-            guard budget.logBytes < settings.replication.retention.bytes, cluster.log.dropped > 0 else { return nil }
-            (flag, limit) = ("--log-bytes", budget.logBytes)
-        }
+        guard let limitBytes = store.shortening.recent?.limitBytes else { return nil }
+        let flag = history.archive == nil ? "--log-bytes" : "--history-bytes"
         return HealthWarning(
             .historyShortened, tenant: settings.tenant,
-            "the disk of --data has room for only \(limit >> 20) MiB of old events, so the oldest are dropped; free some "
-                + "space, or accept that with a lower \(flag)")
+            "within the last hour, the disk of --data had room for only \(limitBytes >> 20) MiB of old events, so this node "
+                + "has dropped the oldest; free some space, or accept that with a lower \(flag)")
     }
 }
 

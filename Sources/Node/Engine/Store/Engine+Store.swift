@@ -15,16 +15,19 @@ extension Engine {
     package mutating func endTurn(_ reaction: inout Reaction) {
         launch(&reaction)
         guard let wal, wal.isOpened, !wal.isDirty, !wal.isOpening else { return }
-        // All records have been submitted, so a new segment can begin here. Do not save a snapshot while one from a
-        // peer is being received or merged. Recovery replays only the records after the saved snapshot, so it would
-        // miss the peer's parts that were recorded before it.
-        let isComplete = allows(.read) && transfers.incoming == nil
-        let isSnapshotDue =
-            wal.isSnapshotDue && store.saving == nil && wal.hasCapacity && isComplete && !isLeaving
-        guard isSnapshotDue || wal.isSegmentLong else { return }
+        // All records have been submitted, so a new segment can begin here.
+        let beginsSnapshot = isSnapshotDue
+        guard beginsSnapshot || wal.isSegmentLong else { return }
         beginSegment()
-        if isSnapshotDue { beginSaving(&reaction) }
+        if beginsSnapshot { beginSaving(&reaction) }
         launch(&reaction)
+    }
+
+    /// False while a peer's snapshot is being received or merged. Recovery replays only the records after the saved
+    /// snapshot, so it would miss the peer's parts that were recorded before it.
+    var isSnapshotDue: Bool {
+        wal?.isSnapshotDue == true && store.saving == nil && wal?.hasCapacity == true && allows(.read)
+            && transfers.incoming == nil && !isLeaving
     }
 
     /// Moves the effects that wait for the disk out of the barrier, so that an input can append to them. `cutOff` is a

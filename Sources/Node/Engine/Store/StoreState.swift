@@ -18,6 +18,7 @@ struct StoreState: Sendable {
     var budget: DiskBudget?
     /// The level of `budget`, which every write checks.
     var level = DiskBudget.Level.ample
+    var shortening = HistoryShortening()
     /// How often the disk has become full.
     var timesFull = 0
     /// No snapshot is taken merely to free space before this time.

@@ -321,28 +321,43 @@ struct WriteAheadLog: Sendable {
     /// The size of all segments.
     var segmentsBytes: Int { sealed.reduce(Int(base)) { $0 + $1.bytes } }
 
+    /// The size of the segments from the first one with an entry in memory. `logStart` is that entry's position.
+    func retainedBytes(logStart: Int) -> Int { sealed.drop { $0.end <= logStart }.reduce(Int(base)) { $0 + $1.bytes } }
+
     /// The space that two new snapshots would free, given the oldest position in memory and the size of the state.
     func obsoleteBytes(logStart: Int, stateBytes: Int) -> Int {
-        sealed.prefix { $0.end <= logStart }.reduce(0) { $0 + $1.bytes }
+        segmentsBytes - retainedBytes(logStart: logStart)
             + saved.reduce(0) { $0 + max(0, $1.stateBytes - stateBytes) }
     }
 
-    /// Makes room for a new snapshot. Until that is complete, the remaining one has no fallback.
-    mutating func removeOlderSnapshot(into list: inout [Effect]) {
-        list.append(.disk(.remove([.snapshot(saved.removeFirst().number)])))
+    /// The size of the files that are needed only if the newest snapshot is damaged.
+    var fallbackBytes: Int {
+        guard let newest = saved.last else { return 0 }
+        return (saved.dropLast().map(\.bytes) + segments(coveredBy: newest).map(\.bytes)).reduce(0, +)
     }
 
-    /// Records a completed snapshot and removes obsolete files. The two newest snapshots are kept. A segment is removed
-    /// if it precedes the older of them, and all its entries had been dropped when that snapshot was taken.
+    /// Makes room for a new snapshot. Until that is complete, the remaining one has no fallback.
+    mutating func removeFallback(into list: inout [Effect]) { keepSnapshots(1, into: &list) }
+
+    /// Records a completed snapshot, and removes the files that neither it nor the one before it needs.
     mutating func savedSnapshot(_ snapshot: Saved, into list: inout [Effect]) {
         saved.append(snapshot)
-        var gone: [DataFile] = []
-        while saved.count > 2 { gone.append(.snapshot(saved.removeFirst().number)) }
-        guard saved.count == 2, let older = saved.first else { return }
-        let removable = sealed.prefix { $0.number < older.number && $0.end <= older.start }
+        keepSnapshots(2, into: &list)
+    }
+
+    private mutating func keepSnapshots(_ count: Int, into list: inout [Effect]) {
+        guard saved.count >= count else { return }
+        var gone = saved.dropLast(count).map { DataFile.snapshot($0.number) }
+        saved.removeFirst(gone.count)
+        let removable = segments(coveredBy: saved[0])
         gone += removable.map { .segment($0.number) }
         sealed.removeFirst(removable.count)
         if !gone.isEmpty { list.append(.disk(.remove(gone))) }
+    }
+
+    /// The segments before a snapshot, all of whose entries had been dropped when it was taken.
+    private func segments(coveredBy snapshot: Saved) -> [Sealed] {
+        Array(sealed.prefix { $0.number < snapshot.number && $0.end <= snapshot.start })
     }
 }
 

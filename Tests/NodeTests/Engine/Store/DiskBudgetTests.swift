@@ -1,3 +1,4 @@
+import Gossip
 import Testing
 
 @testable import Engine
@@ -37,6 +38,27 @@ struct DiskBudgetTests {
         #expect(budget(free: 17 << 20).level == .ample)
         #expect(budget(free: 17 << 20, previous: .full).level == .full)
         #expect(budget(free: 21 << 20, previous: .full).level == .ample)
+    }
+
+    @Test(
+        "The space that was freed for a snapshot goes to nothing else", arguments: [DiskBudget.Level.full, .exhausted])
+    func saving(previous: DiskBudget.Level) {
+        #expect(budget(free: 1 << 30, .init(isSaving: true), previous: previous).level == previous)
+        #expect(budget(free: 1 << 30, previous: previous).level == .ample)
+    }
+
+    @Test("A drop is reported for an hour, but only if the disk has caused it")
+    func shortening() {
+        var shortening = HistoryShortening()
+        func limit(dropped: Int, loweredLimit: Int?, minute: UInt64) -> Int? {
+            shortening.note(dropped: dropped, loweredLimit: loweredLimit, now: Instant(milliseconds: minute * 60_000))
+            return shortening.recent?.limitBytes
+        }
+        #expect(limit(dropped: 5, loweredLimit: nil, minute: 0) == nil)
+        #expect(limit(dropped: 5, loweredLimit: 100, minute: 1) == nil)
+        #expect(limit(dropped: 6, loweredLimit: 100, minute: 2) == 100)
+        #expect(limit(dropped: 9, loweredLimit: nil, minute: 61) == 100)
+        #expect(limit(dropped: 9, loweredLimit: 100, minute: 62) == nil)
     }
 
     @Test("Dropping history does not lower its limit further")

@@ -367,6 +367,7 @@ extension Workflows {
         let version = schedule.version.id
         var (begunMs, lastMs, refusal) = (UInt64?.none, due.lastMs, NodeError?.none)
         do throws(NodeError) {
+            try tx.cluster.checkDiskSpace()
             var (terms, _) = try terms(of: schedule, name, by: schedule.author, tx)
             terms.scheduleVersion = schedule.version
             if let successor = try standing(of: schedule, tx).successor { terms.definers.insert(successor, at: 0) }
@@ -391,7 +392,7 @@ extension Workflows {
             refusal = error
         }
         if refusal != nil || begunMs != nil { Self.record(refusal, of: schedule, name, &tx) }
-        if refusal?.code == .limitReached || refusal?.code == .rateLimited {
+        if [.limitReached, .rateLimited, .diskFull].contains(refusal?.code) {
             guard let begunMs else { return nil }
             lastMs = begunMs
         }
