@@ -9,7 +9,6 @@ import JSON
 ///                                              │            └────────── a long pause ──────────────┘  │           ▼
 ///                                              └─────────────────────── a peer's snapshot ────────────┘        diskFull
 ///
-///     active ◄──► reserveLow ◄──► diskFull
 ///     any mode ──► leaving, removed, lockedOut, outdated or filesMissing
 ///
 /// A start skips the modes that do not apply, and `safe` lasts as long as the process. The causes are independent: a node
@@ -35,8 +34,6 @@ package enum NodeMode: String, CaseIterable, Sendable {
     case diskFull = "disk_full"
     /// The disk is slower than the writes.
     case throttled
-    /// The disk is full, and the rest of its reserve is kept for deleting (`DiskBudget.Level.exhausted`).
-    case reserveLow = "reserve_low"
     /// The node runs with `--safe-mode`, or has yet to pause the work that it has restored.
     case safe
     /// The node has just started or resumed, and may lack the entries written meanwhile (`Staleness`).
@@ -76,7 +73,6 @@ package enum NodeMode: String, CaseIterable, Sendable {
         // Deleting is how such a node gets its space back.
         case (.diskFull, .read), (.diskFull, .vote), (.diskFull, .delete), (.diskFull, .deleteByAge): true
         case (.throttled, .read), (.throttled, .vote), (.throttled, .delete), (.throttled, .deleteByAge): true
-        case (.reserveLow, _): activity != .decide
         // The operator needs requests to cancel or delete what is harmful.
         case (.safe, .read), (.safe, .write), (.safe, .coordinate), (.safe, .vote): true
         case (.stale, .read), (.stale, .write), (.stale, .vote), (.stale, .delete): true
@@ -135,7 +131,6 @@ extension Engine {
         if forbids(.catchingUp) { return .catchingUp }
         if forbids(.diskFull) { return .diskFull }
         if forbids(.throttled) { return .throttled }
-        if forbids(.reserveLow) { return .reserveLow }
         if forbids(.safe) { return .safe }
         if forbids(.stale) { return .stale }
         if forbids(.copying) { return .copying }
@@ -155,7 +150,6 @@ extension Engine {
         case .catchingUp: transfers.merge != nil || transfers.incoming?.isFirst == true || staleness.refusesReads
         case .diskFull: settings.isDurable && wal?.hasCapacity == false
         case .throttled: settings.isDurable && (isArchiveBehind || wal?.isBehind == true)
-        case .reserveLow: store.level == .exhausted
         case .safe: settings.isSafeMode || settings.pausesWork
         case .stale: staleness.isStale
         case .copying: if case .copying = admission { true } else { false }
@@ -169,7 +163,7 @@ extension Engine {
         case .leaving: .unavailable(HealthProblem.leaving.reason)
         case .removed: .unavailable(HealthProblem.removed.reason)
         case .lockedOut: .unavailable(HealthProblem.lockedOut.reason)
-        case .diskFull, .reserveLow:
+        case .diskFull:
             NodeError(
                 .diskFull,
                 "the disk of this node is full, so it is read-only; free some space, or send the request to another node"

@@ -11,7 +11,7 @@ from support.cluster import poll
 from support.commands import hypha, succeeded
 from support.disks import fill, warnings
 from support.events import bus
-from support.journal import Holder, step
+from support.journal import Holder, attempt, step
 from support.readers import EventStream
 from support.world import call, settle
 from support.ws import Client
@@ -208,22 +208,24 @@ def test_a_schedule_starts_no_runs_on_a_full_disk(on_disks):
     poll(lambda: runs() > started, 30, "the schedule continues")
 
 
-def test_running_work_leaves_enough_of_the_reserve_for_deleting(on_disks):
+def test_running_work_leaves_the_room_for_deleting(on_disks):
     node, = on_disks(1)
-    holder, later = Holder.of_step(node), Holder(node, "bob")
+    holder, cancelled, later, statuses = Holder.of_step(node), Holder.of_step(node), Holder(node, "bob"), []
     call(node, "POST", "/api/executions?wait_ms=0", {"steps": [{"id": "run", "agent_id": "bob"}]})
+    cancelled.append(attempt(timeout_ms=60_000))
     fill_with_notes(node)
+    # A snapshot may free some space, so a few refusals are not yet the end.
+    while statuses[-100:] != [507] * 100:
+        assert len(statuses) < 5_000, "the work has not stopped"
+        reply = holder.try_append(step(f"step {len(statuses)}", text(10_000)))
+        holder.head = reply.json()["head"] if reply.ok else holder.head
+        statuses.append(reply.status_code)
+        time.sleep(0.03)
     fill(node.data.parent)
-    names = iter(range(10_000))
-
-    def append():
-        time.sleep(0.05)
-        if (reply := holder.try_append(step(f"step {next(names)}", text(10_000)))).ok:
-            holder.head = reply.json()["head"]
-        return reply
-
-    assert until_full(append), "the work has not continued from the reserve"
-    assert not node.post("/api/tasks/claim", {"agent_id": "bob", "wait_ms": 1_000}).text.count("token")
+    poll(lambda: node.metric("hypha_disk_free_bytes") < MIB, 20, "the node has measured the disk")
+    assert not later.claim(wait_ms=1_000)
+    call(node, "POST", f"/api/executions/{cancelled.execution}/cancel", {})
+    cancelled.append(step("clean up"))
     clear_notes(node)
     holder.complete()
     later.take().complete()

@@ -45,12 +45,14 @@ struct DiskBudget: Equatable, Sendable {
         case ample
         /// Clients may only delete or finish something.
         case full
-        /// Running work and the entries of peers must wait too, because the rest of the reserve is needed to make room.
+        /// The entries of peers must wait too, because the rest of the reserve is needed to make room.
         case exhausted
     }
 
     let space: DiskSpace
     let level: Level
+    /// Whether the next snapshot fits without the reserve. Running work adds to the state, so it needs this.
+    let hasRoomForWork: Bool
     /// These two replace `--log-bytes` and `--history-bytes`, and are never larger.
     let logBytes: Int, archiveBytes: Int
     /// The size of the protected events that the archive keeps even beyond `archiveBytes`.
@@ -63,6 +65,7 @@ struct DiskBudget: Equatable, Sendable {
         // The free space once the reserve is complete and the snapshot is written.
         let free = space.freeBytes + space.reservedBytes - reserve - usage.snapshot
         let spare = free - space.margin
+        hasRoomForWork = free >= 0
         logBytes = min(limits.log, max(space.logFloor, (spare + usage.log + usage.archive) / 4))
         archiveBytes = min(limits.archive, max(0, (spare + usage.archive) / 4 * 3))
         protectedBytes = archiveBytes < limits.archive ? min(4 * space.logFloor, limits.archive / 2) : 0

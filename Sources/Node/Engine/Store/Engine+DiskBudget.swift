@@ -22,8 +22,8 @@ extension Engine {
         noteDroppedHistory(now: reaction.now)
         (store.budget, store.level) = (budget, budget.level)
         // A peer's snapshot stays in the segments as long as any entry before it, and a full node may get no new entries.
-        let retainedBytes = wal?.retainedBytes(logStart: cluster.log.start) ?? 0
-        cluster.limitLog(toBytes: budget.level != .ample && retainedBytes > 3 * budget.logBytes ? 0 : budget.logBytes)
+        let excessBytes = (wal?.retainedBytes(logStart: cluster.log.start) ?? 0) - cluster.log.heldBytes
+        cluster.limitLog(toBytes: budget.level != .ample && excessBytes > 2 * budget.logBytes ? 0 : budget.logBytes)
         if settings.segmentBytes == nil { wal?.limits.fit(logBytes: budget.logBytes) }
         compactIfWasteful(budget, &reaction)
     }
@@ -33,18 +33,11 @@ extension Engine {
     private mutating func compactIfWasteful(_ budget: DiskBudget, _ reaction: inout Reaction) {
         guard store.saving == nil, reaction.now >= store.compactsFrom, let wal else { return }
         let state = stateBytes
-        let tolerated =
-            switch budget.level {
-            case .ample: 4 * max(wal.limits.segmentBytes, state)
-            case .full: state / 8 + (64 << 10)
-            case .exhausted: min(state, budget.space.reserveSize) / 8 + (64 << 10)
-            }
+        let tolerated = budget.level == .ample ? 4 * max(wal.limits.segmentBytes, state) : state / 8 + (64 << 10)
         guard wal.obsoleteBytes(logStart: cluster.log.start, stateBytes: state) > tolerated else { return }
         if state > budget.roomForSnapshot {
             guard state <= budget.roomForSnapshot + wal.fallbackBytes else { return }
             self.wal?.removeFallback(into: &reaction.effects)
-            // This works only once, so nothing else may take the space.
-            store.level = .exhausted
         }
         self.wal?.requestSnapshot()
     }
@@ -56,11 +49,11 @@ extension Engine {
         if store.level != .ample { throw .diskIsFull }
     }
 
-    /// Refuses the progress of running work once only the space for deleting is left.
+    /// Refuses the progress of running work once only the space for deleting and compacting is left.
     ///
     /// - Throws: 507.
-    package func checkDiskReserve() throws(NodeError) {
-        if isIn(.reserveLow) { throw .diskIsFull }
+    package func checkRoomForWork() throws(NodeError) {
+        if store.budget?.hasRoomForWork == false { throw .diskIsFull }
     }
 
     /// Call it before the budget changes, which has caused any drops since the last call.

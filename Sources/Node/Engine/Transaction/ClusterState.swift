@@ -32,8 +32,8 @@ package struct ClusterState: ~Copyable, EngineView {
     package func checkWritable() throws(NodeError) { try engine.checkWritable() }
     /// For new content that does not arrive in a request or a command, whose writes check this by themselves.
     package func checkDiskSpace() throws(NodeError) { try engine.checkDiskSpace() }
-    /// For the progress of work that may never end.
-    package func checkDiskReserve() throws(NodeError) { try engine.checkDiskReserve() }
+    /// For the progress of work, whose writes are exempt from `checkDiskSpace`.
+    package func checkRoomForWork() throws(NodeError) { try engine.checkRoomForWork() }
 
     package var pubSubAddress: String { engine.pubSubAddress }
 

@@ -551,7 +551,7 @@ package struct Tasks: Service, ~Copyable {
             try settleClaims(&decider, dueMs: timerMs, &tx)
             if decides { superviseMs = try supervise(&decider, timerMs: timerMs, &tx) }
         } catch {
-            if error.category != .notReady, error.code != .limitReached {
+            if error.category != .notReady, error.code != .limitReached, error.code != .diskFull {
                 tx.log(.warning, "task \(task.shown): \(error.message)")
             }
             superviseMs = tx.nowMs + Self.retryMs

@@ -26,6 +26,11 @@ extension TaskState {
 
     /// The connection over which its agent received it; nil if the agent has claimed it by its id.
     var worker: Workers.Worker? { claimed?.worker }
+
+    /// Throws 507 if the disk has no room for another attempt or step. A cancelled task continues, so that it can be deleted.
+    func checkRoomToAdvance(_ tx: borrowing Transaction) throws(NodeError) {
+        if cancellation == nil { try tx.cluster.checkRoomForWork() }
+    }
 }
 
 /// The coordinator's part in matching tasks with the agents that wait for work.
@@ -66,6 +71,7 @@ extension Tasks {
         to agent: Name, at connection: Workers.Worker?, _ decider: inout TaskDecider, _ tx: inout Transaction
     ) throws(NodeError) {
         var state = decider.state
+        try state.checkRoomToAdvance(tx)
         state.applyDefaults(of: agent, tx)
         if state.defaults != decider.state.defaults { decider = Self.decider(of: state, decides: true, &tx) }
         guard try hasValidInput(&decider, &tx), try Self.acquireSlot(of: agent, for: decider.state, &tx) else { return }

@@ -124,7 +124,7 @@ extension Tasks {
             try collect(into: &draft, state, tx)
         }
         guard !draft.entries.isEmpty else { return nil }
-        try tx.cluster.checkDiskReserve()
+        try state.checkRoomToAdvance(tx)
         try checkMemory(for: draft, of: state, tx)
         try beginWaits(of: &draft, request, in: state, by: claim.agent, &tx)
         let root = draft.isRestart && state.terms.strict ? draft.entries : nil
