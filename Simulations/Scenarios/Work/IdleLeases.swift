@@ -214,6 +214,42 @@ struct StrandedProposal: Scenario {
     }
 }
 
+/// Two nodes without a link between them create strict tasks with the same ids, so each takes itself for their coordinator.
+/// Both reach a majority through the third node, and each gets a claim for another agent.
+struct StrictTwins: Scenario {
+    static let name = "strict-twins"
+    static let invariant = "Two nodes that have created one strict task do not both grant it."
+
+    func options(_ rng: inout SeededRandom) -> Options { .scripted(size: 3, &rng) }
+
+    func run(_ cluster: Cluster) throws(Violation) {
+        try cluster.setUpAgents()
+        cluster.cut(Cut.between([1], [2]))
+        try cluster.run(milliseconds: 10_000)
+        for round in 0..<20 {
+            let task = "twin-\(round)"
+            let terms = #"{"id":"\#(task)","created_by":"agent-0","description":"d","lease_ms":600000,"strict":true}"#
+            var holders: Set<Int> = []
+            for node in 1...2 {
+                cluster.send(.post("/api/tasks"), terms, to: cluster.nodes[node]) { [unowned cluster] _ in
+                    cluster.send(
+                        .post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(AgentAction.name(node))"}"#,
+                        to: cluster.nodes[node]
+                    ) {
+                        if $0.isSuccess { holders.insert(node) }
+                    }
+                }
+                try cluster.run(milliseconds: cluster.faults.below(10))
+            }
+            try cluster.run(milliseconds: 12_000)
+            guard holders.count == 1 else {
+                throw Violation("a strict task has one holder", "\(task) has \(holders.count)")
+            }
+        }
+        try cluster.healAndCheck()
+    }
+}
+
 /// A cut-off node ends two auctions with the bids that it has, and gives a third task to an agent.
 struct IdleAuction: Scenario {
     static let name = "idle-auction"

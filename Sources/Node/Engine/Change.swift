@@ -64,6 +64,9 @@ package enum Occurrence: Sendable {
     /// A majority has stored a field of this document that a service is waiting for
     /// (`ClusterState.isStored`).
     case stored(DocumentKind, Name)
+    /// A majority has stored the creation of a document whose coordinator waits for that
+    /// (`ClusterState.leasedMajority(for:)`).
+    case creationStored(DocumentKind, Name)
     /// A peer has stored a field or responded to a probe, so the requests that wait for that can continue (`PeerWaits`).
     case peerResponded
     /// The log has a block to evict (`RetentionView.evictableBlock`).

@@ -58,7 +58,7 @@ extension Occurrence {
         case .archiveSearched, .archiveConfirmed, .historyCopied, .peerArchivesChanged: .group(.history)
         case .blobs: .group(.blobs)
         case .peerResponded: .group(.peers)
-        case .stored(let kind, _): .document(kind)
+        case .stored(let kind, _), .creationStored(let kind, _): .document(kind)
         case .frame(let type, _, _): .frame(type)
         case .liveEvent: .group(.liveEvents)
         case .eventsSkipped, .clockCorrected: .everyone

@@ -2,6 +2,9 @@ import CRDT
 import Gossip
 import JSON
 
+/// A document that is coordinated by the node that has created it last.
+package typealias CreatedDocument = (kind: DocumentKind, key: Name)
+
 /// The result of a quorum check: how many voters this node reaches, and how many a majority needs.
 package struct Majority: Equatable, Sendable {
     package let reachable: Int
@@ -100,10 +103,19 @@ extension Engine {
         return leased
     }
 
-    /// Whether a strict request should wait, because the lease was only just requested and is likely to be granted.
-    package mutating func awaitsLease(at now: Instant) -> Bool {
-        guard !leasedMajority(at: now).isHere, majority.isHere, let since = lease.awaitedSince else { return false }
-        return now.milliseconds(since: since) < settings.profile.probeTimeoutMs
+    /// See `ClusterState.leasedMajority(for:)`.
+    mutating func leasedMajority(for document: CreatedDocument?, _ reaction: inout Reaction) -> Majority {
+        let leased = leasedMajority(at: reaction.now)
+        guard leased.isHere, let document, !isCreationStored(of: document, &reaction) else { return leased }
+        return Majority(reachable: 0, needed: leased.needed)
+    }
+
+    /// Whether a strict request should wait, because the lease was only just requested and is likely to be granted, or
+    /// because it does not count for the document yet.
+    package mutating func awaitsLease(for document: CreatedDocument?, _ reaction: inout Reaction) -> Bool {
+        if leasedMajority(at: reaction.now).isHere { return !leasedMajority(for: document, &reaction).isHere }
+        guard majority.isHere, let since = lease.awaitedSince else { return false }
+        return reaction.now.milliseconds(since: since) < settings.profile.probeTimeoutMs
     }
 
     private func grantedMajority(at now: Instant) -> Majority {

@@ -6,12 +6,23 @@ import JSON
 package enum Quorum: Int, CaseIterable, Sendable {
     /// Any peer, as for the acknowledgement level `peer`. If this node sees no live one, its own copy has to do.
     case peer
-    /// A majority of the roster. Strict decisions wait for this (`FencedDecision`).
+    /// A majority of the roster. Strict decisions wait for this (`FencedDecision`). A peer counts once this node has
+    /// also applied all that the peer had when it reported the write. Any two majorities overlap, so of two nodes
+    /// that wait for concurrent writes, at least one sees the other's.
     case majority
 }
 
 /// The waits of services for their peers: until those have a write of this node, and until this node has theirs.
 struct PeerWaits: Sendable {
+    struct Write: Sendable {
+        /// What the services are told once a majority has stored it.
+        let occurrence: Occurrence
+        let entries: VersionVector
+        /// For each peer that has stored it: the first version vector that showed so. Later ones may always be ahead of
+        /// a busy node.
+        var reports: [ReplicaID: VersionVector] = [:]
+    }
+
     /// The writes that wait for one `Quorum`.
     ///
     /// A field identifies its write by a stamp, while peers report sequence numbers. Both increase within a log, so a
@@ -21,7 +32,12 @@ struct PeerWaits: Sendable {
         var stored: [ReplicaID: UInt64] = [:]
         /// It cannot grow without limit in a partition: only a coordinator with the lease waits for a majority, and a
         /// node that is alone waits for no peer.
-        var awaited: [HybridTimestamp: (kind: DocumentKind, key: Name, entries: VersionVector)] = [:]
+        var awaited: [HybridTimestamp: Write] = [:]
+
+        mutating func noteStored(_ stamp: HybridTimestamp) {
+            stored[stamp.replica] = max(stamp.time, stored[stamp.replica] ?? 0)
+            awaited[stamp] = nil
+        }
     }
 
     /// How far this node has read a peer's log. One probe at a time serves all waiting requests.
@@ -35,7 +51,7 @@ struct PeerWaits: Sendable {
 
     private var copies = Quorum.allCases.map { _ in Copies() }
     var readings: [ReplicaID: Reading] = [:]
-    /// The number of reports and changes of members when the copies were last counted.
+    /// The number of reports, applied entries and changes of members when the copies were last counted.
     var counted: UInt64?
 
     subscript(quorum: Quorum) -> Copies {
@@ -64,41 +80,64 @@ extension Engine {
         _ field: String, of kind: DocumentKind, _ key: Name, by quorum: Quorum, _ reaction: inout Reaction
     ) -> Bool {
         guard let stamp = documents.field(field, of: kind.name(key))?.stamp else { return false }
+        return isStored(stamp, by: quorum, otherwise: .stored(kind, key), &reaction)
+    }
+
+    /// See `ClusterState.leasedMajority(for:)`.
+    mutating func isCreationStored(of document: CreatedDocument, _ reaction: inout Reaction) -> Bool {
+        let (kind, key) = document
+        guard let stamp = documents.created(kind.name(key)) else { return true }
+        return isStored(stamp, by: .majority, otherwise: .creationStored(kind, key), &reaction)
+    }
+
+    private mutating func isStored(
+        _ stamp: HybridTimestamp, by quorum: Quorum, otherwise occurrence: Occurrence, _ reaction: inout Reaction
+    ) -> Bool {
         if let time = peerWaits[quorum].stored[stamp.replica], time >= stamp.time { return true }
         guard peerWaits[quorum].awaited[stamp] == nil else { return false }
         var entries = VersionVector()
         entries.advance(stamp.replica, to: cluster.log.head(of: stamp.replica))
-        if isStored(entries, by: quorum) { return true }
-        peerWaits[quorum].awaited[stamp] = (kind, key, entries)
+        var write = PeerWaits.Write(occurrence: occurrence, entries: entries)
+        if isStored(&write, by: quorum) {
+            peerWaits[quorum].noteStored(stamp)
+            return true
+        }
+        peerWaits[quorum].awaited[stamp] = write
         cluster.requestConfirmation(
             for: entries, durableOnly: false, now: reaction.now, into: &clusterEffects, &reaction.bytes)
         flushCluster(RawSpan(), &reaction)
         return false
     }
 
-    private func isStored(_ entries: VersionVector, by quorum: Quorum) -> Bool {
-        let readers = cluster.replication.readers(of: entries).map(\.peer)
+    private func isStored(_ write: inout PeerWaits.Write, by quorum: Quorum) -> Bool {
+        let readers = cluster.replication.readers(of: write.entries).map(\.peer)
         switch quorum {
         case .peer: return !readers.isEmpty || !hasLivePeer
-        case .majority: return majority { $0.replica == replica || readers.contains($0.replica) }.isHere
+        case .majority:
+            for peer in readers where write.reports[peer] == nil {
+                write.reports[peer] = cluster.replication.lastRead(by: peer)
+            }
+            let read = readers.filter { write.reports[$0].map(cluster.log.hasRead) ?? false }
+            return majority { $0.replica == replica || read.contains($0.replica) }.isHere
         }
     }
 
     /// Ends the waits whose writes have enough copies by now.
     mutating func countAwaitedCopies() {
-        let changes = cluster.replication.reportCount &+ UInt64(cluster.memberChanges)
+        let applied = peerWaits[.majority].awaited.isEmpty ? 0 : cluster.log.end
+        let changes = cluster.replication.reportCount &+ UInt64(applied + cluster.memberChanges)
         guard exchange(&peerWaits.counted, with: changes) != changes else { return }
         for quorum in Quorum.allCases {
             var lagging: Set<ReplicaID> = []
-            for (stamp, wait) in peerWaits[quorum].awaited.sorted(by: { $0.key < $1.key })
+            for (stamp, var write) in peerWaits[quorum].awaited.sorted(by: { $0.key < $1.key })
             where !lagging.contains(stamp.replica) {
-                guard isStored(wait.entries, by: quorum) else {
-                    lagging.insert(stamp.replica)
+                guard isStored(&write, by: quorum) else {
+                    if write.reports.isEmpty { lagging.insert(stamp.replica) }
+                    peerWaits[quorum].awaited[stamp] = write
                     continue
                 }
-                peerWaits[quorum].stored[stamp.replica] = max(stamp.time, peerWaits[quorum].stored[stamp.replica] ?? 0)
-                peerWaits[quorum].awaited[stamp] = nil
-                notifications.occurrences.append(quorum == .peer ? .peerResponded : .stored(wait.kind, wait.key))
+                peerWaits[quorum].noteStored(stamp)
+                notifications.occurrences.append(quorum == .peer ? .peerResponded : write.occurrence)
             }
         }
         stopRequestingIfIdle()

@@ -243,7 +243,14 @@ package struct ClusterState: ~Copyable, EngineView {
 
     /// The quorum for a decision that requires a majority. Only members that have granted this node the `MajorityLease`
     /// count as reachable.
-    package mutating func leasedMajority() -> Majority { engine.leasedMajority(at: reaction.now) }
+    ///
+    /// Two nodes that have each created a `document` both take themselves for its coordinator, and both can have the lease.
+    /// So no member counts until a majority has stored the creation that this node knows; `Occurrence.creationStored` follows.
+    /// From then on, a node with an earlier creation learns of this one before it can confirm anything (`Quorum.majority`).
+    /// This is the first phase of Paxos, with the creation as the ballot.
+    package mutating func leasedMajority(for document: CreatedDocument? = nil) -> Majority {
+        engine.leasedMajority(for: document, &reaction)
+    }
 
     /// Since when this node has held the `MajorityLease` without a break, in milliseconds since the Unix epoch.
     package var leasedSinceMs: UInt64 { engine.lease.heldSinceMs }

@@ -61,9 +61,7 @@ extension Dispatcher {
             }
             return
         }
-        guard engine.allows(.coordinate), !(entry.coordinator.needsLease && engine.awaitsLease(at: reaction.now)) else {
-            return
-        }
+        guard engine.allows(.coordinate), !entry.coordinator.awaitsLease(&engine, &reaction) else { return }
         guard let decision = decide(entry.job, entry.body, as: entry.coordinator, &engine, &reaction) else { return }
         entry.answer = (decision, engine.lastOwnEntry)
         decidedAt = reaction.now
@@ -312,11 +310,17 @@ extension Dispatcher {
             let job = try Job(source, call, body: body.span.bytes)
             try engine.check(job.needs)
             guard let coordinator = try locate(job, &engine, &reaction), coordinator.node == engine.replica,
-                !(coordinator.needsLease && engine.awaitsLease(at: reaction.now))
+                !coordinator.awaitsLease(&engine, &reaction)
             else { return nil }
             return decide(job, body, as: coordinator, &engine, &reaction)
         } catch {
             return error == .blobIsSlow ? nil : Decision(error, .standard)
         }
+    }
+}
+
+extension Coordinator {
+    fileprivate func awaitsLease(_ engine: inout Engine, _ reaction: inout Reaction) -> Bool {
+        needsLease && engine.awaitsLease(for: document, &reaction)
     }
 }

@@ -30,10 +30,14 @@ package struct ClusterView: Sendable {
     }
 
     /// `dueMs` is a deadline that has fired. It is used as the current time if the clock is slightly behind it.
-    package init(_ tx: inout Transaction, decides: Bool, isStrict: Bool, dueMs: UInt64? = nil) {
+    package init(
+        _ tx: inout Transaction, decides: Bool, isStrict: Bool, about document: CreatedDocument? = nil,
+        dueMs: UInt64? = nil
+    ) {
         self.init(
             me: tx.cluster.me, decides: decides, present: tx.cluster.presentNodes,
-            majority: decides && isStrict ? tx.cluster.leasedMajority() : Majority(reachable: 0, needed: 1),
+            majority: decides && isStrict
+                ? tx.cluster.leasedMajority(for: document) : Majority(reachable: 0, needed: 1),
             nowMs: max(dueMs ?? 0, tx.nowMs))
         (log, mayBePartitioned) = (tx.cluster.myLog, decides && tx.cluster.mayBePartitioned)
         majoritySinceMs = tx.cluster.leasedSinceMs

@@ -100,6 +100,7 @@ package struct ReconcileQueue: Sendable {
         if case .membersChanged = occurrence { isLiveStale = true }
         if case .clockCorrected = occurrence { (hasClockStepped, isLiveStale) = (true, true) }
         if case .stored(kind, let key) = occurrence { stale.note(key) }
+        if case .creationStored(kind, let key) = occurrence { stale.note(key) }
         if case .blobs(.ready(let digest)) = occurrence {
             for key in awaitingBlobs.remove(digest) ?? [] { recheck(key) }
         }

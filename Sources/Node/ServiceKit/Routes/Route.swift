@@ -211,6 +211,8 @@ package struct Coordinator: Sendable {
     package var isStrict: Bool
     /// Whether the handler checks that lease but grants nothing. Unlike a strict one, it also runs in safe mode.
     package var checksLease = false
+    /// The document for which that lease must count, if its creation decides who coordinates it.
+    package var document: CreatedDocument?
     /// Data that only the receiving node has. The handler gets it as `Call.attachment`.
     package var attachment: JSONValue?
     /// The log entries that the coordinator must have applied before it runs the handler. By default these are all

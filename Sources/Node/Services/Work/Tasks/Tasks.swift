@@ -185,11 +185,15 @@ package struct Tasks: Service, ~Copyable {
     func coordinator(of task: Name, needing verbs: [Grant.Verb], _ tx: borrowing Transaction) throws(NodeError)
         -> Coordinator
     {
-        Coordinator(tx.coordinator(of: try check(verbs, task, tx)), of: "task \(task.shown)")
+        var coordinator = Coordinator(tx.coordinator(of: try check(verbs, task, tx)), of: "task \(task.shown)")
+        let work = WorkID(holding: task)
+        coordinator.document = (work.kind, work.key)
+        return coordinator
     }
 
     static func decider(of state: TaskState, decides: Bool, _ tx: inout Transaction) -> TaskDecider {
-        TaskDecider(state, ClusterView(&tx, decides: decides, isStrict: state.terms.strict))
+        let document = (state.address.kind, state.address.key)
+        return TaskDecider(state, ClusterView(&tx, decides: decides, isStrict: state.terms.strict, about: document))
     }
 
     /// Runs at the coordinator. Returns the stamp of the write, if there is one.
@@ -442,6 +446,7 @@ package struct Tasks: Service, ~Copyable {
             board.workers.notePresenceChanged()
             unaffirmed = tx.cluster.mayBePartitioned ? Set(board.workers.heldTasks) : []
         case .stored(_, let key): for task in proposals where owners[task] == key { documents.recheck(task) }
+        case .creationStored(.execution, let key): for task in offered[key] ?? [] { documents.recheck(task) }
         case .archiveSearched(let page, let ticket):
             if let task = inputSearches.removeValue(forKey: ticket) { searchedInputs.append((ticket, task, page)) }
         case .abandoned(let id): for session in pollsByRequest[id] ?? [] { dropPoll(session, &tx) }

@@ -255,7 +255,8 @@ package struct Turns: Service, ~Copyable {
                 allBut: own, tx)
         }
         if decider.cluster.decides {
-            if decider.state.coordinator != tx.cluster.me {
+            // After a partition, a node that had named itself without a majority would coordinate beside the real one.
+            if decider.state.coordinator != tx.cluster.me, !decider.lacksMajority {
                 changes.append(
                     .set(field: TurnState.coordinatorField, value: Array(tx.cluster.me.description.utf8)))
             }
