@@ -230,18 +230,20 @@ struct StrictTwins: Scenario {
             let task = "twin-\(round)"
             let terms = #"{"id":"\#(task)","created_by":"agent-0","description":"d","lease_ms":600000,"strict":true}"#
             var holders: Set<Int> = []
-            for node in 1...2 {
-                cluster.send(.post("/api/tasks"), terms, to: cluster.nodes[node]) { [unowned cluster] _ in
-                    cluster.send(
-                        .post("/api/tasks/\(task)/claim"), #"{"agent_id":"\#(AgentAction.name(node))"}"#,
-                        to: cluster.nodes[node]
-                    ) {
-                        if $0.isSuccess { holders.insert(node) }
-                    }
+            func claim(by agent: Int, at node: Int) {
+                let body = #"{"agent_id":"\#(AgentAction.name(agent))"}"#
+                cluster.send(.post("/api/tasks/\(task)/claim"), body, to: cluster.nodes[node]) {
+                    if $0.isSuccess { holders.insert(agent) }
                 }
+            }
+            for node in 1...2 {
+                cluster.send(.post("/api/tasks"), terms, to: cluster.nodes[node]) { _ in claim(by: node, at: node) }
                 try cluster.run(milliseconds: cluster.faults.below(10))
             }
-            try cluster.run(milliseconds: 12_000)
+            try cluster.run(milliseconds: 5_000)
+            // Entries take a second over the third node, so both claims may have got 503.
+            for agent in 1...2 { claim(by: agent, at: 0) }
+            try cluster.run(milliseconds: 2_000)
             guard holders.count == 1 else {
                 throw Violation("a strict task has one holder", "\(task) has \(holders.count)")
             }
