@@ -144,6 +144,7 @@ class WebSocketWire(Wire):
         """Returns the next JSON message, and responds to any pings before it."""
         while (frame := self.next_frame())[0] == PING:
             self.frame(PONG, frame[1])
+        assert frame[0] != CLOSE, f"the node closed the connection with {int.from_bytes(frame[1][:2])} {frame[1][2:]!r}"
         return json.loads(frame[1])
 
     def closed_with(self) -> int:
