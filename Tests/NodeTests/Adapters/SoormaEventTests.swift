@@ -383,6 +383,20 @@ struct SoormaEventTests {
         #expect(it.world.metric(0, "soorma_idle_groups_total") == 1)
     }
 
+    @Test("a group whose client connects only for moments is not idle")
+    func briefVisits() {
+        var it = EnvelopeWorld(nodes: 1)
+        for minute: UInt64 in 0..<70 {
+            if minute.isMultiple(of: 20) {
+                it.listen(minute + 1, at: 0, as: "w", ["action-requests"])
+                it.world.close(minute + 1, at: 0)
+            }
+            it.world.tick(0, afterMs: 60_000)
+            it.run(10)
+        }
+        #expect(it.world.metric(0, "soorma_idle_groups_total") == 0)
+    }
+
     @Test("at the limit of groups, the one that has been unused for longest is evicted")
     func room() {
         var it = EnvelopeWorld(nodes: 1)

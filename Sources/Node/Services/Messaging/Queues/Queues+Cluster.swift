@@ -59,6 +59,7 @@ extension Queues {
             case .left(let consumer, let group):
                 guard groups[group] != nil else { continue }
                 if consumer.node == view.me { update(group, &tx) { host, _ in host.close(consumer.session) } }
+                groups[group]?.idleSince = nil
                 decide(group, .left(consumer), &tx)
             case .linked(let node, let isLinked):
                 seenMembers = -1

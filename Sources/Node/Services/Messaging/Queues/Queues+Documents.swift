@@ -168,7 +168,7 @@ extension Queues {
 
     /// Deletes temporary groups that had no consumer for an hour.
     mutating func deleteIdleGroups(_ tx: inout Transaction) {
-        let idle = idleGroups(tx.now)
+        let idle = idleGroups(tx)
         let areThereMore = groups.keys.contains { isTemporary($0) }
         idleDue = areThereMore ? tx.now.advanced(milliseconds: Self.idleCheckMs) : nil
         for (since, name) in idle where since.advanced(milliseconds: Self.longestIdleMs) <= tx.now {
@@ -181,16 +181,17 @@ extension Queues {
     mutating func deleteIdlestGroup(_ tx: inout Transaction) {
         // The backlog of another owner's group is not the caller's to delete.
         let owner = tx.caller.owner
-        let idlest = idleGroups(tx.now).first { Owner(tx.documents.owner(of: Self.document($0.name))) == owner }
+        let idlest = idleGroups(tx).first { Owner(tx.documents.owner(of: Self.document($0.name))) == owner }
         if let idlest { delete(idlest.name, &tx) }
     }
 
     /// The temporary groups without a consumer, longest idle first. A newly created group comes last, because its
-    /// consumer is about to join.
-    private mutating func idleGroups(_ now: Instant) -> [(since: Instant, name: String)] {
+    /// consumer is about to join. No group is idle while a member is unreachable, because it may have consumers there.
+    private mutating func idleGroups(_ tx: borrowing Transaction) -> [(since: Instant, name: String)] {
         var idle: [(since: Instant, created: HybridTimestamp, name: String)] = []
+        let (now, isMemberMissing) = (tx.now, tx.cluster.isMemberMissing)
         for name in groups.keys.sorted() where isTemporary(name) {
-            let isIdle = groups[name]?.decider.consumers.isEmpty ?? false
+            let isIdle = !isMemberMissing && groups[name]?.decider.consumers.isEmpty == true
             let since = isIdle ? groups[name]?.idleSince ?? now : nil
             groups[name]?.idleSince = since
             if let since, let created = groups[name]?.created { idle.append((since, created, name)) }
@@ -198,12 +199,8 @@ extension Queues {
         return idle.sorted { ($0.since, $0.created) < ($1.since, $1.created) }.map { ($0.since, $0.name) }
     }
 
-    /// Deletes a temporary group. Does nothing while a cluster member is unreachable, because the group may have
-    /// consumers there.
     private mutating func delete(_ name: String, _ tx: inout Transaction) {
-        guard !tx.cluster.isMemberMissing,
-            (try? tx.put(Self.document(name), [.remove])) != nil
-        else { return }
+        guard (try? tx.put(Self.document(name), [.remove])) != nil else { return }
         expiredCount += 1
         drop(name, &tx)
     }
