@@ -1,6 +1,7 @@
 """Fixtures that start clusters, and a hook that attaches the nodes' logs to every test failure."""
 
 import gc
+import signal
 
 import pytest
 
@@ -18,6 +19,9 @@ pytest_plugins = [
 
 # Collect less often: tests hold thousands of parsed events, which the garbage collector would scan repeatedly.
 gc.set_threshold(100_000)
+
+# A shell starts background jobs with SIGINT ignored. Programs that the tests stop with Ctrl-C would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # These files are slow, so they start first. Like every file outside SHARED, each runs on a single pytest worker.
 LONG = ["test_network_faults.py", "test_reference.py", "test_packages.py", "test_cost.py", "test_stream.py"]
