@@ -134,7 +134,7 @@ def test_a_missing_key_is_not_damage(make_cluster, tmp_path):
         texts.append(node.refused())
     for text in texts:
         assert "--key-file" in text and "damaged" not in text and "--accept-loss" not in text, text
-    assert set(os.listdir(node.data)) - {"deciding"} == names
+    assert set(os.listdir(node.data)) - {"deciding", "reserve"} == names
     assert "note:" not in output(0, "check", "--key-file", saved, backup)
     restart(node, saved.read_text())
     expect_messages(node, "archived", "before", "after")
