@@ -142,6 +142,7 @@ def test_a_small_node_still_responds_when_its_peer_sends_more_than_fits(make_dis
     for _ in range(5):
         time.sleep(1)
         assert small.get("/api/context/notes/0", timeout=10).status_code in (200, 503)
+        assert small.status() == "read-only"
 
 
 def test_a_merged_snapshot_leaves_a_full_disk_although_no_more_entries_arrive(make_disk, make_cluster):

@@ -1,3 +1,5 @@
+import Gossip
+
 /// A measurement of the file system that holds a data directory, in bytes.
 package struct DiskSpace: Equatable, Sendable {
     package let capacity: Int
@@ -39,6 +41,8 @@ struct DiskBudget: Equatable, Sendable {
         /// Whether a snapshot is due or being written. The level then does not improve, so that no other writes take
         /// the space that was freed for it.
         var isSaving = false
+        /// See `UnfitSnapshot`. The entries of peers wait until there is room for clearly more than this.
+        var unfitSnapshot: Int?
     }
 
     enum Level: Comparable, Sendable {
@@ -70,8 +74,9 @@ struct DiskBudget: Equatable, Sendable {
         archiveBytes = min(limits.archive, max(0, (spare + usage.archive) / 4 * 3))
         protectedBytes = archiveBytes < limits.archive ? min(4 * space.logFloor, limits.archive / 2) : 0
         let hysteresis = previous == .ample ? 0 : reserve / 4
+        let neededForPeers = usage.unfitSnapshot.map { $0 + space.margin } ?? reserve * 5 / 8
         let measured: Level =
-            space.freeBytes + space.reservedBytes < reserve * 5 / 8
+            space.freeBytes + space.reservedBytes < neededForPeers
             ? .exhausted : free < reserve + hysteresis ? .full : .ample
         level = usage.isSaving ? max(measured, previous) : measured
     }
@@ -81,4 +86,21 @@ struct DiskBudget: Equatable, Sendable {
 
     /// The largest snapshot that can be written now. A quarter of the reserve is kept for commits.
     var roomForSnapshot: Int { space.freeBytes + space.reservedBytes - space.reserveSize / 4 }
+}
+
+/// A peer's snapshot that has filled the disk before it was complete. Its parts were discarded, so the disk has room
+/// again, but the next transfer would end in the same way.
+struct UnfitSnapshot: Sendable {
+    /// The peer's state may shrink, so the node tries again after this pause.
+    private static let retryMs: UInt64 = 30_000
+
+    private let receivedBytes: Int
+    private let retryAt: Instant
+
+    init(receivedBytes: Int, now: Instant) {
+        (self.receivedBytes, retryAt) = (receivedBytes, now.advanced(milliseconds: Self.retryMs))
+    }
+
+    /// The size of the parts that did fit; nil once the pause is over.
+    func bytes(at now: Instant) -> Int? { now < retryAt ? receivedBytes : nil }
 }

@@ -16,7 +16,7 @@ extension Engine {
         let usage = DiskBudget.Usage(
             log: wal?.segmentsBytes ?? 0, archive: history.archive?.contents?.bytes ?? 0,
             snapshot: max(0, stateBytes - (store.saving?.bytes ?? 0)),
-            isSaving: store.saving != nil || isSnapshotDue)
+            isSaving: store.saving != nil || isSnapshotDue, unfitSnapshot: store.unfitSnapshot?.bytes(at: reaction.now))
         let budget = DiskBudget(
             space, usage, limits: (settings.replication.retention.bytes, settings.archiveBytes), previous: store.level)
         noteDroppedHistory(now: reaction.now)

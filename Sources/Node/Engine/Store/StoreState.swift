@@ -19,6 +19,7 @@ struct StoreState: Sendable {
     /// The level of `budget`, which every write checks.
     var level = DiskBudget.Level.ample
     var shortening = HistoryShortening()
+    var unfitSnapshot: UnfitSnapshot?
     /// How often the disk has become full.
     var timesFull = 0
     /// No snapshot is taken merely to free space before this time.

@@ -207,7 +207,13 @@ extension Engine {
         guard part.kind.rawValue >= transfers.incoming?.parts.last?.kind.rawValue ?? 0 else {
             throw .badValue(field: "order of parts")
         }
-        guard storesEntries else { return close(link, &reaction) }
+        guard storesEntries else {
+            if isDiskFull, let parts = transfers.incoming?.parts, !parts.isEmpty {
+                let recorded = parts.reduce(0) { $1.kind == .entries ? $0 : $0 + $1.bytes.count }
+                store.unfitSnapshot = UnfitSnapshot(receivedBytes: recorded, now: reaction.now)
+            }
+            return close(link, &reaction)
+        }
         // Validate each chunk on arrival. A merge treats data that the snapshot lacks as deleted, so skipping a
         // malformed chunk later would delete its contents.
         if part.kind == .documents { try DocumentMap.check(chunk: part.bytes.span.bytes) }

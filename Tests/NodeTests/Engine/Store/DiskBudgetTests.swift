@@ -47,6 +47,17 @@ struct DiskBudgetTests {
         #expect(budget(free: 1 << 30, previous: previous).level == .ample)
     }
 
+    @Test("After a peer's snapshot did not fit, the disk stays full until it has more room or a pause is over")
+    func unfitSnapshot() {
+        let unfit = UnfitSnapshot(receivedBytes: 10 << 30, now: Instant(milliseconds: 0))
+        func level(free: Int, second: UInt64) -> DiskBudget.Level {
+            budget(free: free, .init(unfitSnapshot: unfit.bytes(at: Instant(milliseconds: second * 1_000)))).level
+        }
+        #expect(level(free: 10 << 30, second: 1) == .exhausted)
+        #expect(level(free: 15 << 30, second: 1) == .ample)
+        #expect(level(free: 10 << 30, second: 30) == .ample)
+    }
+
     @Test("A drop is reported for an hour, but only if the disk has caused it")
     func shortening() {
         var shortening = HistoryShortening()
