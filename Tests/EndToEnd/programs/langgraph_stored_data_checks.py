@@ -143,7 +143,9 @@ VALUES = [
 def test_the_values_that_langgraph_has_serialized_stay_readable(value):
     format, data = JsonPlusSerializer().dumps_typed(value)
     plain = {"$": "serde", "format": format, "value": base64.b64encode(data).decode()}
-    assert Codec().encode(value) == plain and Codec().decode(plain) == value
+    assert Codec().decode(plain) == value and Codec().decode(Codec().encode(value)) == value
+    # The classes of `collections` have tags of their own.
+    assert Codec().encode(value) == plain or type(value) is collections.deque
 
 
 def test_data_that_looks_like_a_tag_stays_data():
