@@ -15,7 +15,7 @@ package enum Quorum: Int, CaseIterable, Sendable {
 /// The waits of services for their peers: until those have a write of this node, and until this node has theirs.
 struct PeerWaits: Sendable {
     struct Write: Sendable {
-        /// What the services are told once a majority has stored it.
+        /// Services get this once a majority has stored the write.
         let occurrence: Occurrence
         let entries: VersionVector
         /// For each peer that has stored it: the first version vector that showed so. Later ones may always be ahead of
