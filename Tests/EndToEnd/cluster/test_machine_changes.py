@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 
@@ -218,7 +218,7 @@ def test_schedules_follow_a_corrected_time(with_clocks, error_s):
 
     cluster = with_clocks(error_s)
     # The daily run is due in 15 to 75 seconds.
-    daily = datetime.fromtimestamp(time.time() + 75, timezone.utc)
+    daily = datetime.fromtimestamp(time.time() + 75, UTC)
     for name, times in {"often": {"every_ms": 1_000}, "daily": {"cron": f"{daily.minute} {daily.hour} * * *"}}.items():
         call(cluster[0], "POST", "/api/workflows", {"name": name, "steps": [{"id": "a", "wait": {"for_ms": 1}}]})
         call(cluster[0], "PUT", f"/api/schedules/{name}?ack=3", {"workflow": name} | times)
