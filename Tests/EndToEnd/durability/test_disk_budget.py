@@ -160,6 +160,31 @@ def test_a_merged_snapshot_leaves_a_full_disk_although_no_more_entries_arrive(ma
     poll(lambda: small.status() == "ok", 60, "the small node has room again")
 
 
+def test_a_node_whose_snapshots_have_taken_the_reserve_still_applies_the_deletion_of_a_peer(make_disk, make_cluster):
+    def write_note(key: int):
+        call(large, "PUT", f"/api/context/notes/{key}", {"value": text(200_000)})
+
+    def has_two_full_snapshots() -> bool:
+        return sum(path.stat().st_size > 3 * MIB for path in small.data.glob("state-" + "?" * 16)) == 2
+
+    disks = make_disk("200m"), make_disk("24m")
+    large, small = make_cluster(2, data=lambda index: disks[index] / "data").start()
+    settle([large, small])
+    for key in range(16):
+        write_note(key)
+    poll(lambda: write_note(0) or has_two_full_snapshots(), 60, "the small node has two snapshots of all notes")
+    fill(small.data.parent)
+    poll(lambda: has_two_full_snapshots() and size_of(small.data) < 10 * MIB, 30, "the small node has nothing left to compact")
+    small.end()
+    # A snapshot that barely fits leaves the disk like this, but only with the right timing.
+    os.truncate(small.data / "reserve", MIB)
+    fill(small.data.parent)
+    small.start()
+    poll(lambda: small.status() == "read-only", 20, "the small node is back")
+    succeeded(hypha("context", "clear", "notes", "--node", large.url))
+    poll(lambda: small.status() == "ok", 30, "the small node has applied the deletion, and has room again")
+
+
 def test_restarts_lose_none_of_the_reserve_to_a_program_that_keeps_filling_the_disk(on_disks):
     node, = on_disks(1)
     call(node, "PUT", "/api/context/notes/plan", {"value": text(200_000)})

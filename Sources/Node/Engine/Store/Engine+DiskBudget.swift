@@ -25,6 +25,8 @@ extension Engine {
         let excessBytes = (wal?.retainedBytes(logStart: cluster.log.start) ?? 0) - cluster.log.heldBytes
         cluster.limitLog(toBytes: budget.level != .ample && excessBytes > 2 * budget.logBytes ? 0 : budget.logBytes)
         if settings.segmentBytes == nil { wal?.limits.fit(logBytes: budget.logBytes) }
+        // The node's own snapshots can use up the reserve, and a deletion may be among the entries that wait for it.
+        if budget.level == .exhausted { wal?.removeFallback(into: &reaction.effects) }
         compactIfWasteful(budget, &reaction)
     }
 

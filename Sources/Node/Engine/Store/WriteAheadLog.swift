@@ -336,7 +336,7 @@ struct WriteAheadLog: Sendable {
         return (saved.dropLast().map(\.bytes) + segments(coveredBy: newest).map(\.bytes)).reduce(0, +)
     }
 
-    /// Makes room for a new snapshot. Until that is complete, the remaining one has no fallback.
+    /// Frees `fallbackBytes`. Until the next snapshot is complete, the remaining one has no fallback.
     mutating func removeFallback(into list: inout [Effect]) { keepSnapshots(1, into: &list) }
 
     /// Records a completed snapshot, and removes the files that neither it nor the one before it needs.
