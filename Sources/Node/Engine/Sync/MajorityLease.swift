@@ -2,9 +2,6 @@ import CRDT
 import Gossip
 import JSON
 
-/// A document that is coordinated by the node that has created it last.
-package typealias CreatedDocument = (kind: DocumentKind, key: Name)
-
 /// The result of a quorum check: how many voters this node reaches, and how many a majority needs.
 package struct Majority: Equatable, Sendable {
     package let reachable: Int
@@ -104,7 +101,7 @@ extension Engine {
     }
 
     /// See `ClusterState.leasedMajority(for:)`.
-    mutating func leasedMajority(for document: CreatedDocument?, _ reaction: inout Reaction) -> Majority {
+    mutating func leasedMajority(for document: DocumentID?, _ reaction: inout Reaction) -> Majority {
         let leased = leasedMajority(at: reaction.now)
         guard leased.isHere, let document, !isCreationStored(of: document, &reaction) else { return leased }
         return Majority(reachable: 0, needed: leased.needed)
@@ -112,7 +109,7 @@ extension Engine {
 
     /// Whether a strict request should wait, because the lease was only just requested and is likely to be granted, or
     /// because it does not count for the document yet.
-    package mutating func awaitsLease(for document: CreatedDocument?, _ reaction: inout Reaction) -> Bool {
+    package mutating func awaitsLease(for document: DocumentID?, _ reaction: inout Reaction) -> Bool {
         if leasedMajority(at: reaction.now).isHere { return !leasedMajority(for: document, &reaction).isHere }
         guard majority.isHere, let since = lease.awaitedSince else { return false }
         return reaction.now.milliseconds(since: since) < settings.profile.probeTimeoutMs

@@ -84,8 +84,8 @@ extension Engine {
     }
 
     /// See `ClusterState.leasedMajority(for:)`.
-    mutating func isCreationStored(of document: CreatedDocument, _ reaction: inout Reaction) -> Bool {
-        let (kind, key) = document
+    mutating func isCreationStored(of document: DocumentID, _ reaction: inout Reaction) -> Bool {
+        let (kind, key) = (document.kind, document.key)
         guard let stamp = documents.created(kind.name(key)) else { return true }
         return isStored(stamp, by: .majority, otherwise: .creationStored(kind, key), &reaction)
     }

@@ -248,7 +248,7 @@ package struct ClusterState: ~Copyable, EngineView {
     /// So no member counts until a majority has stored the creation that this node knows; `Occurrence.creationStored` follows.
     /// From then on, a node with an earlier creation learns of this one before it can confirm anything (`Quorum.majority`).
     /// This is the first phase of Paxos, with the creation as the ballot.
-    package mutating func leasedMajority(for document: CreatedDocument? = nil) -> Majority {
+    package mutating func leasedMajority(for document: DocumentID? = nil) -> Majority {
         engine.leasedMajority(for: document, &reaction)
     }
 

@@ -31,7 +31,7 @@ package struct ClusterView: Sendable {
 
     /// `dueMs` is a deadline that has fired. It is used as the current time if the clock is slightly behind it.
     package init(
-        _ tx: inout Transaction, decides: Bool, isStrict: Bool, about document: CreatedDocument? = nil,
+        _ tx: inout Transaction, decides: Bool, isStrict: Bool, about document: DocumentID? = nil,
         dueMs: UInt64? = nil
     ) {
         self.init(

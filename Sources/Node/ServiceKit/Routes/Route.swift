@@ -212,7 +212,7 @@ package struct Coordinator: Sendable {
     /// Whether the handler checks that lease but grants nothing. Unlike a strict one, it also runs in safe mode.
     package var checksLease = false
     /// The document for which that lease must count, if its creation decides who coordinates it.
-    package var document: CreatedDocument?
+    package var document: DocumentID?
     /// Data that only the receiving node has. The handler gets it as `Call.attachment`.
     package var attachment: JSONValue?
     /// The log entries that the coordinator must have applied before it runs the handler. By default these are all

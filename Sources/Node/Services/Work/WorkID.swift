@@ -7,9 +7,11 @@ import ServiceKit
 ///
 /// A document has one coordinator, and is replicated, moved to the disk and deleted as a whole. Its tasks may call further
 /// executions, so each is the root of a tree.
-struct WorkID: Hashable, Sendable {
-    let kind: DocumentKind
-    let key: Name
+typealias WorkID = DocumentID
+
+extension WorkID {
+    /// The document that stores the decisions about a task.
+    init(holding task: Name) { self = task.executionAndPart.map { .execution($0.execution) } ?? .task(task) }
 
     static func task(_ id: Name) -> Self { Self(kind: .task, key: id) }
     static func execution(_ id: Name) -> Self { Self(kind: .execution, key: id) }
@@ -29,11 +31,6 @@ struct WorkID: Hashable, Sendable {
 
     /// Whether it holds or awaits a concurrency key or an agent's slot.
     func hasPermit(_ tx: borrowing Transaction) -> Bool { Permits.exist(for: document, tx) }
-}
-
-extension WorkID {
-    /// The document that stores the decisions about a task.
-    init(holding task: Name) { self = task.executionAndPart.map { .execution($0.execution) } ?? .task(task) }
 }
 
 extension Name {

@@ -39,6 +39,14 @@ package struct DocumentKind: RawRepresentable, Hashable, Sendable {
     }
 }
 
+/// The two parts of a document's name.
+package struct DocumentID: Hashable, Sendable {
+    package let kind: DocumentKind
+    package let key: Name
+
+    package init(kind: DocumentKind, key: Name) { (self.kind, self.key) = (kind, key) }
+}
+
 /// Documents of one kind that have changed since a service last read them.
 package struct StaleDocuments: Sendable {
     package private(set) var keys: Set<Name> = []

@@ -186,13 +186,12 @@ package struct Tasks: Service, ~Copyable {
         -> Coordinator
     {
         var coordinator = Coordinator(tx.coordinator(of: try check(verbs, task, tx)), of: "task \(task.shown)")
-        let work = WorkID(holding: task)
-        coordinator.document = (work.kind, work.key)
+        coordinator.document = WorkID(holding: task)
         return coordinator
     }
 
     static func decider(of state: TaskState, decides: Bool, _ tx: inout Transaction) -> TaskDecider {
-        let document = (state.address.kind, state.address.key)
+        let document = WorkID(kind: state.address.kind, key: state.address.key)
         return TaskDecider(state, ClusterView(&tx, decides: decides, isStrict: state.terms.strict, about: document))
     }
 
