@@ -16,6 +16,7 @@ import requests
 from websockets.sync.client import connect
 
 from support import environments
+from support.callers import paused
 from support.cluster import clean_environment, hypha_binary, poll
 from support.machines import PORT, environment, log_in, run
 
@@ -110,21 +111,23 @@ def test_incomplete_handshakes_affect_no_other_client(edge, tmp_path):
 
 
 def test_a_crowd_that_connects_at_once_completes_its_handshakes(edge):
+    """A handshake gives way after two seconds, so the one thread of all clients does its slow part while the node is stopped."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with contextlib.ExitStack() as stack, selectors.DefaultSelector() as selector:
-        for _ in range(600):
-            client = context.wrap_socket(socket.create_connection(("198.18.0.1", PORT), timeout=5), do_handshake_on_connect=False)
-            stack.enter_context(client).setblocking(False)
-            selector.register(client, selectors.EVENT_WRITE)
+        with paused(edge):
+            for _ in range(600):
+                client = context.wrap_socket(socket.create_connection(("198.18.0.1", PORT), timeout=5), do_handshake_on_connect=False)
+                stack.enter_context(client).setblocking(False)
+                with pytest.raises(ssl.SSLWantReadError):
+                    client.do_handshake()
+                selector.register(client, selectors.EVENT_READ)
         while selector.get_map():
             assert (ready := selector.select(30)), f"{len(selector.get_map())} clients still wait"
             for key, _ in ready:
-                try:
+                with contextlib.suppress(ssl.SSLWantReadError):
                     key.fileobj.do_handshake()
                     selector.unregister(key.fileobj)
-                except ssl.SSLWantReadError:
-                    selector.modify(key.fileobj, selectors.EVENT_READ)
 
 
 def certificate(directory, name: str, days: int = 2) -> tuple[str, str]:
