@@ -63,7 +63,8 @@ def test_events_are_charged_in_memory_and_in_the_archive(secured):
     assert hers["archived-event"]["disk_bytes"] == pytest.approx(30_000 * hers["archived-event"]["count"], rel=0.05)
     assert his["archived-event"]["disk_bytes"] == pytest.approx(10_000 * his["archived-event"]["count"], rel=0.05)
     poll(lambda: ada.ok("GET", "/api/usage")["disk_bytes"] == pytest.approx(
-        sum(file.stat().st_blocks * 512 for file in cluster[0].data.rglob("*")), rel=0.1), 20, "the sum is that of the files")
+        sum(file.stat().st_blocks * 512 for file in cluster[0].data.rglob("*") if file.name != "reserve"), rel=0.1),
+        20, "the sum is that of the files")
 
 
 def test_a_child_execution_is_charged_to_the_starter(shared):
