@@ -146,14 +146,21 @@ export class Attempt {
    * @param {unknown} result
    */
   async #complete(result) {
-    for (let stored; ; await sleep(1_000)) {
+    for (let stored, hasWarned = false; ; await sleep(1_000)) {
       try {
         stored ??= { result: await storeForTask(this.#claim, (ack) => this.#blobs.store(result ?? null, { ack })) };
         await this.#report("complete", stored);
         return !this.#taskHasEnded;
       } catch (/** @type {any} */ error) {
         const mayFindSpace = hasStatus(error, 507) && error.reason !== "owner_share_exceeded";
-        if (mayFindSpace && this.#claim.execution_id && !this.#cancellation.signal.aborted) continue;
+        if (mayFindSpace && this.#claim.execution_id && !this.#cancellation.signal.aborted) {
+          if (!hasWarned) {
+            this.#warn(error);
+            this.#log(`the result waits for space: ${error.message}`, "warn");
+          }
+          hasWarned = true;
+          continue;
+        }
         const isResultValid = stored && error instanceof APIError && !hasStatus(error, 400, 413, 422, 507);
         if (!isTransient(error) && !isResultValid) throw new NonRetryableError(`the result cannot be stored: ${error.message}`);
         this.#warn(error);

@@ -246,8 +246,9 @@ def studio(secured, tmp_path):
 
     def start(*flags: str):
         cluster = secured(durable=True, flags=SPACE + flags)
-        folders.append(Folder(tmp_path / "studio", cluster, "--drain", "1s", files={"studio.py": STUDIO}, HYPHA_TOKEN=cluster.operator.token))
-        poll(lambda: folders[0].log.read_text().count("takes tasks") == 6, 60, "the agents have started")
+        files = {"studio.py": STUDIO, "stamp": "#!/bin/sh\nhead -c 900000 /dev/urandom | base64 -w 0\n"}
+        folders.append(Folder(tmp_path / "studio", cluster, "--drain", "1s", files=files, HYPHA_TOKEN=cluster.operator.token))
+        poll(lambda: folders[0].log.read_text().count("takes tasks") == 7, 60, "the agents have started")
         return cluster
 
     yield start
@@ -283,6 +284,23 @@ def test_a_customer_without_room_for_results_does_not_occupy_a_worker(studio):
     assert (failed["status"], failed["attempt"], failed["failure"]["code"]) == ("failed", 1, "limit")
     assert "greedy, who owns this work" in failed["reason"] and "hypha task delete" in failed["reason"]
     assert ended(modest, "/api/tasks/one")["status"] == "completed"
+
+
+@pytest.mark.parametrize("agent", ["sketcher", "painter", "stamp"], ids=["durable step", "result", "result of a script"])
+def test_a_step_that_waits_for_space_says_so_once(studio, agent):
+    def notices() -> list[str]:
+        return [line["message"] for line in operator.ok("GET", "/api/logs?level=warn")]
+
+    cluster = studio()
+    operator = cluster.operator
+    files = [file_of(operator) for _ in range(15)]
+    operator.ok("POST", f"/api/agents/{agent}/execute?wait_ms=0", {"id": "late", "input": 1})
+    notice, = poll(notices, 30, "the task's log has the reason")
+    assert "waits for space" in notice and "--blob-bytes" in notice
+    for file in files:
+        operator.ok("DELETE", f"/api/blobs/{file['$blob']}")
+    assert ended(operator, "/api/executions/late")["status"] == "completed"
+    assert notices() == [notice]
 
 
 def test_a_result_that_is_uploaded_only_in_part_does_not_stay_in_the_workers_share(studio):

@@ -338,6 +338,23 @@ def test_large_and_binary_values_arrive_unchanged(three, javascript):
     """)
 
 
+def test_a_step_that_waits_for_space_says_so_once(make_cluster, javascript):
+    javascript(make_cluster(1, extra=("--blob-bytes", "4MiB")).start().nodes, """
+        const filler = await ada.upload(randomBytes(3 << 20));
+        await register("eva");
+        const working = connect("eva").work(() => randomBytes(2 << 20), { signal: stop.signal });
+        await ada.request("PUT", "/api/workflows/paint", { steps: [{ id: "a", agent: "eva" }] });
+        const { id } = await ada.start("paint");
+        const notices = () => all(ada.paginate("/api/logs", { level: "warn" }));
+        await until(async () => (await notices()).length > 0);
+        await ada.request("DELETE", `/api/blobs/${filler.$blob}`);
+        await ada.result(id);
+        stop.abort();
+        await working;
+        assert.deepEqual((await notices()).map((line) => line.message), [`the result waits for space: ${errors[0].message}`]);
+    """)
+
+
 def test_long_output_arrives_whole_and_in_order(one, javascript):
     javascript([one], """
         const pieces = ["a", `\\n${"🍄".repeat(300_000)}`, "", "z"];

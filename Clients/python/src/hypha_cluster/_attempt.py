@@ -81,6 +81,7 @@ class Attempt:
         self._outbox: collections.deque[tuple[str, dict[str, Any]]] = collections.deque()
         self._log_bytes = self._output_bytes = 0
         self._unfinished_line = ""
+        self._has_lacked_space = False
         #: By step, the latest try that has produced output.
         self._streamed: dict[str, int] = {}
         #: Counts of queued and of sent reports, and the former count after the latest output.
@@ -269,6 +270,13 @@ class Attempt:
             if is_limited and self._log_bytes > MAX_LOG_BYTES:
                 notice = f"the log of this attempt has reached {MAX_LOG_BYTES >> 10} KiB; further lines are dropped"
                 self._enqueue("log", {"level": "warn", "message": notice})
+
+    def note_lack_of_space(self, refusal: APIError) -> None:
+        """Logs once why a result waits. Meanwhile, the cluster shows the task only as running."""
+        if not self._has_lacked_space:
+            self._has_lacked_space = True
+            logger.warning("task %s: its result waits for space: %s", self.id, refusal.message)
+            self.log(f"the result waits for space: {refusal.message}", "warn", is_limited=False)
 
     def print(self, text: str) -> None:
         """Logs whole lines. Python's `print` writes its arguments, separators and the newline one by one."""

@@ -298,6 +298,7 @@ class Job:
             except APIError as error:
                 if not _may_find_space(error) or not self.attempt.assignment.get("execution_id") or self.is_withdrawn:
                     raise
+                self.attempt.note_lack_of_space(error)
             await self.attempt.wait_for_change(pause)
 
     async def _fail_with(self, exception: BaseException) -> None:

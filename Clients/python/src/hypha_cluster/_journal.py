@@ -75,6 +75,8 @@ class RemoteJournal:
                     raise Refused(error.message) from None
                 if error.status not in (429, 502, 503, 504, 507):
                     raise
+                if error.status == 507:
+                    self._attempt.note_lack_of_space(error)
             except ClusterUnreachable:
                 pass
             await asyncio.sleep(_RETRY_PAUSE)

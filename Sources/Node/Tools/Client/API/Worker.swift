@@ -182,6 +182,7 @@ public actor Worker {
         let (parts, metadata) = task.attachments.withLock { $0 }
         let heartbeats = Task { await task.keepLease() }
         defer { heartbeats.cancel() }
+        var hasWarned = false
         while true {
             do {
                 return try await task.report(
@@ -189,6 +190,11 @@ public actor Worker {
             } catch let error as APIError where error.mayFindSpace {
                 guard task.json["execution_id"]?.string != nil, running[task.id]?.execution.isCancelled == false
                 else { throw error }
+                if !exchange(&hasWarned, with: true) {
+                    client.onError(error)
+                    let notice = "the result waits for space: \(error.message)"
+                    try? await task.report("log", ["level": "warn", "message": .string(notice)])
+                }
                 try await Task.sleep(for: .seconds(1))
             }
         }
