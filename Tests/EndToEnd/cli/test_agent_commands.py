@@ -58,6 +58,7 @@ def test_approvals_lists_and_answers_questions(one, terminal):
     ship, size, colour = (row[-2] for row in terminal.rows("approvals")[1:-1])
     for command in "approval answer t red --step ask#2", "execution approve e ok":
         assert "no longer asks" in terminal.error(f"{command} --digest {size}")
+    assert "see `hypha approval list`" in terminal.error("execution approve e approve#1")
     assert terminal.rows(f"execution approve e ok --digest {ship}")
     assert terminal.rows(f"approval answer t red --step ask#2 --digest {colour}") == [["answered", "ask#2"]]
     assert terminal.rows("approval answer t large") == [["answered", "ask#1"]]

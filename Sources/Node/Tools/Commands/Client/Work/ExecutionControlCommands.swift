@@ -26,7 +26,12 @@ struct StepAnswer {
         let body: JSONValue = [
             "approved": .bool(approves), "agent_id": .optional(agent), "question_digest": .optional(digest),
         ]
-        try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
+        do {
+            try await client.request(.post, "\(path)/steps/\(step)/answer", body: body)
+        } catch let error as APIError where error.isAbsent {
+            // A durable function asks in a child execution, which this list names.
+            throw Problem("\(printable(error.problem)); see `hypha approval list`")
+        }
         await ExecutionText.show(try await client.request(.get, path), options)
     }
 }
