@@ -108,6 +108,11 @@ extension Cluster {
     /// Pauses or resumes applying entries from peers. Pause it while the disk is not accepting writes.
     package mutating func setReading(_ isReading: Bool) { replication.isReading = isReading }
 
+    /// Lowers the limit of the entries that wait for their causes, which are applied all at once when those arrive.
+    package mutating func limitWaitingEntries(toBytes bytes: Int) {
+        replication.reorderBuffer.limit(toBytes: min(bytes, replication.settings.waitingBytes))
+    }
+
     /// Replaces the size limit of the log in memory.
     package mutating func limitLog(toBytes bytes: Int) { replication.log.limit(toBytes: bytes) }
 

@@ -1,7 +1,7 @@
 /// Entries that arrived before the entries they depend on. Limited in bytes: entries beyond the limit are dropped and
 /// requested again.
 struct ReorderBuffer: Sendable {
-    let limitBytes: Int
+    private(set) var limitBytes: Int
     /// The estimated memory overhead per entry.
     private static let overheadBytes = 128
 
@@ -14,6 +14,14 @@ struct ReorderBuffer: Sendable {
     private(set) var dropped = 0
 
     init(limitBytes: Int) { self.limitBytes = limitBytes }
+
+    /// Replaces the limit. If the entries exceed the new one, all are dropped.
+    mutating func limit(toBytes bytes: Int) {
+        limitBytes = bytes
+        guard heldBytes > bytes else { return }
+        dropped += entries.values.reduce(0) { $0 + $1.count }
+        (entries, runs, heldBytes) = ([:], [:], 0)
+    }
 
     var isEmpty: Bool { entries.isEmpty }
 

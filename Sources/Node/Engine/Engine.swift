@@ -288,7 +288,7 @@ package struct Engine: ~Copyable, Sendable {
         consider(blobs.wake)
         consider(storeWake)
         if settings.isDurable { consider(history.archive?.wake) }
-        if transfers.merge != nil, storesEntries { consider(reaction.now.advanced(milliseconds: 1)) }
+        if transfers.merge != nil, appliesEntries { consider(reaction.now.advanced(milliseconds: 1)) }
         if staleness.isStale, let until = staleness.wake, until > reaction.now {
             consider(until)
         }

@@ -97,6 +97,19 @@ struct ReorderBufferTests {
         #expect(buffer.slots == [1])
     }
 
+    @Test("never holds more than a lowered limit")
+    func lowering() {
+        var buffer = ReorderBuffer(limitBytes: limitBytes)
+        for sequence: UInt64 in 2...4 { buffer.keep(slot: 0, sequence: sequence, entry: bytes([1]).span.bytes) }
+        buffer.limit(toBytes: 3 * Self.weight(1))
+        #expect(buffer.contiguous(slot: 0, after: 1) == 4)
+        buffer.limit(toBytes: Self.weight(1))
+        #expect(buffer.isEmpty && buffer.dropped == 3)
+        for sequence: UInt64 in 2...4 { buffer.keep(slot: 0, sequence: sequence, entry: bytes([1]).span.bytes) }
+        #expect(buffer.contiguous(slot: 0, after: 1) == 2)
+        buffer.checkInvariants(slotCount: 1)
+    }
+
     @Test("forgets a run of entries at once")
     func through() {
         var buffer = ReorderBuffer(limitBytes: limitBytes)

@@ -84,6 +84,9 @@ struct DiskBudget: Equatable, Sendable {
     /// How many bytes of peers' entries may wait for the disk. Once they are applied, their commit has to fit.
     var burstBytes: Int { max(space.freeBytes / 8, space.reserveSize / 8) }
 
+    /// The most bytes of a peer's snapshot that may wait for the disk.
+    var roomForCommit: Int { space.freeBytes + space.reserveSize / 8 }
+
     /// The largest snapshot that can be written now. A quarter of the reserve is kept for commits.
     var roomForSnapshot: Int { space.freeBytes + space.reservedBytes - space.reserveSize / 4 }
 }

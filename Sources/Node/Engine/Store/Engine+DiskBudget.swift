@@ -24,6 +24,7 @@ extension Engine {
         // A peer's snapshot stays in the segments as long as any entry before it, and a full node may get no new entries.
         let excessBytes = (wal?.retainedBytes(logStart: cluster.log.start) ?? 0) - cluster.log.heldBytes
         cluster.limitLog(toBytes: budget.level != .ample && excessBytes > 2 * budget.logBytes ? 0 : budget.logBytes)
+        cluster.limitWaitingEntries(toBytes: budget.burstBytes)
         if settings.segmentBytes == nil { wal?.limits.fit(logBytes: budget.logBytes) }
         // The node's own snapshots can use up the reserve, and a deletion may be among the entries that wait for it.
         if budget.level == .exhausted { wal?.removeFallback(into: &reaction.effects) }

@@ -63,13 +63,15 @@ extension Engine {
 
     /// Pauses reading entries from peers while the write-ahead log cannot accept them.
     package mutating func checkReading() {
-        let fitsOnDisk = wal?.unsyncedBytes ?? 0 < store.budget?.burstBytes ?? .max
-        let takesMore = storesEntries && fitsOnDisk && !isArchiveBehind
+        let takesMore = appliesEntries && !isArchiveBehind
         if cluster.replication.isReading != takesMore { cluster.setReading(takesMore) }
     }
 
     /// Whether the disk accepts the entries and snapshots of peers.
     var storesEntries: Bool { wal?.takesMore ?? true && store.level != .exhausted && store.missingFile == nil }
+
+    /// Whether more entries of peers may be applied now, from a link or by a merge. Otherwise they wait for the disk.
+    var appliesEntries: Bool { storesEntries && wal?.unsyncedBytes ?? 0 < store.budget?.burstBytes ?? .max }
 
     /// Whether the disk is too full for new content.
     var isDiskFull: Bool { isIn(.diskFull) || store.level != .ample }
@@ -170,7 +172,7 @@ extension Engine {
         reaction.effects.append(
             wasFull
                 ? .log(.info, "the disk has free space again: this node accepts writes")
-                : .log(.error, "\(HealthProblem.diskFull.reason); writes then resume automatically"))
+                : .log(.error, "\(HealthProblem.diskFull.reason). Writes then resume automatically"))
     }
 
     func writeStoreMetrics(into out: inout MetricsWriter) {

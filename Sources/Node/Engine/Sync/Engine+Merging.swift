@@ -44,7 +44,7 @@ extension Engine {
     /// Continues the merge until its budget for this event loop iteration is used up.
     mutating func advanceMerge(_ reaction: inout Reaction) {
         let slice = meter.slice(steps: Meter.stepsPerPage / 2)
-        while !meter.isOver(slice), storesEntries, var current = transfers.merge.take() {
+        while !meter.isOver(slice), appliesEntries, var current = transfers.merge.take() {
             var isDone = false
             do throws(DecodeError) {
                 isDone = try step(&current, now: reaction.now) { $0.applyNewEntries(&reaction) }

@@ -207,8 +207,10 @@ extension Engine {
         guard part.kind.rawValue >= transfers.incoming?.parts.last?.kind.rawValue ?? 0 else {
             throw .badValue(field: "order of parts")
         }
-        guard storesEntries else {
-            if isDiskFull, let parts = transfers.incoming?.parts, !parts.isEmpty {
+        // Parts can arrive faster than the disk stores them, and a commit that does not fit would hold back every response.
+        let overflows = wal?.unsyncedBytes ?? 0 > store.budget?.roomForCommit ?? .max
+        guard storesEntries, !overflows else {
+            if isDiskFull || overflows, let parts = transfers.incoming?.parts, !parts.isEmpty {
                 let recorded = parts.reduce(0) { $1.kind == .entries ? $0 : $0 + $1.bytes.count }
                 store.unfitSnapshot = UnfitSnapshot(receivedBytes: recorded, now: reaction.now)
             }
