@@ -112,7 +112,7 @@ extension Engine {
         guard isStuckBehindPeer else { return }
         throw .unavailable(
             "the disk of this node is full, so it cannot apply the writes of its peers; use another node, or free "
-                + "some space. To delete data here, log in with the cluster key")
+                + "some space. To delete data here, first run `hypha login URL --data DIR` on this node's machine")
     }
 
     /// Throws 503 if this node is joining. It then knows no token, and must not call a valid one invalid.

@@ -13,8 +13,19 @@ from support.disks import fill, warnings
 from support.events import bus
 from support.journal import Holder, attempt, step
 from support.readers import EventStream
-from support.world import call, settle
+from support.world import call, compile_preload, settle
 from support.ws import Client
+
+#: A library for LD_PRELOAD. The first large write takes three seconds, so the input of peers piles up behind it.
+STALLS_ONCE = """
+#include <sys/syscall.h>
+#include <unistd.h>
+ssize_t pwrite(int fd, const void *bytes, size_t count, off_t offset) {
+    static int has_stalled;
+    if (count > 150000 && !has_stalled++) sleep(3);
+    return syscall(SYS_pwrite64, fd, bytes, count, offset);
+}
+"""
 
 
 @pytest.fixture
@@ -130,19 +141,22 @@ def test_consumers_finish_a_backlog_that_has_filled_all_disks(on_disks, count):
         poll(lambda: is_writable(cluster), 30, "the finished jobs have left the disks")
 
 
-def test_a_small_node_still_responds_when_its_peer_sends_more_than_fits(make_disk, make_cluster):
+def test_a_small_node_still_responds_when_its_peer_sends_more_than_fits(make_disk, make_cluster, tmp_path):
     disks = make_disk("200m"), make_disk("24m")
     large, small = make_cluster(2, data=lambda index: disks[index] / "data").start()
     settle([large, small])
     small.end()
     for key in range(150):
         call(large, "PUT", f"/api/context/notes/{key}", {"value": text(200_000)})
+    small.command[:0] = "env", f"LD_PRELOAD={compile_preload(tmp_path, 'stalls', STALLS_ONCE)}"
     small.start()
     poll(lambda: small.status() == "read-only", 30, "the small node is full")
     for _ in range(5):
         time.sleep(1)
         assert small.get("/api/context/notes/0", timeout=10).status_code in (200, 503)
         assert small.status() == "read-only"
+    succeeded(hypha("context", "clear", "notes", "--node", large.url))
+    poll(lambda: small.status() == "ok", 90, "the small node has asked again, and the peer's state fits")
 
 
 def test_a_merged_snapshot_leaves_a_full_disk_although_no_more_entries_arrive(make_disk, make_cluster):
@@ -183,6 +197,31 @@ def test_a_node_whose_snapshots_have_taken_the_reserve_still_applies_the_deletio
     poll(lambda: small.status() == "read-only", 20, "the small node is back")
     succeeded(hypha("context", "clear", "notes", "--node", large.url))
     poll(lambda: small.status() == "ok", 30, "the small node has applied the deletion, and has room again")
+
+
+@pytest.mark.parametrize("cure", ["group delete builders", "retention purge jobs", "context clear notes"])
+def test_a_node_that_is_too_small_to_reach_a_deletion_lets_the_operator_repeat_it(make_disk, make_cluster, tmp_path, cure):
+    def operate(node, *arguments: str):
+        succeeded(hypha("login", node.url, "--data", str(node.data), HOME=str(tmp_path)))
+        succeeded(hypha(*arguments, "--node", node.url, HOME=str(tmp_path)))
+
+    disks = make_disk("400m"), make_disk("24m")
+    flags = ("--key-file", str(tmp_path / "key"), "--anonymous", "operator")
+    (tmp_path / "key").write_text(succeeded(hypha("key", "new")))
+    large, small = make_cluster(2, data=lambda index: disks[index] / "data", extra=flags).start()
+    settle([large, small])
+    EventStream(large, {"group": "builders", "topic": "jobs"}).close()
+    for key in range(130):
+        if cure.startswith("context"):
+            call(large, "PUT", f"/api/context/notes/{key}", {"value": text(200_000)})
+        else:
+            assert publish(large, "jobs").ok
+    poll(lambda: small.get("/api/context/notes").status_code == 503, 60, "the small node no longer applies entries")
+    operate(large, *cure.split())
+    assert "hypha login URL --data DIR" in small.get("/health").json()["reason"]
+    operate(small, *cure.split())
+    poll(lambda: is_writable([large, small]), 90, "both nodes accept events")
+    assert "cannot write history" not in small.log()
 
 
 def test_restarts_lose_none_of_the_reserve_to_a_program_that_keeps_filling_the_disk(on_disks):

@@ -209,6 +209,8 @@ extension Engine {
             history.archive?.isStoring = false
             if let failure {
                 history.archive?.storeDue = retry
+                // A full disk is logged once, and not at each retry.
+                if isDiskFull { break }
                 reaction.log(
                     .error, "cannot write history to the disk (\(failure)); the events stay in memory until it works")
             } else if damaged == history.archive?.contents?.damagedSegments, history.archive?.isStoreOutdated == false {

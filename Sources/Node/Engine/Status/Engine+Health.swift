@@ -76,7 +76,9 @@ package enum HealthProblem: String, Sendable {
         case .copyingBlobs:
             "this node is copying blobs that it lacks from its peers, so stop no other node yet; the metric "
                 + "hypha_blobs_missing shows the progress. If there is none, check the free space on this node's disk"
-        case .diskFull: "the disk of this node is full; free some space there, or delete data (`hypha usage` shows it)"
+        case .diskFull:
+            "the disk of this node is full; free some space there, or delete data (`hypha usage` shows it). If a deletion "
+                + "at another node does not help, repeat it at this one, after `hypha login URL --data DIR` on its machine"
         case .diskStuck: "the disk of this node has not completed a write for 10 seconds; check the device"
         case .farBehind: "this node is far behind its peers in applying entries; check its disk and its network"
         case .lagging:

@@ -16,9 +16,11 @@ extension Access {
     private static let unknown = "The name is unknown."
 
     package static let routes: [Route<Self>] = [
-        Route(.get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: []) {
-            (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller))
-        },
+        // `hypha login` calls this, and an operator must be able to log in at a node that refuses reads.
+        Route(
+            .get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: [],
+            traits: RequestTraits(.read, needsState: false)
+        ) { (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller)) },
         Route(
             .post, "/api/access/me/renew", "Renew the caller's token",
             about:
