@@ -205,6 +205,12 @@ def test_a_node_that_is_too_small_to_reach_a_deletion_lets_the_operator_repeat_i
         succeeded(hypha("login", node.url, "--data", str(node.data), HOME=str(tmp_path)))
         succeeded(hypha(*arguments, "--node", node.url, HOME=str(tmp_path)))
 
+    def is_stuck() -> bool:
+        """A node also pauses while it tries to write a snapshot, which it repeats every five seconds."""
+        applied = small.metric("hypha_journal_entries_total")
+        time.sleep(6)
+        return small.metric("hypha_journal_entries_total") == applied and small.get("/api/context/notes").status_code == 503
+
     disks = make_disk("400m"), make_disk("24m")
     flags = ("--key-file", str(tmp_path / "key"), "--anonymous", "operator")
     (tmp_path / "key").write_text(succeeded(hypha("key", "new")))
@@ -216,7 +222,7 @@ def test_a_node_that_is_too_small_to_reach_a_deletion_lets_the_operator_repeat_i
             call(large, "PUT", f"/api/context/notes/{key}", {"value": text(200_000)})
         else:
             assert publish(large, "jobs").ok
-    poll(lambda: small.get("/api/context/notes").status_code == 503, 60, "the small node no longer applies entries")
+    poll(is_stuck, 90, "the small node no longer applies entries")
     operate(large, *cure.split())
     assert "hypha login URL --data DIR" in small.get("/health").json()["reason"]
     operate(small, *cure.split())
