@@ -70,7 +70,8 @@ class State(contextlib.ExitStack):
         self.size, self.numbers, self.crowd, self.heard_at = size, itertools.count(), [], time.monotonic()
         self.cluster = Cluster(1, directory, profile="lan", wrap=lambda _: instructions.counting(directory))
         self.node, self.http = self.cluster[0], None
-        self.callback(self.cluster.stop)
+        # Callgrind writes its profile when the node exits.
+        self.callback(self.cluster.stop, seconds=60)
         self.callback(lambda: self.http and self.http.socket.close())
 
     def fill(self):
@@ -217,6 +218,12 @@ def claimed_task(state) -> dict:
     return task | {"body": {"token": state.call("POST", f"/api/tasks/{task['id']}/claim", {"agent_id": "bob"})["token"]}}
 
 
+def available_agent(state) -> dict:
+    """A registration counts for only five minutes, which filling the large state can exceed."""
+    state.call("POST", "/api/agents/eve/heartbeat")
+    return {}
+
+
 def new_member(state) -> dict:
     agent = AN_AGENT(state)
     state.call("PUT", f"/api/chats/wide/members/{agent['id']}", {}, "ada")
@@ -257,7 +264,7 @@ OPERATIONS = {
     "GET /api/agents/{agent_id}": get("/api/agents/a1"),
     "GET /agents/{agent_id}": get("/agents/a1"),
     "GET /api/capabilities": get("/api/capabilities?limit=10"),
-    "GET /api/least-busy-agent, of a few": get("/api/least-busy-agent?capability=rare"),
+    "GET /api/least-busy-agent, of a few": get("/api/least-busy-agent?capability=rare", needs=available_agent),
     "GET /api/least-busy-agent, of all": get("/api/least-busy-agent?capability=sql"),
     "GET /api/prompt-agents": get("/api/prompt-agents?limit=10"),
     "GET /api/prompt-agents/{agent_id}": get("/api/prompt-agents/prompt1"),

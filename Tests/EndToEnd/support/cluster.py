@@ -374,21 +374,19 @@ class Cluster:
             )
         return replies[0].json()
 
-    def stop(self):
-        """Sends SIGTERM to all running nodes, and asserts that each exits within five seconds and without an error
-        code.
-        """
+    def stop(self, seconds: float = 5):
+        """Sends SIGTERM to all running nodes, and asserts that each exits in time and without an error code."""
         running = [node for node in self.nodes if node.running]
         close_sessions(self.nodes)
         for node in running:
             node.child.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + 5
+        deadline = time.monotonic() + seconds
         late = []
         for node in running:
             try:
                 node.child.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
-                late.append(f"{node.name} still ran 5 s after SIGTERM:\n{node.log(10)}")
+                late.append(f"{node.name} still ran {seconds} s after SIGTERM:\n{node.log(10)}")
                 node.kill()
         Cluster.live.remove(self)
         late += [f"{n.name} exited with {n.child.returncode}:\n{n.log(20)}" for n in running if n.child.returncode > 0]
