@@ -220,7 +220,7 @@ def claimed_task(state) -> dict:
 
 def available_agent(state) -> dict:
     """A registration counts for only five minutes, which filling the large state can exceed."""
-    state.call("POST", "/api/agents/eve/heartbeat")
+    state.call("POST", "/api/agents/ada/heartbeat")
     return {}
 
 
