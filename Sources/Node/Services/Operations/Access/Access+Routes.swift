@@ -16,11 +16,17 @@ extension Access {
     private static let unknown = "The name is unknown."
 
     package static let routes: [Route<Self>] = [
-        // `hypha login` calls this, and an operator must be able to log in at a node that refuses reads.
+        // `hypha login` calls this, and the cluster key must work even at a node that refuses reads.
         Route(
             .get, "/api/access/me", "Show the caller and its grants", tag: tag, needs: [],
             traits: RequestTraits(.read, needsState: false)
-        ) { (_, _: NoInput, tx) in .ok(Identity(caller: tx.caller)) },
+        ) { (_, _: NoInput, tx) in
+            switch tx.caller.identity {
+            case .key: break
+            default: try tx.cluster.checkReadable()
+            }
+            return .ok(Identity(caller: tx.caller))
+        },
         Route(
             .post, "/api/access/me/renew", "Renew the caller's token",
             about:
