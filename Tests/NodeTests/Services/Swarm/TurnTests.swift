@@ -139,6 +139,17 @@ struct TurnTests {
         #expect(world.speaker(node) == nil)
     }
 
+    @Test("A node refuses a message beyond the limit before the coordinator has ended the turn", arguments: 0..<3)
+    func messageBeyondTheLimit(node: Int) throws {
+        var world = linked()
+        #expect(world.turn(node, rules, as: "ada", "{\"max_messages\":2}").status == 200)
+        let token = try #require(world.turn(node, request, as: "ada").object["token"] as? Int)
+        let body = "{\"from\":\"ada\",\"content\":\"hi\",\"token\":\(token)}"
+        let responses = (0..<3).map { _ in world.send(node, .post("/api/chats/c/messages"), body) }
+        #expect(responses.map(\.status) == [201, 201, 409])
+        #expect(responses[2].object["reason"] as? String == "turn_ended")
+    }
+
     @Test("Every refusal names who has the permission")
     func refusals() {
         var world = linked()

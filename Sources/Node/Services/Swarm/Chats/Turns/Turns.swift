@@ -78,10 +78,14 @@ package struct Turns: Service, ~Copyable {
             guard holder.agent == agent else {
                 throw .notYourTurn(agent, in: chat.id, holder, reason: token == nil ? .turnRequired : .turnEnded)
             }
-            return
+            // The coordinator ends a turn after its last message, but the next one may arrive before that decision.
+            guard let most = state.rules.messages, let stamp = holder.stamp,
+                countMessages(of: agent, after: stamp, in: chat.key, tx) >= most
+            else { return }
         }
         if token != nil {
-            throw .conflict("your turn in chat \(chat.id.shown) is over: \(TurnDecider.holderText(state.highest))")
+            let ending = holder == nil ? TurnDecider.holderText(state.highest) : "it has reached max_messages"
+            throw .conflict("your turn in chat \(chat.id.shown) is over: \(ending)")
                 .because(.turnEnded, advice: "request it again with POST /api/chats/{id}/speaker/request")
         }
         guard role == .guest || state.rules.required else { return }
@@ -372,7 +376,7 @@ package struct Turns: Service, ~Copyable {
         try decider.handle(.look(gone: gone), into: &effects)
         if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, let stamp = granted.stamp
         {
-            let count = messages(of: granted.agent, after: stamp, in: key, tx)
+            let count = tallyMessages(of: granted.agent, after: stamp, in: key, tx)
             try decider.handle(.spoke(count), into: &effects)
         }
         _ = try tx.atomically { try carryOut(effects, of: decider, in: key, &$0) }
@@ -385,21 +389,28 @@ package struct Turns: Service, ~Copyable {
         )
     }
 
-    /// Counts the messages that an agent has sent during its turn. Private messages need no turn and do not count.
+    /// Adds the messages that have arrived since the last call to the tally of the current turn, and returns the sum.
+    private mutating func tallyMessages(
+        of agent: Name, after grant: HybridTimestamp, in key: Name, _ tx: borrowing Transaction
+    ) -> Int {
+        let known = tallies[key].flatMap { $0.grant == grant ? $0 : nil }
+        let added = Self.countMessages(of: agent, after: grant, in: key, from: known?.end ?? 0, tx)
+        let count = (known?.count ?? 0) + added
+        tallies[key] = (grant, count, tx.events.index.end)
+        return count
+    }
+
+    /// Counts the messages that an agent has sent during its turn, from the log position `start` on. Private messages
+    /// need no turn and do not count.
     ///
     /// Stamps decide, because a message from before the grant may have the same millisecond, or a later one at another node.
-    private mutating func messages(
-        of agent: Name, after grant: HybridTimestamp, in key: Name, _ tx: borrowing Transaction
-    )
-        -> Int
-    {
+    private static func countMessages(
+        of agent: Name, after grant: HybridTimestamp, in key: Name, from start: Int = 0, _ tx: borrowing Transaction
+    ) -> Int {
         let (address, name) = (ChatKey(key).id.canonical, agent.canonical)
-        var (count, end) = (0, 0)
-        if let known = tallies[key], known.grant == grant {
-            (count, end) = (known.count, known.end)
-        }
+        var count = 0
         tx.events.index.descending(.chat, address: address.span.bytes) { position in
-            guard position >= end, tx.events.stamp(at: position) > grant else { return false }
+            guard position >= start, tx.events.stamp(at: position) > grant else { return false }
             tx.events.read(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return
@@ -408,7 +419,6 @@ package struct Turns: Service, ~Copyable {
             }
             return true
         }
-        tallies[key] = (grant, count, tx.events.index.end)
         return count
     }
 
