@@ -2,6 +2,7 @@ import JSON
 import ServiceKit
 import Testing
 
+@testable import A2A
 @testable import MCP
 @testable import NATS
 
@@ -79,6 +80,37 @@ struct AdapterTests {
         #expect(mcp("[]").contains("-32600"))
         #expect(mcp(#"{"jsonrpc":"2.0","id":1,"method":"dance"}"#).contains("-32601"))
         #expect(mcp(#"{"jsonrpc":"2.0","method":"notifications/initialized"}"#).hasPrefix("202"))
+    }
+
+    /// Whether an exchange answers the task `t` at a node that gets the task's question only while a request waits.
+    private func answersAtLaggingNode(_ exchange: Exchange) -> Bool {
+        var hasQuestion = false
+        let seen = run(exchange) { request in
+            if request.url.text.contains("wait_ms="), !request.url.text.contains("wait_ms=0") { hasQuestion = true }
+            let task: JSONValue = ["id": "t", "status": "claimed", "question": hasQuestion ? "Which colour?" : .null]
+            let events: JSONValue = hasQuestion ? [["type": "question", "id": "q"]] : []
+            return (200, request.url.text.contains("/events") ? ["task": task, "events": events] : task)
+        }
+        return seen.contains { $0.hasPrefix("POST /api/tasks/t/input") && $0.contains("green") }
+    }
+
+    @Test("An answer that reaches a node before its question is neither refused nor dropped")
+    func earlyAnswers() {
+        func call(_ method: JSONValue, _ params: JSONValue) -> AdapterCall {
+            var call = AdapterCall()
+            call.body = (["jsonrpc": "2.0", "id": .number(1), "method": method, "params": params] as JSONValue)
+                .encoded()
+            return call
+        }
+        let message = call("SendMessage", ["message": ["taskId": "t", "parts": [["text": "green"]]]])
+        #expect(answersAtLaggingNode(A2A.begin(message, to: "painter")))
+        let meta: JSONValue = [
+            "io.modelcontextprotocol/protocolVersion": .string(MCP.modern),
+            "io.modelcontextprotocol/clientCapabilities": [:],
+        ]
+        let responses: JSONValue = ["q": ["content": ["answer": "green"]]]
+        let update = call("tasks/update", ["taskId": "t", "inputResponses": responses, "_meta": meta])
+        #expect(answersAtLaggingNode(MCP.begin(update)))
     }
 
     private func callTool(_ name: String, _ arguments: JSONValue) -> [String] {

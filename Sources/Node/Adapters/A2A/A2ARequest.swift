@@ -231,8 +231,10 @@ struct A2ARequest: Sendable {
                 parts.input.string == nil ? "data" : "text": parts.input, "parts": parts.taskFields["parts"],
                 "metadata": metadata,
             ])
-            return find(id.plain) {
-                self.answer($0, with: answer, in: message.field("contextId"), isStream: isStream, after: $1)
+            return .awaitQuestion(ofTask: id.plain) {
+                find(id.plain) {
+                    self.answer($0, with: answer, in: message.field("contextId"), isStream: isStream, after: $1)
+                }
             }
         }
         let newTaskID = taskID(for: message, parts, skill: metadata["skill"])

@@ -54,7 +54,9 @@ extension MCP.Client {
         answer.body["events"]?.elements?.last { $0["type"]?.string == "question" }?["id"]?.string
     }
 
-    func updateTask() -> ExchangeStep {
+    func updateTask() -> ExchangeStep { .awaitQuestion(ofTask: taskID, then: answerQuestion) }
+
+    @Sendable private func answerQuestion() -> ExchangeStep {
         find { answer in
             let responses = request.params["inputResponses"]
             let asked = Self.question(in: answer) ?? "question"

@@ -44,6 +44,12 @@ extension ExchangeStep {
         }
     }
 
+    /// Waits up to a second until a task has a question or has ended. A client that answers may have seen the question
+    /// at another node, and these protocols carry no `Hypha-Clock`.
+    package static func awaitQuestion(ofTask id: String, then: @escaping @Sendable () -> Self) -> Self {
+        .ask(.get("/api/tasks/\(id)?wait_ms=1000")) { _ in then() }
+    }
+
     /// Waits until an agent has claimed a task, and continues with that task.
     package static func claimTask(for agent: String, then: @escaping @Sendable (JSONValue) -> Self) -> Self {
         let body: JSONValue = ["agent_id": .string(agent), "max": .number(1), "wait_ms": .number(60_000)]
