@@ -86,10 +86,8 @@ struct MutationRun {
 
     /// Copies the sources, but keeps the previous build directory so that the build is incremental.
     private func copySources() throws(Mutant.Problem) {
-        let script = """
-            mkdir -p \(MutationRun.place) && cd \(MutationRun.place) && rm -rf Sources Simulations Tests Packaging Package.swift \
-            && cp -Rp ../../Sources ../../Simulations ../../Tests ../../Packaging ../../Package.swift .
-            """
+        let (place, inputs) = (MutationRun.place, "Clients Package.swift Packaging Simulations Sources Tests")
+        let script = "mkdir -p \(place) && (cd \(place) && rm -rf \(inputs)) && cp -Rp \(inputs) \(place)"
         var last = ""
         let end = Subprocess.run(["sh", "-c", script], in: ".", silence: 60) { last = $0 }
         guard end == .exited(0) else { throw Mutant.Problem(text: "cannot copy the sources: \(last)") }
