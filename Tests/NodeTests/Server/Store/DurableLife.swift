@@ -119,7 +119,7 @@ struct DurableLife: ~Copyable {
         // A node looks for space on a full disk once a second.
         while isAlive, idle < 8 {
             idle = jobs.isEmpty && results.isEmpty ? idle + 1 : 0
-            while !jobs.isEmpty { workOnDisk() }
+            while isAlive, !jobs.isEmpty { workOnDisk() }
             while isAlive, !results.isEmpty { feed(.disk(results.removeFirst())) }
             now = now.advanced(milliseconds: idle > 2 ? 400 : 2)
             feed(.tick)
