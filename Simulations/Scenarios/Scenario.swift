@@ -158,9 +158,9 @@ enum Scenarios {
             "Credits and budgets",
             [
                 CreditShares.self, ShareOfALeaver.self, WaitingShare.self, ClonedShare.self, ClonedReward.self,
-                LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetWithoutItsCreator.self,
-                BudgetThroughRestarts.self, BudgetAtNewcomer.self, FirstBudgetInMinority.self, BudgetAfterRestore.self,
-                RandomBudgets.self, ModelLimits.self,
+                LostSpending.self, BudgetChanges.self, BudgetOnBothSides.self, BudgetAtTheCut.self,
+                BudgetWithoutItsCreator.self, BudgetThroughRestarts.self, BudgetAtNewcomer.self,
+                FirstBudgetInMinority.self, BudgetAfterRestore.self, RandomBudgets.self, ModelLimits.self,
                 PaidTwice.self, InterruptedReversal.self,
             ]),
         Group(

@@ -91,6 +91,24 @@ struct BudgetOnBothSides: BudgetScenario {
     }
 }
 
+/// Both sides spend at once, while each still counts the other's share as within reach.
+struct BudgetAtTheCut: BudgetScenario {
+    static let name = "budget-at-the-cut"
+    static let invariant = "A budget holds during a partition that no node has noticed yet."
+
+    func play(_ cluster: Cluster) throws(Violation) {
+        cluster.cut(Cut.between([1], [0, 2]))
+        for node in cluster.nodes.prefix(2) {
+            cluster.send(SimulatedGateway.Call(agent: "ada", promptTokens: 350), to: node) { _ in }
+        }
+        try cluster.run(milliseconds: 30_000)
+        let billed = cluster.gateway.billed("ada")
+        guard billed == 350 else {
+            throw Violation(Self.invariant, "ada was billed \(billed) tokens, but only one call of 350 fits")
+        }
+    }
+}
+
 struct BudgetWithoutItsCreator: BudgetScenario {
     static let name = "budget-without-its-creator"
     static let invariant = "A budget renews without the node that created it, whose share is released by its removal."
