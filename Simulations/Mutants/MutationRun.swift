@@ -1,5 +1,3 @@
-import Glibc
-
 /// `simulate mutants`: mutation testing for the checkers. It applies one deliberate bug at a time to a copy of the
 /// sources, builds the simulator, runs the mutant's scenario, and records the result on the `ResultsPage`.
 struct MutationRun {
@@ -139,10 +137,8 @@ struct MutationRun {
         switch end {
         case .exited(0)?: return .notCaught(runs: passed)
         case .exited(let code)?: return .unusable("the sweep ended with \(code): \(last)")
-        case .signalled(let signal)?:
-            // Other signals come from outside, for example from the kernel when memory runs out.
-            return [SIGILL, SIGTRAP, SIGABRT, SIGSEGV, SIGBUS].contains(signal)
-                ? .crashed(signal: signal) : .unusable("the sweep was ended by signal \(signal)")
+        case .signalled(let signal)? where Subprocess.crashSignals.contains(signal): return .crashed(signal: signal)
+        case .signalled(let signal)?: return .unusable("the sweep was ended by signal \(signal)")
         case .hung?: return .unusable("no run ended within \(MutationRun.timeoutLimit) s")
         case nil: return .unusable("the sweep could not be started")
         }

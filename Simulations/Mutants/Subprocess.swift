@@ -24,6 +24,9 @@ enum Subprocess {
         return names.sorted()
     }
 
+    /// The signals with which a program crashes. Others come from outside, for example when memory runs out.
+    static let crashSignals = [SIGILL, SIGTRAP, SIGABRT, SIGSEGV, SIGBUS]
+
     /// Runs a command, and calls `line` for each line of its standard output and standard error.
     ///
     /// The process is killed after `silence` seconds without output. With `isBounded`, its address space is limited to
