@@ -113,6 +113,21 @@ struct AdapterTests {
         #expect(answersAtLaggingNode(MCP.begin(update)))
     }
 
+    @Test("An MCP request about a task names the missing id", arguments: ["tasks/get", "tasks/update", "tasks/cancel"])
+    func missingTaskID(method: String) {
+        let meta: JSONValue = [
+            "io.modelcontextprotocol/protocolVersion": .string(MCP.modern),
+            "io.modelcontextprotocol/clientCapabilities": [:],
+        ]
+        let request: JSONValue = [
+            "jsonrpc": "2.0", "id": .number(1), "method": .string(method), "params": ["_meta": meta],
+        ]
+        var call = AdapterCall()
+        call.body = request.encoded()
+        let seen = run(MCP.begin(call)) { _ in (404, .null) }
+        #expect(seen.count == 1 && seen[0].contains("taskId: required"), "\(seen)")
+    }
+
     private func callTool(_ name: String, _ arguments: JSONValue) -> [String] {
         let params: JSONValue = ["name": .string(name), "arguments": arguments]
         let request: JSONValue = ["jsonrpc": "2.0", "id": .number(1), "method": "tools/call", "params": params]

@@ -45,6 +45,11 @@ extension MCP.Client {
 
     private var taskID: String { request.params["taskId"]?.string ?? "" }
 
+    /// Runs one of the methods below, all of which name a task.
+    func aboutTask(_ method: () -> ExchangeStep) -> ExchangeStep {
+        taskID.isEmpty ? refuse(-32_602, "taskId: required, the id that the tool call returned") : method()
+    }
+
     func showTask() -> ExchangeStep {
         find { handle(of: $0.body["task"] ?? .null, type: "complete", asked: Self.question(in: $0)) }
     }
@@ -60,6 +65,7 @@ extension MCP.Client {
         find { answer in
             let responses = request.params["inputResponses"]
             let asked = Self.question(in: answer) ?? "question"
+            // The extension says to ignore a response whose key is not outstanding. `tasks/get` still shows an open question.
             guard answer.body["task"]?["question"] ?? .null != .null, let given = responses?[asked] else {
                 return result([:])
             }

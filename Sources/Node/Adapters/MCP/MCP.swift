@@ -198,9 +198,9 @@ extension MCP {
             case "prompts/list": return result(["prompts": .array(MCP.prompts.map(\.json))], isCacheable: true)
             case "prompts/get": return prompt(params["name"]?.string ?? "", params["arguments"] ?? .null)
             case "subscriptions/listen" where isModern: return listen()
-            case "tasks/get" where isModern: return showTask()
-            case "tasks/update" where isModern: return updateTask()
-            case "tasks/cancel" where isModern: return cancelTask()
+            case "tasks/get" where isModern: return aboutTask(showTask)
+            case "tasks/update" where isModern: return aboutTask(updateTask)
+            case "tasks/cancel" where isModern: return aboutTask(cancelTask)
             default: return refuse(-32_601, "there is no method \(request.method.shown)")
             }
         }

@@ -150,6 +150,22 @@ struct TurnTests {
         #expect(responses[2].object["reason"] as? String == "turn_ended")
     }
 
+    @Test("A late message of a turn with a limit costs no more than an early one", arguments: 0..<3)
+    func costOfCounting(node: Int) throws {
+        var world = linked()
+        #expect(world.turn(node, rules, as: "ada", "{\"max_messages\":300}").status == 200)
+        let token = try #require(world.turn(node, request, as: "ada").object["token"] as? Int)
+        var statuses: [UInt16] = []
+        let costs = (0..<301).map { _ in
+            let before = world.nodes[node].engine.meter.total
+            let body = "{\"from\":\"ada\",\"content\":\"hi\",\"token\":\(token)}"
+            statuses.append(world.send(node, .post("/api/chats/c/messages"), body).status)
+            return world.nodes[node].engine.meter.total - before
+        }
+        #expect(statuses == Array(repeating: 201, count: 300) + [409])
+        #expect(costs[250] < 2 * costs[10])
+    }
+
     @Test("Every refusal names who has the permission")
     func refusals() {
         var world = linked()

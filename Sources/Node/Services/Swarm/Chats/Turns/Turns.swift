@@ -10,6 +10,12 @@ import ServiceKit
 /// The turns of a chat are stored in one document, whose coordinator decides which agent has the turn (`TurnDecider`).
 /// That document and the indexes of this service name a chat by its key (`ChatIdentity`).
 package struct Turns: Service, ~Copyable {
+    /// The number of messages in the turn that began at `grant`, counted up to the log position `end`.
+    private struct Tally {
+        let grant: HybridTimestamp
+        var count = 0, end = 0
+    }
+
     private static let grantPrefix = TurnState.grantTable.prefix
 
     package static let declarations = Declarations(
@@ -29,8 +35,8 @@ package struct Turns: Service, ~Copyable {
     private var agents: [Name: Set<Name>] = [:]
     /// Chats whose current turn has a message limit.
     private var counted: Set<Name> = []
-    /// For each chat in `counted`: the current turn's message count, and the log position up to which it was counted.
-    private var tallies: [Name: (grant: HybridTimestamp, count: Int, end: Int)] = [:]
+    /// The latest tally of each chat in `counted`. Every node keeps them, because each one enforces the limit.
+    private var tallies: [Name: Tally] = [:]
     private var polls = TurnPolls()
     /// How many changes of each kind this node has published.
     private var published: [String: Int] = [:]
@@ -80,7 +86,7 @@ package struct Turns: Service, ~Copyable {
             }
             // The coordinator ends a turn after its last message, but the next one may arrive before that decision.
             guard let most = state.rules.messages, let stamp = holder.stamp,
-                countMessages(of: agent, after: stamp, in: chat.key, tx) >= most
+                tx.reading(Self.self, { $0.tally(of: agent, after: stamp, in: chat.key, tx).count }) >= most
             else { return }
         }
         if token != nil {
@@ -374,10 +380,10 @@ package struct Turns: Service, ~Copyable {
         // The members of a merged creation take their turns in the chat of which it is a part.
         let gone = decides ? decider.state.agents.filter { chat?.key != key || chat?.hasMember($0, tx) != true } : []
         try decider.handle(.look(gone: gone), into: &effects)
-        if decides, decider.state.rules.messages != nil, let granted = decider.state.granted, let stamp = granted.stamp
-        {
-            let count = tallyMessages(of: granted.agent, after: stamp, in: key, tx)
-            try decider.handle(.spoke(count), into: &effects)
+        if decider.state.rules.messages != nil, let granted = decider.state.granted, let stamp = granted.stamp {
+            let tally = tally(of: granted.agent, after: stamp, in: key, tx)
+            tallies[key] = tally
+            if decides { try decider.handle(.spoke(tally.count), into: &effects) }
         }
         _ = try tx.atomically { try carryOut(effects, of: decider, in: key, &$0) }
         note(key, decider.state)
@@ -389,37 +395,27 @@ package struct Turns: Service, ~Copyable {
         )
     }
 
-    /// Adds the messages that have arrived since the last call to the tally of the current turn, and returns the sum.
-    private mutating func tallyMessages(
-        of agent: Name, after grant: HybridTimestamp, in key: Name, _ tx: borrowing Transaction
-    ) -> Int {
-        let known = tallies[key].flatMap { $0.grant == grant ? $0 : nil }
-        let added = Self.countMessages(of: agent, after: grant, in: key, from: known?.end ?? 0, tx)
-        let count = (known?.count ?? 0) + added
-        tallies[key] = (grant, count, tx.events.index.end)
-        return count
-    }
-
-    /// Counts the messages that an agent has sent during its turn, from the log position `start` on. Private messages
+    /// Counts the messages that an agent has sent during its turn, continuing from the stored tally. Private messages
     /// need no turn and do not count.
     ///
     /// Stamps decide, because a message from before the grant may have the same millisecond, or a later one at another node.
-    private static func countMessages(
-        of agent: Name, after grant: HybridTimestamp, in key: Name, from start: Int = 0, _ tx: borrowing Transaction
-    ) -> Int {
+    private func tally(of agent: Name, after grant: HybridTimestamp, in key: Name, _ tx: borrowing Transaction) -> Tally
+    {
+        var tally = tallies[key].flatMap { $0.grant == grant ? $0 : nil } ?? Tally(grant: grant)
         let (address, name) = (ChatKey(key).id.canonical, agent.canonical)
-        var count = 0
         tx.events.index.descending(.chat, address: address.span.bytes) { position in
-            guard position >= start, tx.events.stamp(at: position) > grant else { return false }
+            guard position >= tally.end, tx.events.stamp(at: position) > grant else { return false }
+            tx.meter.charge(steps: 8)
             tx.events.read(at: position, for: .node) { json in
                 guard let view = EventView(json), !view.isPrivate, json.extracting(view.agent).isEqual(to: name) else {
                     return
                 }
-                if ChatGenerations.key(json, view).name == key { count += 1 }
+                if ChatGenerations.key(json, view).name == key { tally.count += 1 }
             }
             return true
         }
-        return count
+        tally.end = tx.events.index.end
+        return tally
     }
 
     /// Updates the indexes of agents that hold or await the turn, and of chats with a message limit.
