@@ -283,12 +283,12 @@ def pages(t, path: str) -> list[bytes]:
 
 @probe("one list", slow=True)
 def long_lists(t):
-    t.fill(17, lambda _: publish(bus("x" * 1_000_000)))
+    t.fill(18, lambda _: publish(bus("x" * 1_000_000)))
     t.fill(260, lambda _: POST("/api/tasks", {"description": "x" * 64 * KIB}, by="ada"))
     t.fill(1_001, lambda number: introduce(name(number, 1_000)))
     t.fill(150, lambda _: POST("/api/chats", {"chat_type": "group", "participants": names(60, 1_000)}, by=name(0, 1_000)))
     # The limit on the work for one page may end a page of tasks or chats earlier.
-    for path, count, least in (("/api/events/topic/probe", 17, 15 * MIB), ("/api/tasks", 260, 7 * MIB), ("/api/chats", 150, 7 * MIB)):
+    for path, count, least in (("/api/events/topic/probe", 18, 15 * MIB), ("/api/tasks", 260, 7 * MIB), ("/api/chats", 150, 7 * MIB)):
         found = pages(t, f"{path}?{ALL}")
         assert len(found) > 1 and least < len(found[0]) < 17 * MIB, (path, len(found[0]))
         assert sum(len(json.loads(page)) for page in found) == count, path
