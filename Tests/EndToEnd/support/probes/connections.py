@@ -304,7 +304,7 @@ def list_of_100_000(t):
     assert max(counts) <= 100_000 and sum(counts) == 101_000
     t.publish_all(100_001, lambda number: semp(payload={"pattern": name(number)}))
     assert "link" in t.exchange(GET(f"/api/events?{ALL}")).headers
-    t.send(GET("/api/signals"), 422)
+    assert "link" in t.exchange(GET("/api/signals")).headers
     t.read(f"/api/events/trace/t?{ALL}", "/api/traces/t", "/api/traces")
 
 
