@@ -197,10 +197,12 @@ def receive(socket, kind: str, count: int) -> list:
 
 @probe("delivering the events of one request", slow=True)
 def many_filters(t):
-    for first in range(0, 50_000, 50):
-        t.socket().subscribe(filters=[{"topic": "probe", "payload": {"n": first + n}} for n in range(50)])
+    # The index finds a filter by one of its two fields. The events have only one, so half of these are tested, and none matches.
+    filters = [{"topic": "probe", "payload": {field: 0, f"no-{field}": 0}} for field in names(50)]
+    for number in range(1_000):
+        t.socket().subscribe(filters=[*filters, {"topic": name(number)}])
     reader = t.socket().subscribe(filter={"topic": "probe"})
-    t.send(publish([bus(id=uid(number)) for number in range(1_000)]))
+    t.send(publish([bus(fields(50), id=uid(number)) for number in range(1_000)]))
     t.send(publish(bus(id=uid(1_000))))
     assert [event["id"] for event in receive(reader, "event", 1_001)] == [uid(number) for number in range(1_001)]
     assert t.metric("deliveries_deferred_total") >= 1
