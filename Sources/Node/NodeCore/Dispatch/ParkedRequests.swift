@@ -33,7 +33,7 @@ struct ParkedRequests: Sendable {
     private var bySession: [SessionID: Set<UInt64>] = [:]
     private(set) var pool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
     private(set) var peerPool = JobPool(countPerLabel: maximumPerLabel, bytes: maximumBytes)
-    /// The pages that wait for their next slices. Each can have `Paging.maximumBytes`.
+    /// The pages that wait for their next slices. Each can have its `Page.maximumBytes`.
     private var slicedPages = 0
     private static let maximumSlicedPages = 16
 

@@ -51,12 +51,12 @@ private final class SlicedPage<Position: JSONRepresentable & Sendable>: @uncheck
         append(items)
         steps += tx.meter.total - stepsBefore
         (rest.limit, rest.cursor) = (rest.limit - slice.limit, head.cursor.flatMap(Page.position(ofCursor:)))
-        guard rest.cursor != nil, rest.limit > 0, body.count < Paging.maximumBytes, steps < Self.maximumSteps else {
+        guard rest.cursor != nil, rest.limit > 0, body.count < rest.maximumBytes, steps < Self.maximumSteps else {
             // With a second reference, the reaction would copy the body.
             return .reply(head, body: exchange(&body, with: []))
         }
         // Growing would copy the body in one piece. Memory that stays unused costs nothing.
-        body.reserveCapacity(2 * Paging.maximumBytes)
+        body.reserveCapacity(2 * rest.maximumBytes)
         var wait = Outcome.Wait(keys: [], ms: Self.timeLimitMs, isLongPoll: false) {
             .reply(self.head, body: self.body)
         }

@@ -14,13 +14,13 @@ package enum Paging {
 /// A list is a JSON array. If more items follow, the response has a header `Link: <…>; rel="next"` (RFC 8288), whose
 /// URL repeats the request with a new cursor. The cursor encodes the `Position` of the last item in the list's order,
 /// so it works at every node, and also after that item is deleted. A page can end before `limit`, when it has reached
-/// `Paging.maximumBytes` or `Meter.stepsPerPage`.
+/// `maximumBytes` or `Meter.stepsPerPage`.
 package struct Page<Position: JSONRepresentable>: JSONRecord {
     package var limit = Paging.defaultLimit
     /// The position after which the page starts; nil for the first page.
     package var cursor: Position?
     /// The size at which the page ends. For a slice, the size of the earlier slices is subtracted.
-    var maximumBytes = Paging.maximumBytes
+    package internal(set) var maximumBytes = Paging.maximumBytes
 
     package static var fields: [JSONField<Self>] {
         let cursor = JSONType<String>.text.converting(
@@ -37,7 +37,9 @@ package struct Page<Position: JSONRepresentable>: JSONRecord {
 
     package init() {}
 
-    package init(limit: Int) { self.limit = limit }
+    package init(limit: Int, maximumBytes: Int = Paging.maximumBytes) {
+        (self.limit, self.maximumBytes) = (limit, maximumBytes)
+    }
 
     /// The number of items to fetch. The extra one shows whether another page follows.
     package var lookahead: Int { limit + 1 }

@@ -26,9 +26,11 @@ extension Signals {
 struct SignalQuery: JSONRecord {
     /// So many signals fit into one page, whatever the length of their names.
     private static let maximumStrongest = 1_000
+    /// Enough for a full page with names of 16 MiB together, which a client of 0.3.0 expects in one response.
+    private static let maximumBytes = 40 << 20
 
     var scope: Name?, pattern: Name?, minimumStrength = 0.0, atMs: UInt64?, strongest: Int?
-    var page = Page<SignalPosition>(limit: Paging.maximumLimit)
+    var page = Page<SignalPosition>(limit: Paging.maximumLimit, maximumBytes: maximumBytes)
     static let fields: [JSONField<Self>] = [
         .field("scope", \.scope, .optional(.anyName), "Only signals of this scope."),
         .field("pattern", \.pattern, .optional(.anyName), "Only signals of this pattern."),

@@ -49,7 +49,7 @@ package struct Signals: Service, ~Copyable {
         }
         var (out, count, nameBytes) = ([UInt8(ascii: "[")], 0, 0)
         out.reserveCapacity(usualBytes * min(found.count, query.page.limit))
-        for signal in found.prefix(query.page.limit) where nameBytes < Paging.maximumBytes {
+        for signal in found.prefix(query.page.limit) where out.count < query.page.maximumBytes {
             if count > 0 { out.append(UInt8(ascii: ",")) }
             tx.events.append(signal, into: &out)
             count += 1
