@@ -50,7 +50,7 @@ def restore(cluster, *flags: str):
     settle(cluster.nodes)
 
 
-def test_a_client_that_only_publishes_does_not_wait_for_its_lost_writes_again(cluster):
+def test_a_client_that_only_publishes_is_told_of_its_lost_writes_and_does_not_wait_for_them_again(cluster, caplog):
     back_up(cluster)
     with Client([cluster[1].url, cluster[0].url], token=cluster.operator.token, agent="ada") as client:
         client.publish("orders", "placed")
@@ -61,6 +61,7 @@ def test_a_client_that_only_publishes_does_not_wait_for_its_lost_writes_again(cl
         for _ in range(10):
             client.publish("orders", "placed")
     assert sum(node.metric("hypha_clock_waits_total") for node in cluster) <= len(cluster)
+    assert caplog.text.count("the cluster has lost writes") == 1
 
 
 def test_a_paused_restore_repeats_no_step_until_the_operator_resumes_it(cluster):

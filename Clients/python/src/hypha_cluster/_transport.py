@@ -182,9 +182,20 @@ class Nodes:
         self._lock = threading.Lock()
         #: The node that issued each Hypha-Clock token, oldest first.
         self._clocks: dict[str, str] = {}
+        #: The last Hypha-Clock-Lost, which several responses may repeat.
+        self._lost: str | None = None
         self._connections: dict[asyncio.AbstractEventLoop, _Connections] = {}
         #: The nodes and digests of recent transfers, oldest first. A node may have deleted such a blob since.
         self._blobs: dict[tuple[str, str], None] = {}
+
+    def report_loss(self, node: str, lost: str | None) -> None:
+        """Logs a response's Hypha-Clock-Lost. No call can raise it, because those of the lost writes have returned."""
+        if lost not in (None, self._lost):
+            self._lost = lost
+            logger.warning(
+                "the cluster has lost writes that this client made or read, for example in a restore (says %s); "
+                "check your last writes, and repeat the missing ones", node
+            )
 
     def leave(self, node: str) -> None:
         """Moves to the next node, unless a concurrent request has already left `node`."""
@@ -449,6 +460,7 @@ class Transport:
             response = await self.nodes.send(method, node + path, sent, content, timeout)
         except httpx.RequestError as error:
             raise unreachable(node, error) from error
+        self.nodes.report_loss(node, response.headers.get("Hypha-Clock-Lost"))
         if (token := response.headers.get("Hypha-Clock")) is not None:
             covered = [] if "Hypha-Clock-Behind" in response.headers else clocks
             self.nodes.update_clocks(node, token, covered, is_read=method == "GET")
@@ -477,6 +489,8 @@ class Transport:
             raise ClusterUnreachable(_cannot_reach(node, error.__cause__ or error), error.was_sent) from error.__cause__
         if reply is None or reply.status == 501:
             return await self._exchange(node, method, path, headers, content, RESPONSE_TIMEOUT)
+        if clocks:
+            self.nodes.report_loss(node, reply.header("Hypha-Clock-Lost"))
         _checked(reply)
         if clocks and socket.clock is not None and reply.header("Hypha-Clock-Behind") is None:
             self.nodes.update_clocks(node, None, [it for it in clocks if it != socket.clock])
