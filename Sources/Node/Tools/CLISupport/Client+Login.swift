@@ -25,6 +25,8 @@ package func describe(_ error: any Error) -> String {
     let node = error.node
     let advice =
         switch error.kind {
+        case .unreachable where node.target.isLoopback && Login.current?.node.target.isLoopback == false:
+            "to use the node of your login, run: eval \"$(\(programName) env)\""
         case .unreachable where node.target.isLoopback:
             "start a node with `\(programName) serve --http \(node.target)`, or choose another with --node URL"
         case .unreachable: "check that the node is running, or choose another with --node URL"

@@ -45,9 +45,10 @@ struct HealthCommand: AsyncCommand {
             throw ConnectionError(.invalidResponse, node, "GET /health returned HTTP \(response.status)")
         }
         let isReady = response.status == 200
-        let status = isReady ? "ready" : health["status"]?.plain ?? "not ready"
-        let peers = health["peers_alive"]?.plain ?? "?"
-        printOutput(options.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers) peers\n")
+        let status = isReady ? "ready" : "not ready (\(health["status"]?.plain ?? "no status"))"
+        let count = health["peers_alive"]?.plain ?? "?"
+        let peers = count == "1" ? "1 peer" : "\(count) peers"
+        printOutput(options.json ? line(health) : "\(printable(name)) is \(printable(status)), with \(peers)\n")
         if !options.json, let reason = health["reason"]?.string { printOutput("  reason: \(printable(reason))\n") }
         for warning in health["warnings"]?.elements ?? [] where !options.json {
             let tenant = (warning["tenant"]?.plain).map { "tenant \($0): " } ?? ""
