@@ -120,7 +120,8 @@ final class BlobDirectory: Sendable {
         }
     }
 
-    /// Blobs leave the `DiskSpace.margin` free, so that they never make the node refuse other writes.
+    /// Blobs leave the `DiskSpace.margin` free, for the node's other writes. That is the only test of an upload, because
+    /// work that ends on a full disk may have a large result.
     func requireSpace(for bytes: Int) throws(BlobError) {
         var disk = statvfs()
         guard statvfs(folder.path, &disk) == 0 else { throw .system("measure the free disk space") }
