@@ -68,11 +68,22 @@ extension Shell {
     func checkMachine() {
         machine.due = loop.now + MachineFacts.interval
         for instance in instances { instance.store?.checkDirectory() }
+        moveSessionsIfNeeded()
         if let lost = machine.updateAddresses() { followNetwork(lost: lost) }
         if machine.updateTime() {
             for instance in instances { feed(.systemTime(wallMs: wallMsOfTurn), to: instance) }
             // The certificate may not be valid at the new time.
             renewCertificate()
+        }
+    }
+
+    /// Drops all WebSockets and streams while the disk keeps events from them, so that their clients resume at another node.
+    /// The core cannot do that, because even its `Effect.close` would wait for the disk.
+    private func moveSessionsIfNeeded() {
+        clients.deliveryProblem = instances.lazy.compactMap { $0.core.engine.deliveryProblem }.first
+        guard clients.deliveryProblem != nil else { return }
+        for session in instances.flatMap({ $0.core.engine.sessions.ids }) {
+            clients.perform(.close(session, code: 1_006, reason: ""), RawSpan())
         }
     }
 

@@ -4,6 +4,7 @@ import os
 import shutil
 import time
 
+import hypha_cluster
 import pytest
 
 from support.blob_requests import MIB, send
@@ -23,6 +24,16 @@ STALLS_ONCE = """
 ssize_t pwrite(int fd, const void *bytes, size_t count, off_t offset) {
     static int has_stalled;
     if (count > 150000 && !has_stalled++) sleep(3);
+    return syscall(SYS_pwrite64, fd, bytes, count, offset);
+}
+"""
+
+#: A library for LD_PRELOAD. No write completes while the file FLAG exists.
+HANGS = """
+#include <sys/syscall.h>
+#include <unistd.h>
+ssize_t pwrite(int fd, const void *bytes, size_t count, off_t offset) {
+    while (!access("FLAG", F_OK)) usleep(10000);
     return syscall(SYS_pwrite64, fd, bytes, count, offset);
 }
 """
@@ -139,6 +150,41 @@ def test_consumers_finish_a_backlog_that_has_filled_all_disks(on_disks, count):
             consumer.send({"type": "ack", "group": "builders", "id": id})
             jobs.discard(id)
         poll(lambda: is_writable(cluster), 30, "the finished jobs have left the disks")
+
+
+@pytest.mark.parametrize("status", ["read-only", "files missing", "disk stuck"])
+def test_readers_move_away_from_a_node_that_cannot_store_the_events_of_its_peers(make_disk, make_cluster, tmp_path, status):
+    disks, flag = [make_disk(size) for size in ("24m", "200m", "200m")], tmp_path / "hang"
+    cluster = broken, healthy, _ = make_cluster(3, data=lambda index: disks[index] / "data")
+    broken.command[:0] = "env", f"LD_PRELOAD={compile_preload(tmp_path, 'hangs', HANGS.replace('FLAG', str(flag)))}"
+    settle(cluster.start().nodes)
+    damage, repair = {
+        "read-only": (lambda: fill(disks[0]), (disks[0] / "filler").unlink),
+        "files missing": (
+            lambda: broken.data.exists() and broken.data.rename(disks[0] / "moved"), lambda: (disks[0] / "moved").rename(broken.data)
+        ),
+        "disk stuck": (flag.touch, flag.unlink),
+    }[status]
+    seen, consumed = [], set()
+    with hypha_cluster.Client([node.url for node in cluster]) as client:
+        client.subscribe("news", lambda event: seen.append(event.id))
+        # Deliveries expire until the node notices, which takes ten seconds for a stuck disk.
+        client.consume("editors", "news", lambda event: consumed.add(event.id), ack_deadline=2, max_attempts=30)
+        ids = [publish(healthy, "news").json()["id"]]
+        poll(lambda: seen and consumed, 10, "the first event arrives")
+        for _ in range(100):
+            damage()
+            ids.append(publish(healthy, "news").json()["id"])
+        poll(lambda: broken.status() == status, 30, "the node notices")
+        poll(lambda: seen == ids and consumed == set(ids), 30, "all events arrive through other nodes")
+
+    def opens_stream() -> bool:
+        with EventStream(broken, {"topic": "news"}) as stream:
+            return stream.head.status == 200
+
+    assert not opens_stream()
+    repair()
+    poll(opens_stream, 60, "the node accepts readers again")
 
 
 def test_a_small_node_still_responds_when_its_peer_sends_more_than_fits(make_disk, make_cluster, tmp_path):

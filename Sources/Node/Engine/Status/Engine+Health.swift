@@ -130,6 +130,18 @@ extension Engine {
     /// Nil if this node is healthy. A node that is merely alone in a partition is healthy.
     package var problem: HealthProblem? { serviceProblem ?? keyProblem ?? historyProblem ?? blobProblem }
 
+    /// A problem of the disk that keeps events from this node's sessions until an operator acts, so that they should move.
+    /// Nil without a healthy peer: consumers have to finish a backlog that has filled all disks.
+    package var deliveryProblem: HealthProblem? {
+        let problem: HealthProblem? =
+            isIn(.filesMissing) ? .filesMissing : isStuckBehindPeer ? .diskFull : diskWatch.isStuck ? .diskStuck : nil
+        guard let problem else { return nil }
+        let hasHealthyPeer = cluster.membership.members.contains {
+            $0.state == .alive && !$0.isImpaired && $0.replica != settings.replica
+        }
+        return hasHealthyPeer ? problem : nil
+    }
+
     private var keyProblem: HealthProblem? { cluster.secrets?.trial == nil ? nil : .keyOnTrial }
 
     private var blobProblem: HealthProblem? { blobs.isBehind && !blobs.comparison.isExempt ? .copyingBlobs : nil }

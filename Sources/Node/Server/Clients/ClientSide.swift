@@ -33,6 +33,8 @@ final class ClientSide: ClientHandler, LoopObserver {
     /// The value of `--public-url`.
     var publicURL = ""
     var keepFinishedMs: UInt64 = 0
+    /// While this is set, new WebSockets and streams get 503. See `Engine.deliveryProblem`.
+    var deliveryProblem: HealthProblem?
     /// By port: the prefix of the routes that are served at the root there, for clients whose paths are fixed.
     var mounts: [UInt16: String] = [:]
     /// Reads the credentials of requests.
@@ -345,6 +347,7 @@ final class ClientSide: ClientHandler, LoopObserver {
                     .forbidden,
                     "a browser may open a stream only from a page served by this node; use that page or another client")
             }
+            try checkDelivers()
             let (ack, token) = (try head.ackLevel(bytes), try head.causalToken(bytes))
             let account = try assign(connection, to: credential.identity, for: request)
             if let exchange = endpoint.operation.companion?(request.parameters) {
@@ -375,6 +378,12 @@ final class ClientSide: ClientHandler, LoopObserver {
         }
     }
 
+    private func checkDelivers() throws(Refusal) {
+        guard let deliveryProblem else { return }
+        throw Refusal(
+            .unavailable, "connect to another node, because this one cannot deliver events: \(deliveryProblem.reason)")
+    }
+
     private func serve(
         _ route: ServerRoute, _ request: Request, _ connection: ConnectionID, _ head: HTTPRequestHead, _ bytes: RawSpan
     ) throws(Refusal) {
@@ -384,6 +393,7 @@ final class ClientSide: ClientHandler, LoopObserver {
             let query: ServerRoute.SocketQuery = try request.query()
             let identity = try authenticatedIdentity(connection, head, bytes, query: query.token, isStream: true)
             failures.abandoned(connection)
+            try checkDelivers()
             _ = try assign(connection, to: identity, for: request)
             guard server.upgrade(connection, head, bytes) else { return }
             forwardedSockets[connection] = head.forwardedHost(in: bytes)
