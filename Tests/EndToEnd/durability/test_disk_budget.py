@@ -174,7 +174,7 @@ def test_readers_move_away_from_a_node_that_cannot_store_the_events_of_its_peers
         poll(lambda: seen and consumed, 10, "the first event arrives")
         for _ in range(100):
             damage()
-            ids.append(publish(healthy, "news").json()["id"])
+            ids.append(publish(healthy, "news", size=40_000).json()["id"])
         poll(lambda: broken.status() == status, 30, "the node notices")
         poll(lambda: seen == ids and consumed == set(ids), 30, "all events arrive through other nodes")
 
