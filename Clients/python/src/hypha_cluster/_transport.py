@@ -194,7 +194,8 @@ class Nodes:
             self._lost = lost
             logger.warning(
                 "the cluster has lost writes that this client made or read, for example in a restore (says %s); "
-                "check your last writes, and repeat the missing ones", node
+                "check your last writes, and repeat the missing ones",
+                node,
             )
 
     def leave(self, node: str) -> None:
