@@ -49,6 +49,9 @@ class Client:
         """The same credential at another node, as soon as that node accepts it."""
         client = Client(node, self.token, self.tenant, self.name, self.token_id)
         poll(lambda: client.get("/api/access/me").status_code == 200, 10, f"{node.name} accepts the token")
+        if self.tenant:
+            # That route accepts the cluster key before the node has joined a new tenant.
+            poll(lambda: client.get("/api/context").status_code != 503, 10, f"{node.name} serves {self.tenant}")
         return client
 
     def request(self, method: str, path: str, body=None, headers=None) -> requests.Response:
@@ -211,9 +214,7 @@ class Secured(Cluster):
     def tenant(self, name: str) -> Client:
         """Creates a tenant, and returns a client with which the cluster's operator works in it."""
         self.operator.ok("PUT", f"/api/access/tenants/{name}")
-        client = Client(self[0], self.operator.token, name)
-        poll(lambda: client.get("/api/context").status_code == 200, 10, f"the node serves {name}")
-        return client
+        return Client(self[0], self.operator.token, name).at(self[0])
 
     def restart(self):
         """Kills all nodes, starts them again, and waits until they accept writes."""
