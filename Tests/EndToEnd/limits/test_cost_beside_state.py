@@ -24,7 +24,7 @@ SMALL, LARGE = 20, 2_000
 MOST_GROWTH = 3
 # More would make the small state large.
 REPETITIONS = 4
-RETRIES = 5
+RETRIES, PAUSE_S = 30, 5
 HOUR_MS = 3_600_000
 
 # The core: the routes with these tags, those below these paths, and those that give a task to an agent and end it.
@@ -86,12 +86,14 @@ class State(contextlib.ExitStack):
             self.call("POST", "/api/events", [note("news"), note(f"news.{k}"), reward("ui", f"p{k}", 0.5), reward(f"team.{k}", "p")])
             self.call("PUT", f"/api/agents/a{k}", {"agent_type": "clerk", "capabilities": ["sql", f"skill{k}"]})
             self.call("PUT", f"/api/agents/beating{k}", {})
-            self.call("POST", f"/api/agents/beating{k}/heartbeat")
             self.call("PUT", f"/api/prompt-agents/prompt{k}", {"model": "small"})
             self.call("PUT", f"/api/chats/wide/members/a{k}", {}, "ada")
             self.call("POST", "/api/chats", {"id": f"chat{k}", "created_by": "eve", "participants": [f"a{k}"]})
             self.call("POST", "/api/chats/long/messages", {"content": "hello"}, "ada")
             self.call("POST", "/api/tasks", {"created_by": "ada", "description": "wait", "skills_required": ["missing"]})
+        # These time out five minutes later. Sent together, they disturb the measurements only briefly.
+        for k in range(self.size):
+            self.call("POST", f"/api/agents/beating{k}/heartbeat")
         message = self.call("POST", "/api/chats/wide/messages", HELLO, "ada")
         for k in range(self.size):
             self.call("POST", f"/api/chats/wide/messages/{message['id']}/read", None, f"a{k}")
@@ -339,9 +341,11 @@ def test_the_cost_does_not_follow_the_state(states, name):
     small, large = states
     before, after = small.cost(OPERATIONS[name]), large.cost(OPERATIONS[name])
     most = before * MOST_GROWTH * (LARGE // SMALL if name in EXCEPTIONS else 1)
-    # Work that runs by the clock, such as the sweep over all connections, can fall into a measurement. It only ever adds.
+    # Work that runs by the clock, such as the end of the heartbeats, can fall into a measurement. It only ever adds.
     for _ in range(RETRIES):
         if after > most:
+            time.sleep(PAUSE_S)
+            small.keep_crowd()
             after = min(after, large.cost(OPERATIONS[name]))
     print(f"\n| {name} | {before:,.0f} | {after:,.0f} | {after / before:.1f} |")
     assert after <= most, f"see callgrind_annotate --inclusive=yes {instructions.last_profile(large.node)}"
