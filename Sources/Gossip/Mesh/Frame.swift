@@ -9,7 +9,7 @@ import CRDT
 /// | body | the rest | |
 package enum Frame {
     /// The cluster versions that this release supports, on links, in datagrams and on the disk (`ClusterVersion`).
-    package static let protocols: Versions = 11...12
+    package static let protocols: Versions = 12...13
     /// The maximum frame size. A larger frame closes the link.
     package static let maximumBytes = 16 << 20
 

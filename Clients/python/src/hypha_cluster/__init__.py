@@ -35,7 +35,7 @@ from .errors import (
     TaskCancelled,
 )
 
-__version__ = "0.4.0"
+__version__ = "0.5.0.dev0"
 
 __all__ = [
     "APIError",

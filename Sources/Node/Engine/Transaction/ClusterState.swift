@@ -44,6 +44,9 @@ package struct ClusterState: ~Copyable, EngineView {
     /// Whether the formats and replicated rules of a cluster version are in force (docs/internals/versions.md).
     package func hasVersion(_ version: UInt8) -> Bool { engine.cluster.version.active >= version }
 
+    /// Whether every node knows the feature.
+    package func has(_ feature: ClusterFeature) -> Bool { hasVersion(feature.version) }
+
     /// Throws 409 until an upgrade to a cluster version is finished. `feature` is the singular subject of the message, such
     /// as "importing events".
     package func checkVersion(_ version: UInt8, for feature: String) throws(NodeError) {
